@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The only files that may contain `unsafe`, all in one module: see ARCHITECTURE.md, "House rules".
-const UNSAFE: [&str; 3] = [
+/// The only files that may contain `unsafe`: see ARCHITECTURE.md, "House rules".
+const UNSAFE: [&str; 5] = [
+    "server/lua/src/stack.rs",
+    "server/lua/src/stack/tests.rs",
     "server/src/keyspace/memory/allocator.rs",
     "server/src/keyspace/memory/area.rs",
     "server/src/keyspace/memory/prefetch.rs",
@@ -132,7 +134,7 @@ fn everything_here_is_under_our_licence() {
 }
 
 #[test]
-fn unsafe_stands_in_one_module() {
+fn unsafe_stands_in_two_modules() {
     let mut found = Vec::new();
     for folder in ["protocol", "server", "client", "cluster-tests", "benches"] {
         search(&root().join(folder), &mut found);

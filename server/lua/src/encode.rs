@@ -1,127 +1,130 @@
 //! What a script returns, as a reply.
 
-use crate::names::Names;
+use crate::stack::{Slot, Stack};
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
-use mlua::{LuaString, Table, Value};
 
 /// Tables may be nested this deep. In Redis, Lua's stack allows some 8,000.
 const DEPTH_MAX: usize = 1000;
 
-/// Appends a value to `out`. `version` is the one that the script has chosen for its own replies.
-pub fn value(value: &Value, names: &Names, version: ProtocolVersion, out: &mut ReplyBuffer) {
-    Writer { names, version, out }.value(value, 0);
+/// The fields that give a table a meaning. The first one counts that has a value of the right type.
+const FIELDS: [&str; 7] = ["err", "ok", "double", "map", "set", "big_number", "verbatim_string"];
+
+/// Appends the value at a position to `out`. `version` is the one that the script has chosen for its own replies.
+pub fn value(stack: &mut Stack<'_>, at: usize, version: ProtocolVersion, out: &mut ReplyBuffer) {
+    Writer { stack, version, out }.value(at, 0);
 }
 
-struct Writer<'a> {
-    names: &'a Names,
+struct Writer<'a, 'l> {
+    stack: &'a mut Stack<'l>,
     version: ProtocolVersion,
     out: &'a mut ReplyBuffer,
 }
 
-impl Writer<'_> {
-    fn value(&mut self, value: &Value, depth: usize) {
-        match value {
-            Value::String(string) => self.out.bulk(&string.as_bytes()),
-            Value::Integer(number) => self.out.integer(*number),
-            Value::Number(number) => self.out.integer(truncated(*number)),
-            Value::Boolean(value) => match (self.version, value) {
-                (ProtocolVersion::Resp3, value) => self.out.boolean(*value),
+impl Writer<'_, '_> {
+    fn value(&mut self, at: usize, depth: usize) {
+        match self.stack.get(at) {
+            Slot::Text(text) => self.out.bulk(text),
+            Slot::Number(number) => self.out.integer(truncated(number)),
+            Slot::Boolean(value) => match (self.version, value) {
+                (ProtocolVersion::Resp3, value) => self.out.boolean(value),
                 (ProtocolVersion::Resp2, true) => self.out.integer(1),
                 (ProtocolVersion::Resp2, false) => self.out.null(),
             },
-            Value::Table(_) if depth >= DEPTH_MAX => self.out.error("ERR reached lua stack limit"),
-            Value::Table(table) => self.table(table, depth + 1),
-            _ => self.out.null(),
+            Slot::Table => self.table(at, depth + 1),
+            Slot::Nil | Slot::Null | Slot::Other(_) => self.out.null(),
         }
     }
 
-    /// A table is what one of these fields says, or else an array.
-    fn table(&mut self, table: &Table, depth: usize) {
-        let names = self.names;
-        let field = |name: &LuaString| table.raw_get::<Value>(name).unwrap_or(Value::Nil);
-        if let Value::String(line) = field(&names.err) {
-            return self.out.error_bytes(&line.as_bytes());
+    /// A table is what one of its [`FIELDS`] says, or else an array.
+    fn table(&mut self, table: usize, depth: usize) {
+        if depth > DEPTH_MAX || self.stack.reserve(3).is_err() {
+            return self.out.error("ERR reached lua stack limit");
         }
-        if let Value::String(line) = field(&names.ok) {
-            return self.status(&line);
+        for name in FIELDS {
+            let field = self.stack.push_field(table, name);
+            let is_written = self.stack.get(field) != Slot::Nil && self.field(name, field, depth);
+            self.stack.pop();
+            if is_written {
+                return;
+            }
         }
-        match field(&names.double) {
-            Value::Number(number) => return self.out.double(number),
-            Value::Integer(number) => return self.out.double(number as f64),
-            _ => {}
-        }
-        if let Value::Table(map) = field(&names.map) {
-            return self.counted(map.pairs::<Value, Value>(), ReplyBuffer::map_header, |writer, (key, value)| {
-                writer.value(&key, depth);
-                writer.value(&value, depth);
-            });
-        }
-        if let Value::Table(set) = field(&names.set) {
-            let members = set.pairs::<Value, Value>();
-            return self.counted(members, ReplyBuffer::set_header, |writer, (member, _)| writer.value(&member, depth));
-        }
-        if let Value::String(digits) = field(&names.big_number) {
-            let digits = String::from_utf8_lossy(&digits.as_bytes()).replace(['\r', '\n'], " ");
-            return self.out.big_number(&digits);
-        }
-        if let Value::Table(verbatim) = field(&names.verbatim_string)
-            && let (Ok(Value::String(text)), Ok(Value::String(format))) =
-                (verbatim.raw_get("string"), verbatim.raw_get("format"))
-        {
-            return self.verbatim(&text, &format);
-        }
-        self.array(table, depth);
-    }
-
-    /// The elements up to the first nil.
-    fn array(&mut self, table: &Table, depth: usize) {
-        let elements = table.sequence_values::<Value>();
-        self.counted(elements, ReplyBuffer::array_header, |writer, element| writer.value(&element, depth));
-    }
-
-    /// Writes items as they come, and then their number in front of them. mlua can hold some 8,000 values at once only, so they are not
-    /// collected before.
-    fn counted<T>(
-        &mut self,
-        items: impl Iterator<Item = mlua::Result<T>>,
-        header: fn(&mut ReplyBuffer, usize),
-        write: impl Fn(&mut Self, T),
-    ) {
+        // The elements up to the first nil.
         let (start, mut count) = (self.out.len(), 0);
-        for item in items {
-            match item {
-                Ok(item) => write(self, item),
-                Err(error) => {
-                    self.out.truncate(start);
-                    return self.out.error(&format!("ERR the result of the script cannot be read: {error}"));
-                }
+        loop {
+            let element = self.stack.push_element(table, count + 1);
+            if self.stack.get(element) == Slot::Nil {
+                break self.stack.pop();
+            }
+            self.value(element, depth);
+            self.stack.pop();
+            count += 1;
+        }
+        self.put_before(start, ReplyBuffer::array_header, count);
+    }
+
+    /// Writes what a field says. False if it has another type than it should.
+    fn field(&mut self, name: &str, field: usize, depth: usize) -> bool {
+        let on_one_line = |text: &[u8]| -> Vec<u8> {
+            text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }).collect()
+        };
+        match (name, self.stack.get(field)) {
+            ("err", Slot::Text(line)) => self.out.error_bytes(line),
+            ("ok", Slot::Text(line)) => {
+                [b"+", &on_one_line(line)[..], b"\r\n"].iter().for_each(|part| self.out.raw(part))
+            }
+            ("double", Slot::Number(number)) => self.out.double(number),
+            ("map", Slot::Table) => self.pairs(field, true, depth),
+            ("set", Slot::Table) => self.pairs(field, false, depth),
+            ("big_number", Slot::Text(digits)) => self.out.big_number(&String::from_utf8_lossy(&on_one_line(digits))),
+            ("verbatim_string", Slot::Table) => return self.verbatim(field),
+            _ => return false,
+        }
+        true
+    }
+
+    /// A map, or the keys as a set.
+    fn pairs(&mut self, table: usize, has_values: bool, depth: usize) {
+        let (start, mut count) = (self.out.len(), 0);
+        let walk = self.stack.begin_walk(table);
+        while self.stack.next_pair(&walk) {
+            self.value(walk.key, depth);
+            if has_values {
+                self.value(walk.key + 1, depth);
             }
             count += 1;
         }
+        self.stack.end_walk(walk);
+        self.put_before(start, if has_values { ReplyBuffer::map_header } else { ReplyBuffer::set_header }, count);
+    }
+
+    /// Puts a header in front of the items that were written from `start` on.
+    fn put_before(&mut self, start: usize, header: fn(&mut ReplyBuffer, usize), count: usize) {
         let end = self.out.len();
         header(self.out, count);
         let length = self.out.len() - end;
         self.out.bytes_mut()[start..].rotate_right(length);
     }
 
-    fn status(&mut self, line: &LuaString) {
-        let line = line.as_bytes();
-        let mut text = Vec::with_capacity(line.len() + 3);
-        text.push(b'+');
-        text.extend(line.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }));
-        text.extend_from_slice(b"\r\n");
-        self.out.raw(&text);
-    }
-
-    fn verbatim(&mut self, text: &LuaString, format: &LuaString) {
-        if self.out.version() == ProtocolVersion::Resp2 {
-            return self.out.bulk(&text.as_bytes());
-        }
-        let (text, format) = (text.as_bytes(), format.as_bytes());
-        let mut kind = *b"   ";
-        kind.iter_mut().zip(format.iter()).for_each(|(to, from)| *to = *from);
-        let header = format!("={}\r\n", text.len() + 4);
-        self.out.raw(&[header.as_bytes(), &kind, b":", &text, b"\r\n"].concat());
+    /// False if the table lacks the text or its format.
+    fn verbatim(&mut self, table: usize) -> bool {
+        let [text, format] = ["string", "format"].map(|name| self.stack.push_field(table, name));
+        let is_written = match (self.stack.get(text), self.stack.get(format)) {
+            (Slot::Text(text), Slot::Text(_)) if self.out.version() == ProtocolVersion::Resp2 => {
+                self.out.bulk(text);
+                true
+            }
+            (Slot::Text(text), Slot::Text(format)) => {
+                let mut kind = *b"   ";
+                kind.iter_mut().zip(format).for_each(|(to, from)| *to = *from);
+                let header = format!("={}\r\n", text.len() + 4);
+                self.out.raw(&[header.as_bytes(), &kind, b":", text, b"\r\n"].concat());
+                true
+            }
+            _ => false,
+        };
+        self.stack.pop();
+        self.stack.pop();
+        is_written
     }
 }
 

@@ -1,18 +1,16 @@
 //! Lua as Redis's scripts know it: the sandbox, the libraries, and the way between replies and Lua's values. It knows nothing of
 //! keys or nodes; a [`Host`] carries out the commands that scripts call.
 
-#![forbid(unsafe_code)]
-
 mod decode;
 mod encode;
 mod failure;
 mod host;
 pub mod library;
-mod names;
 mod natives;
 mod redis;
 mod registration;
 pub mod shebang;
+mod stack;
 mod vm;
 
 pub use failure::Failure;

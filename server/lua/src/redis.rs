@@ -1,8 +1,9 @@
 //! The table `redis` that scripts find.
 
-use crate::decode::{self, Reply};
+use crate::decode;
 use crate::failure::error;
 use crate::host::{HOST, LogLevel};
+use crate::stack::{self, Slot, Stack};
 use crate::vm::Shared;
 use larder_protocol::double::DoubleText;
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
@@ -25,16 +26,15 @@ pub struct Command {
 impl Command {
     /// # Errors
     /// What Redis says about arguments that no command can have.
-    fn encode(&mut self, args: &MultiValue) -> Result<(), &'static str> {
-        if args.is_empty() {
+    fn encode(&mut self, stack: &Stack<'_>) -> Result<(), &'static str> {
+        if stack.arguments() == 0 {
             return Err("ERR Please specify at least one argument for this redis lib call");
         }
-        for arg in args {
+        for at in 0..stack.arguments() {
             let start = self.bytes.len() as u32;
-            match arg {
-                Value::String(text) => self.bytes.extend_from_slice(&text.as_bytes()),
-                Value::Integer(number) => self.number(*number as f64),
-                Value::Number(number) => self.number(*number),
+            match stack.get(at) {
+                Slot::Text(text) => self.bytes.extend_from_slice(text),
+                Slot::Number(number) => self.number(number),
                 _ => return Err("ERR Lua redis lib command arguments must be strings or integers"),
             }
             self.ranges.push((start, self.bytes.len() as u32));
@@ -61,44 +61,32 @@ impl Command {
     }
 }
 
-/// Carries out the command of `redis.call` and `redis.pcall`.
-fn call(lua: &Lua, shared: &Shared, args: &MultiValue) -> mlua::Result<Reply> {
-    shared.limit(lua, false);
-    let mut command = shared.command.take().unwrap_or_default();
-    let reply = match command.encode(args) {
-        Ok(()) => {
-            let Command { bytes, ranges, reply } = &mut *command;
-            reply.set_version(shared.version.get());
-            HOST.with(|host| host.call(Args::new(bytes, ranges), reply));
-            decode::reply(lua, &shared.names, reply.as_slice(), shared.version.get())
-        }
-        Err(text) => Ok(Reply::Error(text.into())),
+/// Carries out the command of `redis.call` and `redis.pcall`. The first `raises` an error that the second returns as a table.
+fn call(stack: &mut Stack<'_>, shared: &Shared, raises: bool) -> mlua::Result<()> {
+    let (mut command, version) = (shared.command.take().unwrap_or_default(), shared.version.get());
+    let encoded = command.encode(stack);
+    let Command { bytes, ranges, reply } = &mut *command;
+    reply.set_version(version);
+    match encoded {
+        Ok(()) => HOST.with(|host| host.call(Args::new(bytes, ranges), reply)),
+        Err(text) => reply.error(text),
+    }
+    let result = match decode::error_line(reply.as_slice()).filter(|_| raises) {
+        Some(line) => Err(error(line)),
+        None => decode::reply(stack, reply.as_slice(), version),
     };
     command.clear();
     shared.command.set(Some(command));
-    shared.limit(lua, true);
-    reply
+    result
 }
 
 /// The table `redis`, with what is known of the server: the version that it stands for.
 pub fn table(lua: &Lua, shared: &Rc<Shared>, version: (u8, u8, u8)) -> mlua::Result<Table> {
     let redis = lua.create_table()?;
-    let own = Rc::clone(shared);
-    redis.set(
-        "call",
-        lua.create_function(move |lua, args: MultiValue| match call(lua, &own, &args)? {
-            Reply::Value(value) => Ok(value),
-            Reply::Error(text) => Err(error(text)),
-        })?,
-    )?;
-    let own = Rc::clone(shared);
-    redis.set(
-        "pcall",
-        lua.create_function(move |lua, args: MultiValue| match call(lua, &own, &args)? {
-            Reply::Value(value) => Ok(value),
-            Reply::Error(text) => tagged(lua, "err", &text),
-        })?,
-    )?;
+    for (name, raises) in [("call", true), ("pcall", false)] {
+        let own = Rc::clone(shared);
+        redis.set(name, stack::function(lua, move |stack| call(stack, &own, raises), |error, _| error)?)?;
+    }
     let own = Rc::clone(shared);
     redis.set(
         "setresp",
@@ -118,7 +106,7 @@ pub fn table(lua: &Lua, shared: &Rc<Shared>, version: (u8, u8, u8)) -> mlua::Res
     replication(lua, &redis)?;
     logging(lua, &redis)?;
     redis.set("sha1hex", lua.create_function(|_, args: MultiValue| sha1hex(&args))?)?;
-    redis.set("acl_check_cmd", lua.create_function(|_, args: MultiValue| may_call(&args))?)?;
+    redis.set("acl_check_cmd", stack::function(lua, may_call, |error, _| error)?)?;
     let (major, minor, patch) = version;
     redis.set("REDIS_VERSION", format!("{major}.{minor}.{patch}"))?;
     redis.set("REDIS_VERSION_NUM", u32::from(major) << 16 | u32::from(minor) << 8 | u32::from(patch))?;
@@ -233,12 +221,13 @@ pub fn hex(text: &[u8]) -> String {
     })
 }
 
-fn may_call(args: &MultiValue) -> mlua::Result<bool> {
-    if args.is_empty() {
+fn may_call(stack: &mut Stack<'_>) -> mlua::Result<()> {
+    if stack.arguments() == 0 {
         return Err(error("ERR Please specify at least one argument for this redis.acl_check_cmd() call"));
     }
     let mut command = Command::default();
-    command.encode(args).map_err(error)?;
-    HOST.with(|host| host.may_call(command.args()))
-        .ok_or_else(|| error("ERR Invalid command passed to redis.acl_check_cmd()"))
+    command.encode(stack).map_err(error)?;
+    let may = HOST.with(|host| host.may_call(command.args()));
+    stack.push(Slot::Boolean(may.ok_or_else(|| error("ERR Invalid command passed to redis.acl_check_cmd()"))?));
+    Ok(())
 }

@@ -136,34 +136,24 @@ local function library()
     end
 end
 
-local failed = native.failed
-
 -- What was compiled, by number. Rust keeps none of it, since it can refer to some 8,000 values of Lua at once only.
 local scripts, functions = {}, {}
 
 -- Runs a script with its keys and arguments.
 local function run(number, keys, arguments)
     globals.KEYS, globals.ARGV = keys, arguments
-    return xpcall(scripts[number], failed)
+    return scripts[number]()
 end
 
 -- Calls a function of a library.
 local function call(number, keys, arguments)
-    local f = functions[number]
-    return xpcall(function()
-        return f(keys, arguments)
-    end, failed)
-end
-
--- Runs the code of a library, which registers its functions.
-local function load(f)
-    return xpcall(f, failed)
+    return functions[number](keys, arguments)
 end
 
 return globals._G, {
     run = run,
     call = call,
-    load = load,
+    failed = native.failed,
     library = library,
     scripts = scripts,
     functions = functions,

@@ -2,16 +2,15 @@
 
 use crate::failure::{self, Failure};
 use crate::host::{HOST, Host};
-use crate::names::Names;
 use crate::redis::Command;
 use crate::registration::Registered;
+use crate::stack::{self, Slot, Stack};
 use crate::{encode, library, natives, redis};
-use bstr::BStr;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use mlua::chunk::ChunkMode;
-use mlua::{Either, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
+use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// How many instructions run between two looks at whether the script is to be stopped: some ten microseconds.
@@ -22,19 +21,12 @@ const COMPILED_MAX: usize = 2_000;
 /// The same for libraries, which are more and larger, but few.
 const LIBRARIES_MAX: usize = 1_000;
 
-/// Bytes that mlua puts on Lua's stack at once if they are text.
-fn text(bytes: &[u8]) -> Either<&str, &BStr> {
-    std::str::from_utf8(bytes).map_or_else(|_| Either::Right(BStr::new(bytes)), Either::Left)
-}
-
 /// So much garbage may stay behind after a script, beside as much as is in use.
 const GARBAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What the functions of a script share.
+#[derive(Default)]
 pub(crate) struct Shared {
-    pub names: Names,
-    /// Most memory of the interpreter.
-    bytes_max: Cell<usize>,
     /// In which version the script wants the replies of its commands, as `redis.setresp` says.
     pub version: Cell<ProtocolVersion>,
     /// State of the random numbers.
@@ -49,47 +41,28 @@ pub(crate) struct Shared {
     pub registered: RefCell<Vec<(Registered, Function)>>,
 }
 
-impl Shared {
-    fn new(names: Names) -> Self {
-        Self {
-            names,
-            bytes_max: Cell::default(),
-            version: Cell::default(),
-            random: Cell::default(),
-            stopped: Cell::default(),
-            failure: RefCell::default(),
-            command: Cell::default(),
-            registered: RefCell::default(),
-        }
-    }
-
-    /// Limits the memory of what Lua does from now on, or ends the limit. While there is one, every call of this crate into Lua costs
-    /// several times as much, since it may fail.
-    pub fn limit(&self, lua: &Lua, limited: bool) {
-        // It only fails in an interpreter that somebody else has made.
-        let _ = lua.set_memory_limit(if limited { self.bytes_max.get() } else { 0 });
-    }
-}
-
 /// A Lua interpreter. It holds no state between scripts, except what it has compiled.
 pub struct Vm {
     lua: Lua,
     shared: Rc<Shared>,
     environment: Table,
     json: Option<library::cjson::Shared>,
+    /// Most memory of the interpreter.
+    bytes_max: Cell<usize>,
+    /// Notes an error that ends a script, and where it is raised.
+    failed: Function,
     run: Function,
     /// The compiled scripts, in a table of Lua's: mlua can hold some 8,000 values at once only, scripts' own included.
     scripts: Table,
-    compiled: HashSet<u64>,
+    compiled: BTreeSet<u64>,
     /// What was in use when garbage was last looked for after a script.
     live_bytes: Cell<usize>,
     call: Function,
-    load: Function,
     new_library: Function,
     /// The functions of libraries, likewise.
     functions: Table,
     /// For each library its functions, by name, with their numbers in the table.
-    libraries: HashMap<u64, HashMap<String, u64>>,
+    libraries: BTreeMap<u64, BTreeMap<String, u64>>,
     functions_added: u64,
 }
 
@@ -101,7 +74,7 @@ impl Vm {
     pub fn new(version: (u8, u8, u8)) -> mlua::Result<Self> {
         let libraries = StdLib::MATH | StdLib::STRING | StdLib::TABLE | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
-        let shared = Rc::new(Shared::new(Names::new(&lua)?));
+        let shared = Rc::<Shared>::default();
         let own = lua.create_table()?;
         own.set("redis", redis::table(&lua, &shared, version)?)?;
         own.set("cjson", library::cjson::table(&lua)?)?;
@@ -126,22 +99,23 @@ impl Vm {
             lua,
             shared,
             environment: visible,
+            bytes_max: Cell::default(),
+            failed: entries.get("failed")?,
             run: entries.get("run")?,
             scripts: entries.get("scripts")?,
-            compiled: HashSet::new(),
+            compiled: BTreeSet::new(),
             live_bytes: Cell::default(),
             call: entries.get("call")?,
-            load: entries.get("load")?,
             new_library: entries.get("library")?,
             functions: entries.get("functions")?,
-            libraries: HashMap::new(),
+            libraries: BTreeMap::new(),
             functions_added: 0,
         })
     }
 
     /// Limits the memory that scripts may take from now on; 0 ends the limit.
     pub fn limit_bytes(&self, bytes_max: usize) {
-        self.shared.bytes_max.set(bytes_max);
+        self.bytes_max.set(bytes_max);
     }
 
     /// Whether a script is compiled.
@@ -181,27 +155,27 @@ impl Vm {
         if !self.has(number) {
             return Err(Failure::default());
         }
-        self.shared.version.set(ProtocolVersion::Resp2);
-        self.shared.random.set(natives::seeded(seed));
-        let parameters = self.strings(keys).and_then(|keys| Ok((number, keys, self.strings(arguments)?)));
-        let result = parameters.and_then(|parameters| self.limited(host, || self.run.call(parameters)));
-        self.finish(result, out)
+        self.start(&self.run, number, (keys, arguments), seed, host, out)
     }
 
-    fn finish(&self, result: mlua::Result<(bool, Value)>, out: &mut ReplyBuffer) -> Result<(), Failure> {
-        if let Some(json) = &self.json {
-            json.reset();
-        }
-        match result {
-            Ok((true, value)) => {
-                encode::value(&value, &self.shared.names, self.shared.version.get(), out);
-                Ok(())
-            }
-            Ok((false, value)) => {
-                Err(self.shared.failure.take().unwrap_or_else(|| Failure { text: failure::line(&value), place: None }))
-            }
-            Err(error) => Err(Failure { text: failure::line(&Value::Error(Box::new(error))), place: None }),
-        }
+    /// Has `entry` run the script or function of this number.
+    fn start<'a>(
+        &self,
+        entry: &Function,
+        number: u64,
+        (keys, arguments): (impl ExactSizeIterator<Item = &'a [u8]>, impl ExactSizeIterator<Item = &'a [u8]>),
+        seed: u64,
+        host: &mut dyn Host,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Failure> {
+        self.shared.version.set(ProtocolVersion::Resp2);
+        self.shared.random.set(natives::seeded(seed));
+        let parameters = |stack: &mut Stack<'_>| {
+            stack.push(Slot::Number(number as f64));
+            push_strings(stack, keys)?;
+            push_strings(stack, arguments)
+        };
+        self.limited(entry, parameters, host, |stack, at| encode::value(stack, at, self.shared.version.get(), out))
     }
 
     fn chunk(&self, name: &str, code: &[u8], environment: Table) -> Result<Function, Vec<u8>> {
@@ -224,9 +198,9 @@ impl Vm {
             .chunk("@user_function", code, environment)
             .map_err(|text| [b"ERR Error compiling function: ", &text[..]].concat())?;
         self.shared.registered.take();
-        let result = self.limited(host, || self.load.call(function));
+        let result = self.limited(&function, |_| Ok(()), host, |_, _| {});
         let registered = self.shared.registered.take();
-        if let Err(failure) = self.finish(result, &mut ReplyBuffer::default()) {
+        if let Err(failure) = result {
             return Err([b"ERR Error registering functions: ", &failure.text[..]].concat());
         }
         loaded.call::<()>(()).map_err(failed)?;
@@ -237,7 +211,7 @@ impl Vm {
             self.libraries.clear();
             self.functions.clear().map_err(failed)?;
         }
-        let (mut numbers, mut described) = (HashMap::new(), Vec::with_capacity(registered.len()));
+        let (mut numbers, mut described) = (BTreeMap::new(), Vec::with_capacity(registered.len()));
         for (own, function) in registered {
             self.functions_added += 1;
             self.functions.raw_set(self.functions_added, function).map_err(failed)?;
@@ -267,19 +241,26 @@ impl Vm {
     ) -> Result<(), Failure> {
         let function = self.libraries.get(&library).and_then(|library| library.get(name));
         let Some(function) = function.copied() else { return Err(Failure::default()) };
-        self.shared.version.set(ProtocolVersion::Resp2);
-        self.shared.random.set(natives::seeded(seed));
-        let parameters = self.strings(keys).and_then(|keys| Ok((function, keys, self.strings(arguments)?)));
-        let result = parameters.and_then(|parameters| self.limited(host, || self.call.call(parameters)));
-        self.finish(result, out)
+        self.start(&self.call, function, (keys, arguments), seed, host, out)
     }
 
-    /// Runs Lua code with limited memory.
-    fn limited<R>(&self, host: &mut dyn Host, run: impl FnOnce() -> R) -> R {
+    /// Runs Lua code with limited memory: see [`stack::call`].
+    fn limited(
+        &self,
+        function: &Function,
+        push: impl FnOnce(&mut Stack<'_>) -> mlua::Result<()>,
+        host: &mut dyn Host,
+        read: impl FnOnce(&mut Stack<'_>, usize),
+    ) -> Result<(), Failure> {
         self.shared.stopped.set(None);
-        self.shared.limit(&self.lua, true);
-        let result = HOST.set(host, run);
-        self.shared.limit(&self.lua, false);
+        let result =
+            HOST.set(host, || stack::call(&self.lua, (function, &self.failed, self.bytes_max.get()), push, read));
+        if let Some(json) = &self.json {
+            json.reset();
+        }
+        let result = result.map_err(|value| {
+            self.shared.failure.take().unwrap_or_else(|| Failure { text: failure::line(&value), place: None })
+        });
         if self.lua.used_memory() > 2 * self.live_bytes.get() + GARBAGE_BYTES_MAX {
             // Lua looks for garbage only while a script runs. Until the next one, this would count as used memory, and Lua 5.1 fails
             // rather than look for garbage when there is none left.
@@ -289,12 +270,17 @@ impl Vm {
         result
     }
 
-    fn strings<'a>(&self, strings: impl ExactSizeIterator<Item = &'a [u8]>) -> mlua::Result<Table> {
-        self.lua.create_sequence_from(strings.map(text))
-    }
-
     /// Memory that it takes.
     pub fn bytes(&self) -> usize {
         self.lua.used_memory()
     }
+}
+
+/// Adds an array of strings.
+fn push_strings<'a>(stack: &mut Stack<'_>, strings: impl ExactSizeIterator<Item = &'a [u8]>) -> mlua::Result<()> {
+    stack.push_table(strings.len(), 0);
+    (1..).zip(strings).try_for_each(|(number, text)| {
+        stack.push(Slot::Text(text));
+        stack.set_element(number)
+    })
 }

@@ -1,6 +1,7 @@
 //! The arguments of a call, checked and converted as Lua's own libraries do it.
 
 use super::fault::Fault;
+use crate::stack::{Slot, Stack};
 use mlua::{Lua, LuaString, MultiValue, Value};
 
 /// What a script passes to a function. Arguments are counted from 1, as in messages.
@@ -46,12 +47,39 @@ impl Arguments {
     }
 
     fn expected(&self, wanted: &str, index: usize) -> Fault {
-        Fault::argument(index, format!("{wanted} expected, got {}", self.get(index).map_or("no value", type_name)))
+        expected(wanted, index, self.get(index).map(type_name))
+    }
+}
+
+fn expected(wanted: &str, index: usize, found: Option<&str>) -> Fault {
+    Fault::argument(index, format!("{wanted} expected, got {}", found.unwrap_or("no value")))
+}
+
+/// The same for arguments that are on the stack.
+impl<'l> Stack<'l> {
+    fn argument(&self, index: usize) -> Option<Slot<'_>> {
+        (index <= self.arguments()).then(|| self.get(index - 1))
+    }
+
+    /// A string, or a number as text.
+    pub(super) fn string(&mut self, index: usize) -> Result<&'l [u8], Fault> {
+        self.text_argument(index - 1)
+            .ok_or_else(|| expected("string", index, self.argument(index).map(Slot::type_name)))
+    }
+
+    /// A number, or a string that reads like one. If there is a `default`, it may be missing or nil.
+    pub(super) fn integer(&self, index: usize, default: Option<i64>) -> Result<i64, Fault> {
+        let (number, found) = (self.number_argument(index - 1), self.argument(index));
+        let default = default.filter(|_| matches!(found, None | Some(Slot::Nil)));
+        number
+            .map(super::number::truncate)
+            .or(default)
+            .ok_or_else(|| expected("number", index, found.map(Slot::type_name)))
     }
 }
 
 /// What Lua calls the type of a value; mlua tells more types apart.
-pub(super) fn type_name(value: &Value) -> &'static str {
+fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",
         Value::LightUserData(_) | Value::Error(_) => "userdata",

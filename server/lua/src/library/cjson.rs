@@ -4,8 +4,8 @@ mod decode;
 mod encode;
 mod settings;
 
-use super::arguments::Arguments;
-use super::{Fault, function};
+use super::{Fault, function, stack_function};
+use crate::stack::{Slot, Stack};
 use mlua::{Lua, Table, Value};
 use settings::{Settings, State};
 use std::rc::Rc;
@@ -31,7 +31,7 @@ impl Shared {
 /// # Errors
 /// If Lua has no memory.
 pub fn table(lua: &Lua) -> mlua::Result<Table> {
-    let state = Rc::new(State::new(lua.globals().raw_get("next")?));
+    let state = Rc::new(State::new());
     let table = instance(lua, &state)?;
     lua.set_app_data(Shared(state));
     Ok(table)
@@ -43,34 +43,30 @@ fn instance(lua: &Lua, state: &Rc<State>) -> mlua::Result<Table> {
     table.raw_set("_NAME", "cjson")?;
     table.raw_set("_VERSION", "2.1.0")?;
     table.raw_set("null", Value::NULL)?;
-    let next = state.next.clone();
-    table.raw_set("new", function(lua, move |lua, _| Ok(instance(lua, &Rc::new(State::new(next.clone())))?))?)?;
+    table.raw_set("new", function(lua, |lua, _| Ok(instance(lua, &Rc::new(State::new()))?))?)?;
     let shared = state.clone();
-    let encode = function(lua, move |lua, arguments| {
-        let value = only(&arguments)?;
+    let encode = stack_function(lua, move |stack| {
+        check_count(stack)?;
         let mut buffer = shared.buffer.take();
-        let written = encode::write(value, &shared, &mut buffer);
-        let text = written.and_then(|()| Ok(lua.create_string(&buffer)?));
+        let written = encode::write(stack, 0, &shared.settings.get(), &mut buffer);
+        let pushed = written.map(|()| stack.push(Slot::Text(&buffer)));
         shared.keep(buffer);
-        text
+        pushed
     })?;
     table.raw_set("encode", encode)?;
     let shared = state.clone();
-    let decode = function(lua, move |lua, arguments| {
-        // A second handle for the text would cost as much as reading a short one.
-        if let Value::String(text) = only(&arguments)? {
-            return decode::read(lua, &text.as_bytes(), &shared.settings.get());
-        }
-        decode::read(lua, &arguments.string(lua, 1)?.as_bytes(), &shared.settings.get())
+    let decode = stack_function(lua, move |stack| {
+        check_count(stack)?;
+        let text = stack.string(1)?;
+        decode::read(stack, text, &shared.settings.get())
     })?;
     table.raw_set("decode", decode)?;
     settings::add_functions(lua, &table, state)?;
     Ok(table)
 }
 
-fn only(arguments: &Arguments) -> Result<&Value, Fault> {
-    let one = arguments.get(1).filter(|_| arguments.count() == 1);
-    one.ok_or_else(|| Fault::argument(1, "expected 1 argument"))
+fn check_count(stack: &Stack<'_>) -> Result<(), Fault> {
+    if stack.arguments() == 1 { Ok(()) } else { Err(Fault::argument(1, "expected 1 argument")) }
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 mod pack;
 mod unpack;
 
-use super::arguments::Arguments;
-use super::{Fault, function};
-use mlua::{IntoLua, Lua, MultiValue, Table, Value};
+use super::{Fault, item, stack_function};
+use crate::stack::{Slot, Stack};
+use mlua::{Lua, Table};
 use unpack::Reader;
 
 /// The library's table.
@@ -16,30 +16,24 @@ pub fn table(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     table.raw_set("_NAME", "cmsgpack")?;
     table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")?;
-    let pack = function(lua, |lua, arguments| {
-        if arguments.count() == 0 {
+    let pack = stack_function(lua, |stack| {
+        if stack.arguments() == 0 {
             return Err(Fault::argument(0, "MessagePack pack needs input."));
         }
-        if arguments.count() > ARGUMENTS_MAX {
+        if stack.arguments() > ARGUMENTS_MAX {
             return Err(Fault::argument(0, "Too many arguments for MessagePack pack."));
         }
         let mut out = Vec::with_capacity(256);
-        arguments.0.iter().try_for_each(|value| pack::write(value, &mut out))?;
-        Ok(lua.create_string(&out)?)
+        stack.reserve(pack::ROOM)?;
+        (0..stack.arguments()).for_each(|at| pack::write(stack, at, 0, &mut out));
+        stack.push(Slot::Text(&out));
+        Ok(())
     })?;
     table.raw_set("pack", pack)?;
-    table.raw_set("unpack", function(lua, |lua, arguments| unpack(lua, &arguments, 0, 0))?)?;
-    let unpack_one = function(lua, |lua, arguments| {
-        let offset = if arguments.is_none(2) { 0 } else { arguments.integer(lua, 2)? };
-        unpack(lua, &arguments, 1, offset)
-    })?;
-    table.raw_set("unpack_one", unpack_one)?;
-    let unpack_limit = function(lua, |lua, arguments| {
-        let limit = arguments.integer(lua, 2)?;
-        let offset = if arguments.is_none(3) { 0 } else { arguments.integer(lua, 3)? };
-        unpack(lua, &arguments, limit, offset)
-    })?;
-    table.raw_set("unpack_limit", unpack_limit)?;
+    table.raw_set("unpack", stack_function(lua, |stack| unpack(stack, 0, 0))?)?;
+    table.raw_set("unpack_one", stack_function(lua, |stack| unpack(stack, 1, stack.integer(2, Some(0))?))?)?;
+    let unpack_limit = |stack: &mut Stack<'_>| unpack(stack, stack.integer(2, None)?, stack.integer(3, Some(0))?);
+    table.raw_set("unpack_limit", stack_function(lua, unpack_limit)?)?;
     Ok(table)
 }
 
@@ -53,9 +47,8 @@ const MANY: &str = "stack overflow (too many return values at once; use unpack_o
 
 /// Reads up to `limit` values, and puts before them where the next one begins, or -1 at the end. Without a limit and an
 /// offset it reads all, and returns only them.
-fn unpack(lua: &Lua, arguments: &Arguments, limit: i64, offset: i64) -> Result<MultiValue, Fault> {
-    let input = arguments.string(lua, 1)?;
-    let input = input.as_bytes();
+fn unpack(stack: &mut Stack<'_>, limit: i64, offset: i64) -> Result<(), Fault> {
+    let input = stack.string(1)?;
     let length = input.len();
     // The messages have the lower half of the numbers.
     let shown = offset as i32;
@@ -67,23 +60,23 @@ fn unpack(lua: &Lua, arguments: &Arguments, limit: i64, offset: i64) -> Result<M
         return Err(Fault::text(format!("Start offset {shown} greater than input length {length}.")));
     }
     let is_whole = limit == 0 && offset == 0;
-    let mut reader = Reader::new(lua, &input, start);
-    let mut values = MultiValue::with_capacity(2);
+    let mut reader = Reader::new(input, start);
     if !is_whole {
-        values.push_back(Value::Nil);
+        stack.push(Slot::Nil);
     }
     let mut count = 0;
     while !reader.is_at_end() && (is_whole || count < limit) {
-        if count >= VALUES_MAX {
+        if count >= VALUES_MAX || stack.reserve(2).is_err() {
             return Err(Fault::text(MANY));
         }
-        values.push_back(reader.value()?.into_lua(lua)?);
+        item::read(stack, &mut reader)?;
         count += 1;
     }
-    if let Some(next) = values.front_mut().filter(|_| !is_whole) {
-        *next = if reader.is_at_end() { Value::Integer(-1) } else { Value::Integer(reader.at() as i64) };
+    if !is_whole {
+        stack.push(Slot::Number(if reader.is_at_end() { -1.0 } else { reader.at() as f64 }));
+        stack.replace(stack.arguments());
     }
-    Ok(values)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -48,21 +48,10 @@ impl Fault {
     }
 }
 
-/// Faults pass through closures that mlua calls as its own errors.
-impl From<Fault> for mlua::Error {
-    #[cold]
-    fn from(fault: Fault) -> Self {
-        match *fault.0 {
-            Reason::Lua(error) => error,
-            reason => Self::external(Fault(Box::new(reason))),
-        }
-    }
-}
-
 impl From<mlua::Error> for Fault {
     #[cold]
     fn from(error: mlua::Error) -> Self {
-        error.downcast_ref::<Self>().cloned().unwrap_or_else(|| Self(Box::new(Reason::Lua(error))))
+        Self(Box::new(Reason::Lua(error)))
     }
 }
 

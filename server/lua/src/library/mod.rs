@@ -10,12 +10,12 @@ pub mod structs;
 
 mod arguments;
 mod fault;
-pub(crate) mod item;
+mod item;
 mod number;
-mod pairs;
 #[cfg(test)]
 mod testing;
 
+use crate::stack::{self, Stack};
 use arguments::Arguments;
 use fault::Fault;
 use mlua::{Function, IntoLuaMulti, Lua};
@@ -33,4 +33,9 @@ fn function<R: IntoLuaMulti>(
         lua.set_memory_limit(limit)?;
         result
     })
+}
+
+/// Makes a function of a library that reads or makes whole tables, and so works on the stack.
+fn stack_function(lua: &Lua, body: impl Fn(&mut Stack<'_>) -> Result<(), Fault> + 'static) -> mlua::Result<Function> {
+    stack::function(lua, body, Fault::raise)
 }

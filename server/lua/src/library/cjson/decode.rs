@@ -2,21 +2,20 @@
 
 use super::settings::Settings;
 use crate::library::fault::Fault;
-use crate::library::item::{self, Item, Source, Start};
+use crate::library::item::{self, Source};
 use crate::library::number;
-use mlua::{Either, IntoLua, Lua, Value};
+use crate::stack::{Slot, Stack};
+use std::borrow::Cow;
 
-/// The deepest nesting that a script can allow. Lua holds no more open tables.
-const DEPTH_MAX: usize = 7900;
-
-pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, Fault> {
+/// Pushes the value that a text stands for.
+pub(super) fn read(stack: &mut Stack<'_>, text: &[u8], settings: &Settings) -> Result<(), Fault> {
     if text.len() > 1 && (text[0] == 0 || text[1] == 0) {
         return Err(Fault::text("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut reader = Reader { lua, text, at: 0, settings, depth: 0 };
-    let value = item::read(lua, &mut reader)?.into_lua(lua)?;
+    let mut reader = Reader { text, at: 0, settings, depth: 0 };
+    item::read(stack, &mut reader)?;
     match reader.next_byte() {
-        END => Ok(value),
+        END => Ok(()),
         _ => Err(reader.unexpected("the end")),
     }
 }
@@ -25,7 +24,6 @@ pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value,
 const END: u8 = 0;
 
 struct Reader<'a> {
-    lua: &'a Lua,
     text: &'a [u8],
     at: usize,
     settings: &'a Settings,
@@ -35,21 +33,31 @@ struct Reader<'a> {
 /// Whether no item of an array or object has been read.
 struct IsFirst(bool);
 
-impl<'a> Source<'a> for Reader<'a> {
+impl Source for Reader<'_> {
     type Nest = IsFirst;
 
     #[inline]
-    fn start(&mut self) -> Result<Start<'a, IsFirst>, Fault> {
-        let value = match self.next_byte() {
-            b'"' => {
-                let text = self.string().map_err(|bad| bad.instead_of("value"))?;
-                return Ok(Start::Item(text.into_item(self.lua)?));
+    fn start(&mut self, stack: &mut Stack<'_>) -> Result<Option<(bool, IsFirst)>, Fault> {
+        match self.next_byte() {
+            b'"' => stack.push(Slot::Text(&self.string().map_err(|bad| bad.instead_of("value"))?)),
+            first @ (b'{' | b'[') => {
+                (self.depth, self.at) = (self.depth + 1, self.at + 1);
+                if self.depth > self.settings.decode_depth_max as usize {
+                    return Err(self.too_deep(first == b'{'));
+                }
+                stack.push(Slot::Table);
+                return Ok(Some((first == b'{', IsFirst(true))));
             }
-            b'{' => return self.enter(true),
-            b'[' => return self.enter(false),
-            _ => self.scalar().map_err(|bad| bad.instead_of("value"))?,
-        };
-        value.map(|value| Start::Item(Either::Right(value))).ok_or_else(|| self.unexpected("value"))
+            _ => {
+                let value = self.scalar().map_err(|bad| bad.instead_of("value"))?;
+                stack.push(value.ok_or_else(|| self.unexpected("value"))?);
+            }
+        }
+        Ok(None)
+    }
+
+    fn too_deep(&self, _: bool) -> Fault {
+        Fault::text(format!("Found too many nested data structures ({}) at character {}", self.depth, self.at))
     }
 
     #[inline]
@@ -68,12 +76,12 @@ impl<'a> Source<'a> for Reader<'a> {
     }
 
     #[inline]
-    fn next_key(&mut self, first: &mut IsFirst) -> Result<Option<Item<'a>>, Fault> {
+    fn next_key(&mut self, first: &mut IsFirst, stack: &mut Stack<'_>) -> Result<bool, Fault> {
         let is_first = std::mem::take(&mut first.0);
         match self.next_byte() {
             b'}' => {
                 self.leave();
-                return Ok(None);
+                return Ok(false);
             }
             _ if is_first => {}
             b',' => {
@@ -90,7 +98,8 @@ impl<'a> Source<'a> for Reader<'a> {
             return Err(self.unexpected("colon"));
         }
         self.at += 1;
-        Ok(Some(key.into_item(self.lua)?))
+        stack.push(Slot::Text(&key));
+        Ok(true)
     }
 }
 
@@ -111,17 +120,17 @@ impl<'a> Reader<'a> {
     }
 
     /// A number, true, false or null, if one is next.
-    fn scalar(&mut self) -> Result<Option<Value>, BadToken> {
+    fn scalar(&mut self) -> Result<Option<Slot<'static>>, BadToken> {
         let rest = &self.text[self.at.min(self.text.len())..];
         let (value, length) = match rest {
-            [b't', b'r', b'u', b'e', ..] => (Value::Boolean(true), 4),
-            [b'f', b'a', b'l', b's', b'e', ..] => (Value::Boolean(false), 5),
-            [b'n', b'u', b'l', b'l', ..] => (Value::NULL, 4),
+            [b't', b'r', b'u', b'e', ..] => (Slot::Boolean(true), 4),
+            [b'f', b'a', b'l', b's', b'e', ..] => (Slot::Boolean(false), 5),
+            [b'n', b'u', b'l', b'l', ..] => (Slot::Null, 4),
             [b'0'..=b'9' | b'-', ..] => return self.number(rest).map(Some),
             _ if !self.settings.decode_invalid_numbers => return Ok(None),
             [b'+', ..] => return self.number(rest).map(Some),
             [b'i' | b'I' | b'n' | b'N', ..] => match number::read(rest) {
-                Some((number, length)) => (Value::Number(number), length),
+                Some((number, length)) => (Slot::Number(number), length),
                 None => return Ok(None),
             },
             _ => return Ok(None),
@@ -130,7 +139,7 @@ impl<'a> Reader<'a> {
         Ok(Some(value))
     }
 
-    fn number(&mut self, text: &[u8]) -> Result<Value, BadToken> {
+    fn number(&mut self, text: &[u8]) -> Result<Slot<'static>, BadToken> {
         const BAD: &str = "invalid number";
         // Nearly all numbers are short integers.
         let (mut value, mut length) = (0, 0);
@@ -145,7 +154,7 @@ impl<'a> Reader<'a> {
             (1..=15).contains(&length) && !matches!(text.get(length), Some(b'.' | b'e' | b'E' | b'x' | b'X'));
         if is_plain && (text[0] != b'0' || length == 1) {
             self.at += length;
-            return Ok(Value::Integer(value));
+            return Ok(Slot::Number(value as f64));
         }
         if !self.settings.decode_invalid_numbers {
             let unsigned = text.strip_prefix(b"-").unwrap_or(text);
@@ -155,18 +164,7 @@ impl<'a> Reader<'a> {
         }
         let (number, length) = number::read(text).ok_or(BadToken(BAD, self.at))?;
         self.at += length;
-        Ok(Value::Number(number))
-    }
-
-    /// Enters an array or object.
-    fn enter(&mut self, is_map: bool) -> Result<Start<'a, IsFirst>, Fault> {
-        self.depth += 1;
-        self.at += 1;
-        if self.depth > DEPTH_MAX.min(self.settings.decode_depth_max as usize) {
-            let (depth, at) = (self.depth, self.at);
-            return Err(Fault::text(format!("Found too many nested data structures ({depth}) at character {at}")));
-        }
-        Ok(Start::Table { is_map, nest: IsFirst(true) })
+        Ok(Slot::Number(number))
     }
 
     fn leave(&mut self) {
@@ -175,13 +173,13 @@ impl<'a> Reader<'a> {
     }
 
     /// The string that begins here.
-    fn string(&mut self) -> Result<Text<'a>, BadToken> {
+    fn string(&mut self) -> Result<Cow<'a, [u8]>, BadToken> {
         self.at += 1;
         let start = self.at;
         self.skip_plain();
         if self.byte() == b'"' {
             self.at += 1;
-            return Ok(Text::Plain(&self.text[start..self.at - 1]));
+            return Ok(Cow::Borrowed(&self.text[start..self.at - 1]));
         }
         let mut text = self.text[start..self.at].to_vec();
         loop {
@@ -195,7 +193,7 @@ impl<'a> Reader<'a> {
             text.extend_from_slice(&self.text[from..self.at]);
         }
         self.at += 1;
-        Ok(Text::Changed(text))
+        Ok(Cow::Owned(text))
     }
 
     fn skip_plain(&mut self) {
@@ -239,8 +237,8 @@ impl<'a> Reader<'a> {
             b'"' => self.string().map(|_| "T_STRING"),
             _ => self.scalar().map(|value| match value {
                 None => "invalid token",
-                Some(Value::Boolean(_)) => "T_BOOLEAN",
-                Some(Value::LightUserData(_)) => "T_NULL",
+                Some(Slot::Boolean(_)) => "T_BOOLEAN",
+                Some(Slot::Null) => "T_NULL",
                 Some(_) => "T_NUMBER",
             }),
         };
@@ -252,22 +250,6 @@ impl BadToken {
     fn instead_of(self, wanted: &str) -> Fault {
         let Self(found, at) = self;
         Fault::text(format!("Expected {wanted} but found {found} at character {}", at + 1))
-    }
-}
-
-enum Text<'a> {
-    /// As it is written.
-    Plain(&'a [u8]),
-    /// With its escapes replaced.
-    Changed(Vec<u8>),
-}
-
-impl<'a> Text<'a> {
-    fn into_item(self, lua: &Lua) -> Result<Item<'a>, Fault> {
-        Ok(match self {
-            Self::Plain(bytes) => item::string(lua, bytes)?,
-            Self::Changed(bytes) => Either::Right(Value::String(lua.create_string(bytes)?)),
-        })
     }
 }
 

@@ -1,243 +1,150 @@
 //! Writing JSON.
 
-use super::settings::{InvalidNumbers, Settings, State};
-use crate::library::arguments::type_name;
+use super::settings::{InvalidNumbers, Settings};
 use crate::library::fault::Fault;
 use crate::library::number::write_general;
-use crate::library::pairs::{self, Key};
-use mlua::{Function, Table, Value};
-
-/// Deeper tables are written without recursion, which is slower, but does not need more of the stack.
-const RECURSION_MAX: usize = 32;
-
-/// The deepest nesting that a script can allow. Lua holds no more open tables.
-const DEPTH_MAX: usize = 3900;
+use crate::stack::{Slot, Stack, Walk};
+use smallvec::SmallVec;
 
 /// The longest hole that is filled with null, whatever a script allows: more would only take memory.
 const HOLE_MAX: usize = 1 << 24;
 
-pub(super) fn write(value: &Value, state: &State, out: &mut Vec<u8>) -> Result<(), Fault> {
-    Writer { next: &state.next, settings: &state.settings.get(), out }.value(value, 0)
+/// Writes the value at a position. However deep it is, this does not call itself.
+pub(super) fn write(stack: &mut Stack<'_>, at: usize, settings: &Settings, out: &mut Vec<u8>) -> Result<(), Fault> {
+    let (mut writer, mut open) = (Writer { settings, out }, SmallVec::<[Open; 8]>::new());
+    let mut next = Some(at);
+    loop {
+        match next.map(|at| (at, stack.get(at))) {
+            Some((table, Slot::Table)) => open.push(writer.open(stack, table, open.len() + 1)?),
+            Some((_, value)) => writer.scalar(value)?,
+            None => open.pop().into_iter().for_each(|innermost| writer.close(stack, innermost)),
+        }
+        let Some(innermost) = open.last_mut() else { return Ok(()) };
+        next = writer.advance(stack, innermost)?;
+    }
 }
 
 struct Writer<'a> {
-    next: &'a Function,
     settings: &'a Settings,
     out: &'a mut Vec<u8>,
 }
 
 /// What a table is written as.
 enum Shape {
-    Object,
-    Array(usize),
+    Object(Walk),
+    /// The position of the table, and the length.
+    Array(usize, usize),
 }
 
 /// A table of which a part is written.
 struct Open {
-    table: Table,
     shape: Shape,
-    /// How many values are written.
-    index: usize,
-    /// The key of the last one.
-    key: Value,
+    /// How many values are begun.
+    count: usize,
 }
 
 impl Writer<'_> {
-    fn value(&mut self, value: &Value, depth: usize) -> Result<(), Fault> {
+    fn scalar(&mut self, value: Slot<'_>) -> Result<(), Fault> {
         match value {
-            Value::String(text) => self.string(&text.as_bytes()),
-            Value::Integer(number) => self.integer(*number),
-            Value::Number(number) => self.number(*number)?,
-            Value::Boolean(true) => self.out.extend_from_slice(b"true"),
-            Value::Boolean(false) => self.out.extend_from_slice(b"false"),
-            Value::Table(table) => self.table(table, depth + 1)?,
-            Value::Nil => self.out.extend_from_slice(b"null"),
-            Value::LightUserData(data) if data.0.is_null() => self.out.extend_from_slice(b"null"),
-            other => return Err(Fault::text(format!("Cannot serialise {}: type not supported", type_name(other)))),
+            Slot::Text(text) => self.string(text),
+            Slot::Number(number) => self.number(number)?,
+            Slot::Boolean(true) => self.out.extend_from_slice(b"true"),
+            Slot::Boolean(false) => self.out.extend_from_slice(b"false"),
+            Slot::Nil | Slot::Null => self.out.extend_from_slice(b"null"),
+            other => return Err(Fault::text(format!("Cannot serialise {}: type not supported", other.type_name()))),
         }
         Ok(())
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> Result<(), Fault> {
-        self.check_depth(depth)?;
-        if depth > RECURSION_MAX {
-            return self.deep_table(table, depth);
-        }
-        let is_written = if table.raw_len() == 0 { self.object(table, depth, true)? } else { self.list(table)? };
-        if is_written {
-            return Ok(());
-        }
-        match self.shape(table)? {
-            Shape::Array(length) => self.array(table, length, depth)?,
-            Shape::Object => drop(self.object(table, depth, false)?),
-        }
-        Ok(())
-    }
-
-    fn check_depth(&self, depth: usize) -> Result<(), Fault> {
-        if depth > DEPTH_MAX.min(self.settings.encode_depth_max as usize) {
+    fn open(&mut self, stack: &mut Stack<'_>, table: usize, depth: usize) -> Result<Open, Fault> {
+        if depth > self.settings.encode_depth_max as usize || stack.reserve(2).is_err() {
             return Err(Fault::text(format!("Cannot serialise, excessive nesting ({depth})")));
         }
-        Ok(())
-    }
-
-    fn deep_table(&mut self, table: &Table, depth: usize) -> Result<(), Fault> {
-        let mut open = vec![self.open(table.clone())?];
-        while let Some(innermost) = open.last_mut() {
-            match self.advance(innermost)? {
-                Some(Value::Table(table)) => {
-                    self.check_depth(depth + open.len())?;
-                    open.push(self.open(table)?);
-                }
-                Some(value) => self.value(&value, 0)?,
-                None => {
-                    self.out.push(if matches!(innermost.shape, Shape::Object) { b'}' } else { b']' });
-                    open.pop();
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn open(&mut self, table: Table) -> Result<Open, Fault> {
-        let shape = self.shape(&table)?;
-        self.out.push(if matches!(shape, Shape::Object) { b'{' } else { b'[' });
-        Ok(Open { table, shape, index: 0, key: Value::Nil })
-    }
-
-    /// Goes to the next value of a table, and writes what stands before it.
-    fn advance(&mut self, open: &mut Open) -> Result<Option<Value>, Fault> {
-        let (key, value) = match open.shape {
-            Shape::Array(length) if open.index == length => return Ok(None),
-            Shape::Array(_) => (Value::Nil, open.table.raw_get(open.index + 1)?),
-            Shape::Object => self.next.call((&open.table, &open.key))?,
+        let (first, shape) = match self.array_length(stack, table)? {
+            Some(length) => (b'[', Shape::Array(table, length)),
+            None => (b'{', Shape::Object(stack.begin_walk(table))),
         };
-        let is_object = matches!(open.shape, Shape::Object);
-        if is_object && key.is_nil() {
+        self.out.push(first);
+        Ok(Open { shape, count: 0 })
+    }
+
+    fn close(&mut self, stack: &mut Stack<'_>, open: Open) {
+        self.out.push(if matches!(open.shape, Shape::Object(_)) { b'}' } else { b']' });
+        if let Shape::Object(walk) = open.shape {
+            stack.end_walk(walk);
+        }
+    }
+
+    /// Goes to the next value of a table, writes what stands before it, and returns its position.
+    fn advance(&mut self, stack: &mut Stack<'_>, open: &mut Open) -> Result<Option<usize>, Fault> {
+        let has_more = match &open.shape {
+            Shape::Object(walk) => stack.next_pair(walk),
+            Shape::Array(_, length) => {
+                if open.count > 0 {
+                    stack.pop();
+                }
+                open.count < *length
+            }
+        };
+        if !has_more {
             return Ok(None);
         }
-        if open.index > 0 {
+        if open.count > 0 {
             self.out.push(b',');
         }
-        open.index += 1;
-        if is_object {
-            self.key(&Key::new(key.clone()))?;
-            self.out.push(b':');
-            open.key = key;
-        }
-        Ok(Some(value))
+        open.count += 1;
+        Ok(Some(match &open.shape {
+            Shape::Object(walk) => {
+                self.key(stack.get(walk.key))?;
+                walk.key + 1
+            }
+            Shape::Array(table, _) => stack.push_element(*table, open.count),
+        }))
     }
 
-    /// A table whose keys are all positive integers is an array.
-    fn shape(&self, table: &Table) -> Result<Shape, Fault> {
-        let (mut count, mut last, mut others) = (0, 0, false);
-        let visited = table.for_each(|key: Value, _: bool| match key {
-            Value::Integer(key @ 1..=0x7fff_ffff) => {
-                count += 1;
-                last = last.max(key);
-                Ok(())
+    /// A table whose keys are all positive integers is an array, unless it has none.
+    fn array_length(&self, stack: &mut Stack<'_>, table: usize) -> Result<Option<usize>, Fault> {
+        let (mut count, mut length) = (0, 0);
+        let walk = stack.begin_walk(table);
+        while stack.next_pair(&walk) {
+            match stack.get(walk.key) {
+                Slot::Number(key) if key >= 1.0 && f64::from(key as i32) == key => length = length.max(key as i32),
+                _ => {
+                    length = 0;
+                    break;
+                }
             }
-            _ => {
-                others = true;
-                Err(mlua::Error::StackError)
-            }
-        });
-        if others || last == 0 {
-            return Ok(Shape::Object);
+            count += 1;
         }
-        visited?;
+        stack.end_walk(walk);
         let settings = self.settings;
-        let length = last as i32;
         let is_sparse = settings.sparse_ratio > 0
             && length > i32::wrapping_mul(count, settings.sparse_ratio)
             && length > settings.sparse_safe;
-        if !is_sparse && (length - count) as usize <= HOLE_MAX {
-            Ok(Shape::Array(length as usize))
-        } else if settings.sparse_as_object {
-            Ok(Shape::Object)
+        if length > 0 && !is_sparse && (length - count) as usize <= HOLE_MAX {
+            Ok(Some(length as usize))
+        } else if length == 0 || settings.sparse_as_object {
+            Ok(None)
         } else {
             Err(Fault::text("Cannot serialise table: excessively sparse array"))
         }
     }
 
-    /// Writes an array without holes and without further tables in it. If the table is anything else, or holds what cannot be
-    /// written, it returns false and writes nothing.
-    fn list(&mut self, table: &Table) -> Result<bool, Fault> {
-        let (start, mut length) = (self.out.len(), 0);
-        self.out.push(b'[');
-        let visited = table.for_each(|key: Value, value: Value| {
-            // Whether a table is an array is known at its end. Until then, nothing is written that may be long.
-            if !matches!(key, Value::Integer(index) if index == length + 1) || value.is_table() {
-                return Err(mlua::Error::StackError); // It only ends the visit.
-            }
-            if length > 0 {
-                self.out.push(b',');
-            }
-            length += 1;
-            Ok(self.value(&value, 0)?)
-        });
-        if visited.is_err() {
-            self.out.truncate(start);
-            return Ok(false);
-        }
-        self.out.push(b']');
-        Ok(true)
-    }
-
-    fn array(&mut self, table: &Table, length: usize, depth: usize) -> Result<(), Fault> {
-        self.out.push(b'[');
-        for index in 1..=length {
-            if index > 1 {
-                self.out.push(b',');
-            }
-            self.value(&table.raw_get(index)?, depth)?;
-        }
-        self.out.push(b']');
-        Ok(())
-    }
-
-    /// Writes an object. If it `may_be_array`, it returns false and writes nothing when the first key is a number.
-    fn object(&mut self, table: &Table, depth: usize, may_be_array: bool) -> Result<bool, Fault> {
-        self.out.push(b'{');
-        let (start, mut is_unsure) = (self.out.len(), false);
-        let visited = pairs::visit(table, |key, value| {
-            if self.out.len() > start {
-                self.out.push(b',');
-            } else if may_be_array && matches!(key, Key::Number(_)) {
-                is_unsure = true;
-                return Err(Fault::text("")); // It only ends the visit.
-            }
-            self.key(&key)?;
-            self.out.push(b':');
-            self.value(&value, depth)
-        });
-        if is_unsure {
-            self.out.truncate(start - 1);
-            return Ok(false);
-        }
-        visited?;
-        self.out.push(b'}');
-        Ok(true)
-    }
-
-    fn key(&mut self, key: &Key) -> Result<(), Fault> {
+    fn key(&mut self, key: Slot<'_>) -> Result<(), Fault> {
         match key {
-            Key::Text(text) => self.string(text),
-            Key::Number(number) => {
+            Slot::Text(text) => self.string(text),
+            Slot::Number(number) => {
                 self.out.push(b'"');
-                self.number(*number)?;
+                self.number(number)?;
                 self.out.push(b'"');
             }
-            Key::Other(other) => {
-                let name = type_name(other);
+            other => {
+                let name = other.type_name();
                 return Err(Fault::text(format!("Cannot serialise {name}: table key must be a number or string")));
             }
         }
+        self.out.push(b':');
         Ok(())
-    }
-
-    fn integer(&mut self, number: i64) {
-        write_general(self.out, number as f64, self.settings.precision as usize);
     }
 
     fn number(&mut self, number: f64) -> Result<(), Fault> {

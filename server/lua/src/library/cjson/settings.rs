@@ -2,7 +2,7 @@
 
 use crate::library::arguments::Arguments;
 use crate::library::{Fault, function};
-use mlua::{Either, Function, IntoLuaMulti, Lua, Table, Value};
+use mlua::{Either, IntoLuaMulti, Lua, Table, Value};
 use std::cell::Cell;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -51,16 +51,14 @@ impl Settings {
 
 /// What the functions of one table share.
 pub(super) struct State {
-    /// Lua's function `next`.
-    pub next: Function,
     pub settings: Cell<Settings>,
     /// For the next text to be written.
     pub buffer: Cell<Vec<u8>>,
 }
 
 impl State {
-    pub fn new(next: Function) -> Self {
-        Self { next, settings: Cell::new(Settings::DEFAULT), buffer: Cell::default() }
+    pub fn new() -> Self {
+        Self { settings: Cell::new(Settings::DEFAULT), buffer: Cell::default() }
     }
 
     pub fn keep(&self, mut buffer: Vec<u8>) {

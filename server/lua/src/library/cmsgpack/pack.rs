@@ -1,27 +1,22 @@
 //! Writing MessagePack.
 
-use crate::library::fault::Fault;
 use crate::library::number::truncate;
-use crate::library::pairs::{self, Key};
-use mlua::{Table, Value};
+use crate::stack::{Slot, Stack};
 
 /// Tables within more tables than this are written as nil.
 const DEPTH_MAX: usize = 16;
+/// The places on the stack that so many tables take.
+pub(super) const ROOM: usize = 2 * DEPTH_MAX;
 
-pub(super) fn write(value: &Value, out: &mut Vec<u8>) -> Result<(), Fault> {
-    write_value(value, 0, out)
-}
-
-fn write_value(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Fault> {
-    match value {
-        Value::String(text) => write_string(&text.as_bytes(), out),
-        Value::Integer(number) => write_integer(*number, out),
-        Value::Number(number) => write_number(*number, out),
-        Value::Boolean(value) => out.push(0xc2 + u8::from(*value)),
-        Value::Table(table) if depth < DEPTH_MAX => return write_table(table, depth + 1, out),
+/// Writes the value at a position, which is within `depth` tables.
+pub(super) fn write(stack: &mut Stack<'_>, at: usize, depth: usize, out: &mut Vec<u8>) {
+    match stack.get(at) {
+        Slot::Text(text) => write_string(text, out),
+        Slot::Number(number) => write_number(number, out),
+        Slot::Boolean(value) => out.push(0xc2 + u8::from(value)),
+        Slot::Table if depth < DEPTH_MAX => write_table(stack, at, depth + 1, out),
         _ => out.push(0xc0),
     }
-    Ok(())
 }
 
 fn write_string(text: &[u8], out: &mut Vec<u8>) {
@@ -73,55 +68,32 @@ fn write_number(number: f64, out: &mut Vec<u8>) {
     }
 }
 
-fn write_table(table: &Table, depth: usize, out: &mut Vec<u8>) -> Result<(), Fault> {
-    let length = table.raw_len();
-    if length > 0 && is_array(table, length)? {
-        match length {
-            ..16 => out.push(0x90 | length as u8),
-            _ => write_length(length, 0xdc, out),
-        }
-        return (1..=length).try_for_each(|index| write_value(&table.raw_get(index)?, depth, out));
-    }
-    write_map(table, depth, out)
-}
-
-/// Whether the table's keys are 1 to `length`, and no others.
-fn is_array(table: &Table, length: usize) -> Result<bool, Fault> {
-    let (mut count, mut is_array) = (0, true);
-    let visited = table.for_each(|key: Value, _: bool| {
+/// A table whose keys are the numbers from 1 on is an array, and so is one without any. Others are maps.
+fn write_table(stack: &mut Stack<'_>, table: usize, depth: usize, out: &mut Vec<u8>) {
+    let (mut count, mut last) = (0, 0.0);
+    let walk = stack.begin_walk(table);
+    while stack.next_pair(&walk) {
         count += 1;
-        is_array = matches!(key, Value::Integer(key) if (1..=length as i64).contains(&key));
-        // Any error ends it.
-        if is_array { Ok(()) } else { Err(mlua::Error::StackError) }
-    });
-    if is_array {
-        visited?;
+        last = match stack.get(walk.key) {
+            Slot::Number(key) if key >= 1.0 && key.fract() == 0.0 => key.max(last),
+            _ => f64::INFINITY,
+        };
     }
-    Ok(is_array && count == length)
-}
-
-fn write_map(table: &Table, depth: usize, out: &mut Vec<u8>) -> Result<(), Fault> {
-    let (start, mut count) = (out.len(), 0);
-    out.push(0);
-    pairs::visit(table, |key, value| {
-        count += 1;
-        match key {
-            Key::Text(text) => write_string(&text, out),
-            Key::Number(number) => write_number(number, out),
-            Key::Other(other) => write_value(&other, depth, out)?,
-        }
-        write_value(&value, depth, out)
-    })?;
-    match count {
-        // A table without pairs is an array.
-        0 => out[start] = 0x90,
-        1..16 => out[start] = 0x80 | count as u8,
-        _ => {
-            // Only few maps need more room for their length, which is known at last.
-            let mut length = Vec::with_capacity(5);
-            write_length(count, 0xde, &mut length);
-            out.splice(start..=start, length);
-        }
+    let is_array = last == count as f64;
+    match (count, is_array) {
+        (..16, true) => out.push(0x90 | count as u8),
+        (..16, false) => out.push(0x80 | count as u8),
+        _ => write_length(count, if is_array { 0xdc } else { 0xde }, out),
     }
-    Ok(())
+    // After its last pair, a walk begins again.
+    while !is_array && stack.next_pair(&walk) {
+        write(stack, walk.key, depth, out);
+        write(stack, walk.key + 1, depth, out);
+    }
+    stack.end_walk(walk);
+    for number in (1..=count).take_while(|_| is_array) {
+        let element = stack.push_element(table, number);
+        write(stack, element, depth, out);
+        stack.pop();
+    }
 }
