@@ -233,7 +233,7 @@ pub use databases::DatabaseFigures;
 pub use edits::{Built, Reaped, WrongKind};
 pub use extent::{Extent, Scope, Shape};
 pub use frequency::LfuParameters;
-pub use memory::{configure_allocator, give_back_freed};
+pub use memory::{Allocator, configure_allocator, give_back_freed};
 pub use policies::{Lot, Policies};
 use recency::Kept;
 pub use regions::Keyspace;

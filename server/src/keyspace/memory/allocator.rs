@@ -1,6 +1,48 @@
-//! Settings of the allocator, and returning its free memory to the system.
+//! The allocator, its settings, and returning its free memory to the system.
 
 use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes};
+use mimalloc::MiMalloc;
+use std::alloc::{GlobalAlloc, Layout};
+
+/// As C's `malloc`, mimalloc aligns blocks that are at least this long to this.
+const ALIGNED_BYTES: usize = 16;
+
+/// mimalloc, which is asked for an alignment only where it might give less by itself. That takes longer, for most sizes of Lua's
+/// objects twice as long.
+pub struct Allocator;
+
+#[expect(unsafe_code, reason = "an allocator is")]
+// SAFETY: all blocks come from mimalloc, and are aligned as the layout says.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: any size may be asked for.
+        unsafe {
+            match layout.align() <= ALIGNED_BYTES.min(layout.size()) {
+                true => libmimalloc_sys::mi_malloc(layout.size()).cast(),
+                false => MiMalloc.alloc(layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: as the caller has promised.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: mimalloc frees its blocks however they were asked for.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: likewise.
+        unsafe { MiMalloc.realloc(block, layout, size) }
+    }
+}
 
 /// After how many milliseconds freed memory goes back to the system. By default that takes a second, so an idle node would keep
 /// what it needed to start, and a full one the memory of items in sizes that it no longer stores. Giving everything back at once
@@ -40,6 +82,24 @@ pub(in crate::keyspace) fn release_unused() {
 
 #[cfg(test)]
 mod tests {
+    use std::alloc::{GlobalAlloc, Layout};
+
+    #[test]
+    #[expect(unsafe_code, reason = "an allocator is")]
+    fn blocks_of_all_sizes_are_aligned() {
+        for (size, align) in
+            (1..=1100).chain([70_001, 1 << 20]).flat_map(|size| [2, 8, 16, 64].map(|align| (size, align)))
+        {
+            let layout = Layout::from_size_align(size, align).unwrap();
+            // SAFETY: the size is not zero, and each block is freed once.
+            unsafe {
+                let blocks = [(); 5].map(|()| super::Allocator.alloc(layout));
+                assert!(blocks.iter().all(|block| !block.is_null() && block.addr() % align == 0), "{layout:?}");
+                blocks.into_iter().for_each(|block| super::Allocator.dealloc(block, layout));
+            }
+        }
+    }
+
     #[test]
     #[expect(unsafe_code, reason = "the allocator's function has no safe name")]
     fn the_delay_is_the_option_that_is_set() {

@@ -1,4 +1,4 @@
-//! Memory operations for which stable Rust has no safe functions: prefetching, and giving memory back to the system.
+//! Memory operations for which stable Rust has no safe functions: allocating, prefetching, and giving memory back to the system.
 //!
 //! This is the only `unsafe` code of the crate. What some machines lack has a safe replacement.
 
@@ -7,5 +7,5 @@ mod area;
 pub(in crate::keyspace) mod prefetch;
 
 pub(in crate::keyspace) use allocator::release_unused;
-pub use allocator::{configure_allocator, give_back_freed};
+pub use allocator::{Allocator, configure_allocator, give_back_freed};
 pub(in crate::keyspace) use area::{Area, HUGE_BYTES};
