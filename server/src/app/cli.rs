@@ -261,6 +261,9 @@ mod tests {
         command().debug_assert();
         let matches = command().get_matches_from(["larder", "serve", "--join", "a:1", "--join", "b:2", "--bind=-::1"]);
         let explicit = crate::config::explicit(matches.subcommand_matches("serve").unwrap());
-        assert_eq!(explicit, [("bind".to_string(), "-::1".to_string()), ("join".to_string(), "a:1 b:2".to_string())]);
+        assert_eq!(
+            explicit.unwrap(),
+            [("bind".to_string(), "-::1".to_string()), ("join".to_string(), "a:1 b:2".to_string())]
+        );
     }
 }

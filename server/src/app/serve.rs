@@ -80,7 +80,8 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     huge_pages::forbid();
     configure_allocator();
     let file = matches.get_one::<String>("config").or(matches.get_one("FILE")).map(PathBuf::from);
-    let settings = Settings::load(file.as_deref(), &explicit(matches)).map_err(misconfigured)?;
+    let settings =
+        Settings::load(file.as_deref(), &explicit(matches).map_err(misconfigured)?).map_err(misconfigured)?;
     init_logs(settings.get(setting!("log-format")) == "json", &settings.get(setting!("loglevel")));
     if !settings.left_out().is_empty() {
         tracing::info!(settings = settings.left_out().join(" "), "settings that have no effect here");

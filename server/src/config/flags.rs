@@ -5,9 +5,16 @@ use super::table::{SETTINGS, find};
 use clap::{Arg, ArgAction, ArgMatches};
 use std::ffi::{OsStr, OsString};
 
+/// A flag that stands for `save` and `appendonly`.
+const PERSIST: &str = "persist";
+
 /// One flag for each setting. Those of Redis that mean nothing here are not in the help text.
 pub fn serve_flags() -> impl Iterator<Item = Arg> {
-    SETTINGS.iter().map(|setting| {
+    let persist = Arg::new(PERSIST).long(PERSIST).value_name("MODE").value_parser(["none", "snapshot", "log"]).help(
+        "What survives a stop of all nodes. none: nothing (--save \"\"); snapshot: what was saved, which is everything after an orderly \
+         stop; log: every answered write (--appendonly yes) [default: snapshot]",
+    );
+    let flags = SETTINGS.iter().map(|setting| {
         let Some(placeholder) = setting.placeholder else {
             let arg = Arg::new(setting.name).long(setting.name).allow_hyphen_values(true).hide(true);
             return setting.alias.map_or(arg.clone(), |alias| arg.alias(alias));
@@ -23,7 +30,8 @@ pub fn serve_flags() -> impl Iterator<Item = Arg> {
             text => format!(" [default: {text}]"),
         };
         arg.help(format!("{}{default}", setting.doc))
-    })
+    });
+    flags.chain([persist])
 }
 
 /// The command line with one value for each flag: redis-server takes `--save 60 1` and `--bind 127.0.0.1 -::1`.
@@ -48,19 +56,64 @@ pub fn with_joined_values(line: impl IntoIterator<Item = OsString>) -> Vec<OsStr
 }
 
 /// The settings that were given as flags.
-pub fn explicit(matches: &ArgMatches) -> Vec<(String, String)> {
-    SETTINGS
-        .iter()
-        .filter_map(|setting| {
-            let words: Vec<&str> = matches.get_many::<String>(setting.name)?.map(String::as_str).collect();
-            Some((setting.name.to_string(), words.join(" ")))
-        })
-        .collect()
+///
+/// # Errors
+/// If `--persist` says something else than another flag.
+pub fn explicit(matches: &ArgMatches) -> Result<Vec<(String, String)>, String> {
+    let given = SETTINGS.iter().filter_map(|setting| {
+        let words: Vec<&str> = matches.get_many::<String>(setting.name)?.map(String::as_str).collect();
+        Some((setting.name.to_string(), words.join(" ")))
+    });
+    let mut given: Vec<_> = given.collect();
+    let Some(mode) = matches.get_one::<String>(PERSIST) else { return Ok(given) };
+    let points = find("save").map_or("", |(_, save)| save.default);
+    let meant: &[(&str, &str)] = match mode.as_str() {
+        "none" => &[("save", ""), ("appendonly", "no")],
+        "snapshot" => &[("save", points), ("appendonly", "no")],
+        _ => &[("appendonly", "yes")],
+    };
+    let is_off = |value: &str| matches!(value.trim().to_ascii_lowercase().as_str(), "" | "\"\"" | "no");
+    for (name, value) in meant {
+        match given.iter().find(|(other, _)| other == name) {
+            None => given.push(((*name).to_owned(), (*value).to_owned())),
+            Some((_, other)) if is_off(other) == is_off(value) => {}
+            Some((_, other)) => {
+                return Err(format!("--persist {mode} contradicts --{name} {other:?}: give one of them"));
+            }
+        }
+    }
+    Ok(given)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mode_of_keeping_data_stands_for_settings() {
+        let settings = |flags: &[&str]| {
+            let matches =
+                clap::Command::new("serve").args(serve_flags()).get_matches_from(["serve"].iter().chain(flags));
+            let given = explicit(&matches)?.into_iter().map(|(name, value)| format!("{name}={value}"));
+            Ok::<_, String>(given.collect::<Vec<_>>().join(", "))
+        };
+        for (flags, expected) in [
+            (&["--persist", "none"][..], Ok("save=, appendonly=no")),
+            (&["--persist", "snapshot"], Ok("save=3600 1 300 100 60 10000, appendonly=no")),
+            (&["--persist", "snapshot", "--save", "5 1"], Ok("save=5 1, appendonly=no")),
+            (&["--persist", "log", "--save", ""], Ok("save=, appendonly=yes")),
+            (
+                &["--persist", "none", "--save", "5 1"],
+                Err("--persist none contradicts --save \"5 1\": give one of them"),
+            ),
+            (
+                &["--persist", "log", "--appendonly", "NO"],
+                Err("--persist log contradicts --appendonly \"NO\": give one of them"),
+            ),
+        ] {
+            assert_eq!(settings(flags).as_deref().map_err(String::as_str), expected);
+        }
+    }
 
     #[test]
     fn values_are_joined_as_redis_takes_them() {
