@@ -24,6 +24,10 @@ const CALM: f64 = 0.8;
 const CALM_PERIODS: u32 = 5;
 /// Where threads spend more than this share of their time waiting for a processor, there are too many of them.
 const CROWDED: f64 = 0.1;
+/// So there are where they spend more than this share waiting for the locks of partitions, as when scripts run on joined keys.
+const CONTENDED: f64 = 0.25;
+/// How many measurements in a row must say that.
+const CONTENDED_PERIODS: u32 = 2;
 /// How many measurements then pass before more threads are tried again: doubled each time, from the first number to the second.
 const CROWDED_PERIODS: (u32, u32) = (50, 600);
 /// A busy core gives connections away when its load exceeds that of the calmest core by more than this.
@@ -118,14 +122,14 @@ impl CoreBalancer {
         Some(calmest)
     }
 
-    /// Measures the cores until the task is dropped.
-    pub async fn watch(self: Arc<Self>) {
+    /// Measures the cores until the task is dropped. `lock_waits` says for how long threads have waited for partitions so far.
+    pub async fn watch(self: Arc<Self>, lock_waits: impl Fn() -> Duration) {
         if self.cores.len() == 1 || self.active.load(Relaxed) == self.cores.len() {
             return;
         }
         let mut tuner = Tuner::default();
         let mut last: Vec<Used> = self.cores.iter().map(|core| core.used().unwrap_or_default()).collect();
-        let mut looked = Instant::now();
+        let (mut looked, mut lock_waits_ns) = (Instant::now(), 0);
         let mut period = PERIOD;
         loop {
             crate::clock::beat(period).await;
@@ -141,7 +145,8 @@ impl CoreBalancer {
                 waiting += if number < active { share(used.waiting_ns, last.waiting_ns) } else { 0.0 };
                 *last = used;
             }
-            let wanted = tuner.wanted(active, &load, waiting);
+            let before_ns = std::mem::replace(&mut lock_waits_ns, lock_waits().as_nanos() as u64);
+            let wanted = tuner.wanted(active, &load, (waiting, share(lock_waits_ns, before_ns)));
             self.next_period(wanted, &load);
             period = if load.iter().sum::<f64>() < 0.05 { PERIOD_IDLE } else { PERIOD };
         }
@@ -190,6 +195,8 @@ struct Tuner {
     calm: u32,
     /// Measurements in a row in which threads waited too much for processors.
     crowded: u32,
+    /// The same for locks.
+    contended: u32,
     /// Measurements left before more cores are tried again.
     held: u32,
     /// Value of `held` after the latest retreat; the next one doubles it.
@@ -198,18 +205,21 @@ struct Tuner {
 
 impl Tuner {
     /// How many cores should be active. `load` is the share of time that each core was busy; `waiting` the share that the active
-    /// ones waited for a processor, summed up.
-    fn wanted(&mut self, active: usize, load: &[f64], waiting: f64) -> usize {
+    /// ones waited for a processor, and `locked` for a partition, summed up.
+    fn wanted(&mut self, active: usize, load: &[f64], (waiting, locked): (f64, f64)) -> usize {
         let sum: f64 = load[..active].iter().sum();
         self.held = self.held.saturating_sub(1);
         self.calm = if active > 1 && sum < CALM * (active - 1) as f64 { self.calm + 1 } else { 0 };
         self.crowded = if active > 1 && waiting > CROWDED * (sum + waiting) { self.crowded + 1 } else { 0 };
+        self.contended = if active > 1 && locked > CONTENDED * active as f64 { self.contended + 1 } else { 0 };
         if self.crowded >= CALM_PERIODS {
             // There are more threads than free processors, so they only take turns.
-            self.crowded = 0;
-            self.hold = (self.hold * 2).clamp(CROWDED_PERIODS.0, CROWDED_PERIODS.1);
-            self.held = self.hold;
+            self.retreat();
             active.div_ceil(2)
+        } else if self.contended >= CONTENDED_PERIODS {
+            // As many threads as wait on average add nothing.
+            self.retreat();
+            active - (locked.round() as usize).clamp(1, active - 1)
         } else if self.calm >= CALM_PERIODS {
             (self.calm, self.hold) = (0, 0);
             active - 1
@@ -219,6 +229,13 @@ impl Tuner {
         } else {
             active
         }
+    }
+
+    /// Has more cores not be tried for a while.
+    fn retreat(&mut self) {
+        (self.crowded, self.contended) = (0, 0);
+        self.hold = (self.hold * 2).clamp(CROWDED_PERIODS.0, CROWDED_PERIODS.1);
+        self.held = self.hold;
     }
 }
 
@@ -297,7 +314,7 @@ mod tests {
         assert_eq!(counts(&core_balancer), [40, 0, 0, 0]);
         let mut tuner = Tuner::default();
         let mut look = |load: [f64; 4], places: &mut [Place]| {
-            let wanted = tuner.wanted(core_balancer.active.load(Relaxed), &load, 0.0);
+            let wanted = tuner.wanted(core_balancer.active.load(Relaxed), &load, (0.0, 0.0));
             core_balancer.next_period(wanted, &load);
             work(places);
             wanted
@@ -318,14 +335,24 @@ mod tests {
     #[test]
     fn threads_that_only_take_turns_are_given_up() {
         let mut tuner = Tuner::default();
-        assert_eq!(tuner.wanted(1, &[0.99, 0.0], 0.0), 2);
+        assert_eq!(tuner.wanted(1, &[0.99, 0.0], (0.0, 0.0)), 2);
         let mut active = 2;
         for _ in 0..CALM_PERIODS {
-            active = tuner.wanted(active, &[0.6, 0.6], 0.5);
+            active = tuner.wanted(active, &[0.6, 0.6], (0.5, 0.0));
         }
         assert_eq!(active, 1);
-        let held = (0..).find(|_| tuner.wanted(1, &[0.99, 0.0], 0.0) == 2).unwrap();
+        let held = (0..).find(|_| tuner.wanted(1, &[0.99, 0.0], (0.0, 0.0)) == 2).unwrap();
         assert_eq!(held + 1, CROWDED_PERIODS.0);
+    }
+
+    #[test]
+    fn threads_that_wait_for_one_lock_are_given_up() {
+        for (active, locked, left) in [(2, 0.8, 1), (8, 3.2, 5), (8, 7.9, 1), (8, 1.5, 8)] {
+            let (mut tuner, load) = (Tuner::default(), vec![0.99; active]);
+            let wanted = [(); 2].map(|()| tuner.wanted(active, &load, (0.0, locked)));
+            assert_eq!(wanted, [active, left]);
+            assert_eq!(tuner.wanted(left, &load, (0.0, 0.0)), left, "more are not tried at once");
+        }
     }
 
     #[test]

@@ -109,9 +109,11 @@ impl Server {
         let core = shared.cores.handle(0).clone();
         let _entered = core.enter();
         let mut addresses = Vec::new();
+        let partitions = Arc::clone(shared.dispatcher.routes.partitions());
+        let lock_waits = move || partitions.iter().map(|partition| partition.contention().waited).sum();
         let mut tasks = vec![
             core.spawn(sweep(Arc::clone(&shared.dispatcher.node))),
-            core.spawn(Arc::clone(shared.cores.core_balancer()).watch()),
+            core.spawn(Arc::clone(shared.cores.core_balancer()).watch(lock_waits)),
         ];
         for listener in listeners {
             addresses.push((listener.kind, listener.local_addr()?));
