@@ -59,11 +59,16 @@ pub fn unix_ms() -> UnixMs {
 
 /// The same in ticks.
 pub fn tick() -> Tick {
+    tick_at(boot_ns())
+}
+
+/// The same for who has just read the boot time.
+pub fn tick_at(boot_ns: u64) -> Tick {
     // In this order, the reverse of how `judge` writes them: a new `ahead_ms` is never used with an old `held_back_ms`.
     let ahead_ms = AHEAD_OF_BOOT_MS.load(Ordering::Acquire);
     let held_back_ms = HELD_BACK_MS.load(Ordering::Acquire);
     let judged = Judgement { held_back_ms, ahead_of_boot_ms: (ahead_ms != u64::MAX).then_some(ahead_ms) };
-    judged.wall(system_tick(), boot_ns())
+    judged.wall(system_tick(), boot_ns)
 }
 
 /// The system's wall clock, right or wrong.
@@ -72,9 +77,8 @@ pub fn system_ms() -> UnixMs {
 }
 
 fn system_tick() -> Tick {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |elapsed| (elapsed.as_nanos() / u128::from(NS_PER_TICK)) as u64)
+    let ticks = |since: Duration| tick_of(since.as_secs() * 1000) + u64::from(since.subsec_nanos()) / NS_PER_TICK;
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, ticks)
 }
 
 /// By how much the wall clock is held back now.

@@ -11,6 +11,8 @@ use std::time::Duration;
 pub struct World {
     /// The wall clock in ticks, as far as it is trusted.
     pub tick: fn() -> Tick,
+    /// The same for who has just read the boot time.
+    pub tick_at: fn(u64) -> Tick,
     /// The system's wall clock, right or wrong.
     pub system_ms: fn() -> UnixMs,
     /// By how much the wall clock is held back.
@@ -33,6 +35,7 @@ impl Default for World {
     fn default() -> Self {
         Self {
             tick: clock::tick,
+            tick_at: clock::tick_at,
             system_ms: clock::system_ms,
             held_back_ms: clock::held_back_ms,
             judge: clock::judge,

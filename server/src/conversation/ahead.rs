@@ -14,6 +14,8 @@ use larder_protocol::{CommandBatch, Slot, slot_of};
 /// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough for the
 /// memory to be still in its first-level cache when they run.
 const GROUP: usize = 32;
+/// Where EVAL, FCALL and their kin have their first key, if they have any.
+const FIRST_KEY_OF_SCRIPTS: usize = 3;
 
 /// What is known about a command before it runs.
 #[derive(Clone, Copy)]
@@ -21,6 +23,8 @@ pub(super) struct PrefetchedCommand {
     pub entry: &'static Entry,
     /// Slot and hash of its key, if it has exactly one.
     pub key: Option<(Slot, u64)>,
+    /// The same, or those of the first key of a script.
+    first_key: Option<(Slot, u64)>,
 }
 
 /// What is known about the commands from position `begin` on.
@@ -74,13 +78,14 @@ impl Conversation {
         foreseen.extend((at..batch.len().min(at + GROUP)).map(|index| {
             let args = batch.args(input, index);
             let entry = self.lookup.find(args).ok()?;
-            let key = (entry.single_key != 0).then(|| args.get(entry.single_key)).flatten();
-            Some(PrefetchedCommand { entry, key: key.map(|key| (slot_of(key), seed.hash(key))) })
+            let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { entry.single_key };
+            let first_key = args.get(first).filter(|_| first != 0).map(|key| (slot_of(key), seed.hash(key)));
+            Some(PrefetchedCommand { entry, key: first_key.filter(|_| entry.single_key != 0), first_key })
         }));
         let (boot_ns, together) = (self.seen.moment.boot_ns, self.seen.together);
         let keyed = |ask: fn(&Keyspace, Slot, u64)| {
             let mut last = None;
-            for (slot, hash) in foreseen.iter().flatten().filter_map(|foreseen| foreseen.key) {
+            for (slot, hash) in foreseen.iter().flatten().filter_map(|foreseen| foreseen.first_key) {
                 let partition = routes.partition_for(slot, together);
                 // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys that
                 // another node answers for are left out.
@@ -107,7 +112,7 @@ impl Conversation {
         for row in foreseen.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {
             let places = end..end + row.len();
             end = places.end;
-            let (Some(PrefetchedCommand { entry, key: Some((slot, hash)) }), 2..) = (row[0], row.len()) else {
+            let (Some(PrefetchedCommand { entry, key: Some((slot, hash)), .. }), 2..) = (row[0], row.len()) else {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };

@@ -5,7 +5,6 @@ use crate::commands::lookup::Entry;
 use crate::telemetry::Stats;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
 
 pub(super) struct Meter {
     stats: Arc<Stats>,
@@ -13,23 +12,32 @@ pub(super) struct Meter {
     calls: u64,
     hits: u64,
     misses: u64,
-    started: Instant,
+    /// Reads the boot time.
+    clock: fn() -> u64,
+    started_ns: u64,
+    /// The time, if it was read just before the next command.
+    now_ns: Option<u64>,
     /// Nanoseconds that were not reported yet, since they are less than a microsecond.
     rest_ns: u64,
 }
 
 impl Meter {
-    pub fn new(stats: Arc<Stats>) -> Self {
-        Self { stats, run: None, calls: 0, hits: 0, misses: 0, started: Instant::now(), rest_ns: 0 }
+    pub fn new(stats: Arc<Stats>, clock: fn() -> u64) -> Self {
+        Self { stats, run: None, calls: 0, hits: 0, misses: 0, clock, started_ns: 0, now_ns: None, rest_ns: 0 }
+    }
+
+    /// Spares the next command a look at the clock.
+    pub fn set_time(&mut self, boot_ns: u64) {
+        self.now_ns = Some(boot_ns).filter(|_| self.run.is_none());
     }
 
     /// Counts a command that begins.
     pub fn begin(&mut self, entry: &Entry) {
         if self.run != Some(entry.index) {
-            let now = Instant::now();
-            self.settle(now);
+            let now_ns = self.now_ns.take().unwrap_or_else(self.clock);
+            self.settle(now_ns);
             self.run = Some(entry.index);
-            self.started = now;
+            self.started_ns = now_ns;
         }
         self.calls += 1;
     }
@@ -70,8 +78,9 @@ impl Meter {
 
     /// Reports the counts, at the end of a batch or before a wait: waiting is not work.
     pub fn stop(&mut self) {
+        self.now_ns = None;
         if self.run.is_some() {
-            self.settle(Instant::now());
+            self.settle((self.clock)());
             self.run = None;
         }
         if self.hits > 0 {
@@ -82,10 +91,10 @@ impl Meter {
         }
     }
 
-    fn settle(&mut self, now: Instant) {
+    fn settle(&mut self, now_ns: u64) {
         let Some(index) = self.run else { return };
         let counters = self.stats.command(index);
-        let took_ns = now.duration_since(self.started).as_nanos() as u64;
+        let took_ns = now_ns.saturating_sub(self.started_ns);
         counters.times.add(took_ns / self.calls.max(1), self.calls);
         self.rest_ns += took_ns;
         counters.calls.fetch_add(self.calls, Relaxed);

@@ -152,7 +152,7 @@ enum Next<'a> {
 impl Conversation {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
         let dice = Dice(dispatcher.next_seed());
-        let meter = Meter::new(Arc::clone(&dispatcher.stats));
+        let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.world.boot_ns);
         let databases = dispatcher.node.settings().live().databases();
         let seen = Seen { moment: dispatcher.moment(), together: false, keeps_events: false };
         let by = u64::from(dispatcher.routes.topology().me.0) << 40 | session.client.id;
@@ -212,6 +212,7 @@ impl Conversation {
         if !planted(Bug::LeaseByCachedClock) {
             self.seen.moment = self.dispatcher.moment();
         }
+        self.meter.set_time(self.seen.moment.boot_ns);
         self.seen.together = self.dispatcher.routes.is_together();
         self.seen.keeps_events = self.dispatcher.keeps_key_events(self.seen.moment);
         self.tried = Tried::default();
@@ -452,6 +453,7 @@ impl Conversation {
     /// Reads the clocks again after a wait, since leases are checked against them, and where keys are. Nothing may be pending.
     fn resume(&mut self) {
         self.seen.moment = self.dispatcher.moment();
+        self.meter.set_time(self.seen.moment.boot_ns);
         self.seen.together = self.dispatcher.routes.is_together();
     }
 

@@ -169,8 +169,9 @@ pub(crate) struct Moment {
 impl Dispatcher {
     /// Reads the clocks.
     pub(crate) fn moment(&self) -> Moment {
-        let tick = (self.world.tick)();
-        Moment { wall: clock::ms_of(tick), tick, boot_ns: (self.world.boot_ns)() }
+        let boot_ns = (self.world.boot_ns)();
+        let tick = (self.world.tick_at)(boot_ns);
+        Moment { wall: clock::ms_of(tick), tick, boot_ns }
     }
 }
 

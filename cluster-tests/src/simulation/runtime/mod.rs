@@ -28,6 +28,7 @@ pub struct Sim;
 pub fn world() -> World {
     World {
         tick,
+        tick_at: |_| tick(),
         system_ms: || current().clock(MachineClock::system_ms),
         held_back_ms: || current().clock(|clock, _| clock.judgement.held_back_ms),
         judge: |judgement| current().judge_clock(judgement),
