@@ -261,6 +261,9 @@ struct Compare {
     /// Transactions on several keys instead
     #[arg(long, conflicts_with_all = ["types", "scripts"])]
     transactions: bool,
+    /// GET with client tracking and SET with key events instead
+    #[arg(long, conflicts_with_all = ["types", "scripts", "transactions", "tls", "log"])]
+    events: bool,
     /// Larder: HOST:PORT, `spawn` to start one, `none`
     #[arg(long, value_name = "ADDR", default_value = "spawn")]
     larder: String,
@@ -384,7 +387,9 @@ fn compare(arguments: &Compare) -> Result<(), Box<dyn Error>> {
         (false, true) => (Target::spawn_logging_larder, Target::spawn_logging_redis),
         (false, false) => (Target::spawn_larder, Target::spawn_redis),
     };
-    let is_plain = !(arguments.types || arguments.scripts || arguments.transactions || arguments.tls || arguments.log);
+    let subject = subject(arguments.scripts, arguments.transactions);
+    let subject = subject.or(arguments.events.then_some(together::Subject::Events));
+    let is_plain = !(arguments.types || subject.is_some() || arguments.tls || arguments.log);
     for (name, place, spawn) in [
         ("larder", &arguments.larder, larder),
         ("larder, limited", if is_plain { &arguments.limited } else { &nobody }, Target::spawn_limited_larder),
@@ -423,7 +428,7 @@ fn compare(arguments: &Compare) -> Result<(), Box<dyn Error>> {
         return Err("nothing to measure".into());
     }
     let fresh = |index: usize| spawned[index].map(|spawn| spawn());
-    if let Some(subject) = subject(arguments.scripts, arguments.transactions) {
+    if let Some(subject) = subject {
         let report = together::compare(&mut targets, subject, types_effort(arguments.quick, arguments.rounds))?;
         return show(&report, arguments.json.as_deref());
     }

@@ -28,8 +28,6 @@ const ROWS: [(usize, usize, u64); 7] = [
     // With the publishers, that is nearly as many as servers accept.
     (9_900, 16, 1_600),
 ];
-const SUBSCRIBE: &[u8] = b"*2\r\n$9\r\nSUBSCRIBE\r\n$4\r\nnews\r\n";
-const SUBSCRIBED: usize = b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n".len();
 const MESSAGE: usize = b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$5\r\nhello\r\n".len();
 /// For so long, messages may be on their way after the last PUBLISH was answered.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
@@ -45,19 +43,22 @@ pub struct Report {
 }
 
 /// Clients that read messages on a thread of their own, until this is dropped.
-struct Subscribers {
+pub(crate) struct Subscribers {
     bytes: Arc<AtomicU64>,
     ends: Arc<AtomicBool>,
     reader: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl Subscribers {
-    fn of(addresses: &[SocketAddr], count: usize) -> io::Result<Self> {
+    /// So many subscribers of a channel, spread over the addresses.
+    pub fn of(addresses: &[SocketAddr], channel: &str, count: usize) -> io::Result<Self> {
+        let mut confirmation =
+            format!("*3\r\n$9\r\nsubscribe\r\n${}\r\n{channel}\r\n:1\r\n", channel.len()).into_bytes();
         let mut sockets = Vec::new();
         for address in addresses.iter().cycle().take(count) {
             let mut socket = TcpStream::connect(address)?;
-            socket.write_all(SUBSCRIBE)?;
-            socket.read_exact(&mut [0; SUBSCRIBED])?;
+            socket.write_all(format!("SUBSCRIBE {channel}\r\n").as_bytes())?;
+            socket.read_exact(&mut confirmation)?;
             sockets.push(socket);
         }
         let (bytes, ends) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
@@ -69,7 +70,7 @@ impl Subscribers {
     }
 
     /// Waits until so many bytes have come.
-    fn wait(&self, bytes: u64) -> io::Result<()> {
+    pub fn wait(&self, bytes: u64) -> io::Result<()> {
         let start = Instant::now();
         while self.bytes.load(Ordering::Relaxed) < bytes {
             if start.elapsed() > ARRIVAL_MAX {
@@ -143,7 +144,7 @@ pub fn compare(rounds: usize) -> io::Result<Report> {
                 requests: Requests::of(&[["PUBLISH", "news", "hello"]], 1, false),
                 security: None,
             };
-            let readers = Subscribers::of(&target.addresses(), subscribers)?;
+            let readers = Subscribers::of(&target.addresses(), "news", subscribers)?;
             let run = measure(&plan, &target.pids);
             runs[index].push(run.map_err(|error| io::Error::other(format!("{}: {error}", target.name)))?);
             readers.wait(operations * (subscribers * MESSAGE) as u64)?;

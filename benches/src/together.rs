@@ -1,9 +1,11 @@
-//! Measures what works on keys of several slots, in comparison with redis-server: everyday scripts and transactions, one at a time
-//! and at pipeline 16. Larder has joined all keys before.
+//! Measures what surrounds plain commands, in comparison with redis-server: everyday scripts, transactions, tracking and key events, one at
+//! a time and at pipeline 16. For scripts and transactions, Larder has joined all keys before.
 
 use crate::figures::{Figures, Run, measure};
 use crate::generator::{Plan, Requests};
 use crate::machine::Machine;
+use crate::memory::fill;
+use crate::messages::Subscribers;
 use crate::target::Target;
 use crate::types::Effort;
 use cluster_tests::process::Client;
@@ -21,10 +23,21 @@ const SINGLE_DIVISOR: u64 = 4;
 /// Something that is measured as one operation. Each run of `#` stands for a random number with as many digits.
 struct Work {
     name: &'static str,
-    /// A script; its call by digest begins the only command.
-    script: Option<&'static str>,
+    setting: Setting,
     /// The words of its commands, which are sent together.
     commands: &'static [&'static [&'static str]],
+}
+
+/// What is different from plain commands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setting {
+    None,
+    /// A script; its call by digest begins the only command.
+    Script(&'static str),
+    /// The server remembers what each connection reads.
+    Tracking,
+    /// All key events are published, and one client has subscribed to those of SET.
+    KeyEvents,
 }
 
 /// What is measured.
@@ -34,17 +47,19 @@ pub enum Subject {
     Scripts,
     /// SET and GET while keys are joined, and a transaction of three commands on three keys.
     Transactions,
+    /// GET with tracking, and SET with key events.
+    Events,
 }
 
 const SCRIPTS: &[Work] = &[
     Work {
         name: "GET",
-        script: Some("return redis.call('GET', KEYS[1])"),
+        setting: Setting::Script("return redis.call('GET', KEYS[1])"),
         commands: &[&["1", "key:############"]],
     },
     Work {
         name: "token bucket",
-        script: Some(
+        setting: Setting::Script(
             "local left, at = unpack(redis.call('HMGET', KEYS[1], 'left', 'at'))
              local now, rate, size = tonumber(ARGV[1]), 10, 100
              left = math.min(size, (tonumber(left) or size) + (now - (tonumber(at) or now)) * rate)
@@ -57,14 +72,14 @@ const SCRIPTS: &[Work] = &[
     },
     Work {
         name: "release of a lock",
-        script: Some(
+        setting: Setting::Script(
             "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0",
         ),
         commands: &[&["1", "key:############", "a-token-of-32-bytes-that-is-random"]],
     },
     Work {
         name: "move of a job",
-        script: Some(
+        setting: Setting::Script(
             "local text = redis.call('LPOP', KEYS[1]) or '{\"id\":1,\"tries\":0,\"name\":\"send mail\",\"to\":[\"a\",\"b\"]}'
              local job = cjson.decode(text)
              job.tries = job.tries + 1
@@ -79,11 +94,11 @@ const SCRIPTS: &[Work] = &[
 const VALUE: &str = "vvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvvv";
 
 const TRANSACTIONS: &[Work] = &[
-    Work { name: "SET", script: None, commands: &[&["SET", "key:############", VALUE]] },
-    Work { name: "GET", script: None, commands: &[&["GET", "key:############"]] },
+    Work { name: "SET", setting: Setting::None, commands: &[&["SET", "key:############", VALUE]] },
+    Work { name: "GET", setting: Setting::None, commands: &[&["GET", "key:############"]] },
     Work {
         name: "transaction",
-        script: None,
+        setting: Setting::None,
         commands: &[
             &["MULTI"],
             &["SET", "key:############", VALUE],
@@ -93,6 +108,15 @@ const TRANSACTIONS: &[Work] = &[
         ],
     },
 ];
+
+const EVENTS: &[Work] = &[
+    Work { name: "GET with tracking", setting: Setting::Tracking, commands: &[&["GET", "key:############"]] },
+    Work { name: "SET with key events", setting: Setting::KeyEvents, commands: &[&["SET", "key:############", VALUE]] },
+];
+
+/// The channel of the events of SET, and one of its messages.
+const SETS: (&str, &str) =
+    ("__keyevent@0__:set", "*3\r\n$7\r\nmessage\r\n$18\r\n__keyevent@0__:set\r\n$16\r\nkey:000000000000\r\n");
 
 #[derive(serde::Serialize)]
 pub struct Report {
@@ -109,9 +133,17 @@ pub struct Report {
 /// # Errors
 /// If a server cannot be measured.
 pub fn compare(targets: &mut [Target], subject: Subject, effort: Effort) -> io::Result<Report> {
-    targets.iter_mut().try_for_each(Target::join_keys)?;
+    match subject {
+        Subject::Events => targets.iter().try_for_each(|target| fill(target, KEYS, VALUE.len()))?,
+        Subject::Scripts | Subject::Transactions => targets.iter_mut().try_for_each(Target::join_keys)?,
+    }
+    let all = match subject {
+        Subject::Scripts => SCRIPTS,
+        Subject::Transactions => TRANSACTIONS,
+        Subject::Events => EVENTS,
+    };
     let mut works = Vec::new();
-    for work in if subject == Subject::Scripts { SCRIPTS } else { TRANSACTIONS } {
+    for work in all {
         for pipeline in PIPELINES {
             eprintln!("{}, pipeline {pipeline}", work.name);
             let mut runs: Vec<Vec<Run>> = vec![Vec::new(); targets.len()];
@@ -129,25 +161,33 @@ pub fn compare(targets: &mut [Target], subject: Subject, effort: Effort) -> io::
 
 fn run(target: &Target, work: &Work, pipeline: usize, effort: Effort) -> io::Result<Run> {
     let mut commands: Vec<Vec<&str>> = work.commands.iter().map(|words| words.to_vec()).collect();
-    let digest = match work.script {
-        Some(text) => {
-            let mut client = Client::connect(target.address, Duration::from_secs(60))?;
-            client.command(&[b"SCRIPT", b"LOAD", text.as_bytes()])?.text()
+    let mut client = Client::connect(target.address, Duration::from_secs(60))?;
+    let digest;
+    let mut subscriber = None;
+    match work.setting {
+        Setting::Script(text) => {
+            digest = client.command(&[b"SCRIPT", b"LOAD", text.as_bytes()])?.text();
+            commands[0].splice(0..0, ["EVALSHA", &digest]);
         }
-        None => String::new(),
-    };
-    if work.script.is_some() {
-        commands[0].splice(0..0, ["EVALSHA", &digest]);
+        Setting::KeyEvents => {
+            client.words("CONFIG SET notify-keyspace-events KEA")?;
+            subscriber = Some(Subscribers::of(&[target.address], SETS.0, 1)?);
+        }
+        Setting::None | Setting::Tracking => {}
     }
+    let greeting = (work.setting == Setting::Tracking).then_some("CLIENT TRACKING ON");
     let plan = Plan {
         shards: vec![(target.address, None)],
         connections: CONNECTIONS,
         pipeline,
         operations: effort.operations / if pipeline == 1 { SINGLE_DIVISOR } else { 1 },
-        requests: Requests::of(&commands, KEYS, false),
+        requests: Requests::of(&commands, KEYS, false).after(greeting),
         security: None,
     };
-    measure(&plan, &target.pids).map_err(|error| io::Error::other(format!("{}, {}: {error}", target.name, work.name)))
+    let run = measure(&plan, &target.pids);
+    let run = run.map_err(|error| io::Error::other(format!("{}, {}: {error}", target.name, work.name)))?;
+    subscriber.map_or(Ok(()), |subscriber| subscriber.wait(plan.operations * SETS.1.len() as u64))?;
+    Ok(run)
 }
 
 impl fmt::Display for Report {

@@ -67,6 +67,21 @@ impl Connection {
         self.requests.append(count, &mut self.out);
         self.waiting = count * self.requests.replies_each();
         self.sent_at = now;
+        self.write()
+    }
+
+    /// Sends an inline command, and waits for its reply.
+    pub fn greet(&mut self, command: &str) -> io::Result<()> {
+        (self.out, self.waiting) = (format!("{command}\r\n").into_bytes(), 1);
+        self.write()?;
+        while !self.is_idle() {
+            self.receive()?;
+            std::thread::yield_now();
+        }
+        Ok(())
+    }
+
+    fn write(&mut self) -> io::Result<()> {
         let mut rest = self.out.as_slice();
         while !rest.is_empty() {
             match self.link.write(rest) {

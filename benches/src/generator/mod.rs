@@ -84,7 +84,8 @@ fn run_one(plan: &Plan, first: u64) -> io::Result<Outcome> {
     for number in 0..plan.connections {
         let (address, keys) = &plan.shards[number % plan.shards.len()];
         let requests = plan.requests.for_connection(first + number as u64, keys.as_deref());
-        let connection = Connection::open(*address, plan.security.as_ref(), requests)?;
+        let mut connection = Connection::open(*address, plan.security.as_ref(), requests)?;
+        plan.requests.greeting.map_or(Ok(()), |command| connection.greet(command))?;
         epoll::add(&epoll, connection.socket(), EventData::new_u64(number as u64), EventFlags::IN)?;
         connections.push(connection);
     }

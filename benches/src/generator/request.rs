@@ -51,6 +51,8 @@ pub struct Requests {
     pub value_bytes: usize,
     /// Whether SET gives each item a time to live; each is random.
     expiring: bool,
+    /// An inline command that each connection sends before all others.
+    pub greeting: Option<&'static str>,
     /// The next key of [`Mix::Fill`] for all connections together.
     next: Arc<AtomicU32>,
     template: Arc<Template>,
@@ -59,7 +61,7 @@ pub struct Requests {
 impl Requests {
     /// Commands on `keys` keys.
     pub fn new(mix: Mix, keys: u32, value_bytes: usize) -> Self {
-        Self { mix, keys, value_bytes, expiring: false, next: Arc::default(), template: Arc::default() }
+        Self { mix, keys, value_bytes, expiring: false, greeting: None, next: Arc::default(), template: Arc::default() }
     }
 
     /// Operations that consist of these commands, given by their words. Each run of `#` stands for a number below `keys` with as
@@ -72,6 +74,11 @@ impl Requests {
     /// Makes SET give a time to live, if `expiring`.
     pub fn expiring(self, expiring: bool) -> Self {
         Self { expiring, ..self }
+    }
+
+    /// Has each connection begin with a command, whose words are separated by spaces.
+    pub fn after(self, greeting: Option<&'static str>) -> Self {
+        Self { greeting, ..self }
     }
 
     /// The commands of connection `number`; if `only` is given, they use only its keys.
