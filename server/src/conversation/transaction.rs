@@ -15,7 +15,7 @@ use crate::commands::lookup::Entry;
 use crate::commands::run::run_one;
 use crate::commands::session::PortKind;
 use crate::commands::spec::Prepares;
-use crate::commands::{Control, Handler, block, number};
+use crate::commands::{Control, Family, Handler, block, number};
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::key_positions;
 use crate::dispatch::rejection::Rejection;
@@ -306,7 +306,11 @@ impl Conversation {
             return Ok(());
         }
         let mut replies = None;
-        if watch.is_some() || !transaction.entries.iter().any(|queued| !queued.shared && queued.entry.is_everywhere()) {
+        // The share may need what such commands before it do: they remove keys, or load scripts.
+        let comes_first = |Queued { entry, shared }: &Queued| {
+            !shared && (entry.is_everywhere() || entry.spec.family == Family::Scripting)
+        };
+        if watch.is_some() || !transaction.entries.iter().any(comes_first) {
             match self.exec_share(transaction, watch).await? {
                 Some(done) => replies = Some(done),
                 None => {
