@@ -55,6 +55,8 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::MissedChangesAreIgnored, &[], 300),
     (Bug::LostLinkIsIgnored, &[], 300),
     (Bug::ExpiryInvalidatesNothing, &[], 300),
+    (Bug::EvictionInvalidatesNothing, &[], 600),
+    (Bug::SubscribersAreNotTold, &[], 300),
 ];
 
 /// Bugs that many seeds do not show.

@@ -125,6 +125,10 @@ bugs! {
     LostLinkIsIgnored: "lost-link-is-ignored",
     /// Clients that keep values are not told of those that expire.
     ExpiryInvalidatesNothing: "expiry-invalidates-nothing",
+    /// The same for those that are evicted.
+    EvictionInvalidatesNothing: "eviction-invalidates-nothing",
+    /// A node does not tell of its subscribers when a link is made.
+    SubscribersAreNotTold: "subscribers-are-not-told",
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -6,7 +6,7 @@ use super::client::{Command, KeyKind, exchange};
 use super::cluster::Cluster;
 use super::extras::Stream;
 use super::node::Connection;
-use super::runtime::{Pid, Sim, current, ms, sleep};
+use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput};
 use crate::process::{Value, encode, read_value};
 use bytes::Bytes;
@@ -14,17 +14,22 @@ use larder::commands::tracking::vigil;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The number of the first key of each kind, and how many there are: the other clients use lower numbers. Each is changed seldom, so
 /// that no later invalidation makes up for one that is missing.
 const KEYS: (u64, u64) = (200, 4);
-const KINDS: [KeyKind; 2] = [KeyKind::Register, KeyKind::Expiring];
+const KINDS: [KeyKind; 3] = [KeyKind::Register, KeyKind::Expiring, KeyKind::Bulky];
 /// In the notation of CLIENT TRACKING.
-const PREFIXES: [&str; 2] = ["reg", "ttl"];
+const PREFIXES: [&str; 3] = ["reg", "ttl", "big"];
 const REPLY_TIMEOUT_MS: u64 = 3_000;
 const TTL_MS_MAX: u64 = 1_000;
+/// Only keys with a deadline are evicted.
+const BULKY_TTL_MS: u64 = 3_600_000;
+/// The numbers of the keys that push all others out of a limited memory, and the length of their values.
+const FLOOD: (Range<u64>, usize) = (300..324, 16_000);
 /// Clients in the check at rest, and how often each key is read by all of them and changed then.
 const CACHES_AT_REST: u64 = 3;
 const ROUNDS_AT_REST: u64 = 3;
@@ -65,6 +70,15 @@ fn all_keys() -> impl Iterator<Item = String> {
     KINDS.into_iter().flat_map(|kind| (KEYS.0..KEYS.0 + KEYS.1).map(move |number| kind.key(number)))
 }
 
+/// The time to live of a key, which is `soon_ms` if it is of the kind that expires.
+fn ttl_ms(key: &str, soon_ms: u64) -> Option<u64> {
+    match KeyKind::of(key) {
+        KeyKind::Expiring => Some(soon_ms),
+        KeyKind::Bulky => Some(BULKY_TTL_MS),
+        _ => None,
+    }
+}
+
 /// Runs one client that changes keys until the cluster's load is over.
 pub async fn write(cluster: Arc<Cluster>, mut stream: Stream) {
     let mut line = None;
@@ -80,7 +94,7 @@ pub async fn write(cluster: Arc<Cluster>, mut stream: Stream) {
             },
         };
         let key = some_key(&mut stream);
-        let ttl_ms = (KeyKind::of(&key) == KeyKind::Expiring).then(|| 50 + stream.below(TTL_MS_MAX - 50));
+        let ttl_ms = ttl_ms(&key, 50 + stream.below(TTL_MS_MAX - 50));
         let input = match stream.below(5) {
             0 if ttl_ms.is_none() => StringInput::Delete,
             _ => StringInput::Set(Bytes::from(format!("{connection}.{number};"))),
@@ -109,10 +123,10 @@ async fn send(
 
 /// Runs one client that keeps values until the cluster's load is over.
 pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
-    let mut cache = None;
+    let mut cache = None::<Cache>;
     while !cluster.load_is_over() {
         match &mut cache {
-            Some(Cache { open, .. }) if open.replies.is_closed() => cache = None,
+            Some(open) if open.is_closed() => cache = None,
             Some(cache) => {
                 let key = some_key(&mut stream);
                 if !cache.use_value(&cluster, &key) && stream.below(3) == 0 && !cache.read(&key).await {
@@ -129,30 +143,32 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
     }
 }
 
-/// Has clients keep every key at rest, changes them all, and lets some expire. Nothing happens any more that could make up for a lost
-/// invalidation.
-pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream) {
+/// Has clients keep every key at rest, changes them all, and lets some expire, or be evicted where a node `evicts`. Nothing happens any
+/// more that could make up for a lost invalidation.
+pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) {
     let mut caches = Vec::new();
     for _ in 0..CACHES_AT_REST {
         caches.extend(Cache::open(cluster, &mut stream).await);
     }
     for _ in 0..ROUNDS_AT_REST {
         read_all(cluster, &mut caches).await;
-        let ttl_ms = |key: &str| (KeyKind::of(key) == KeyKind::Expiring).then_some(TTL_MS_MAX);
-        send_to_all(cluster, |key, token| (StringInput::Set(token), ttl_ms(key))).await;
+        send_to(cluster, all_keys(), |key, token| (StringInput::Set(token), ttl_ms(key, TTL_MS_MAX))).await;
     }
     // Some are told to drop everything if a link was lost with an invalidation. They are to keep what expires, too.
     sleep(ms(TTL_MS_MAX / 3)).await;
     read_all(cluster, &mut caches).await;
     sleep(ms(TTL_MS_MAX)).await;
+    let flood = FLOOD.0.filter(|_| evicts).map(|number| KeyKind::Bulky.key(number));
+    let long = |token: Bytes| StringInput::Set([&token[..], &[b'x'; FLOOD.1]].concat().into());
+    send_to(cluster, flood, |_, token| (long(token), Some(BULKY_TTL_MS))).await;
     // What another client finds is proof that a value is not current any more.
-    send_to_all(cluster, |_, _| (StringInput::Get, None)).await;
+    send_to(cluster, all_keys(), |_, _| (StringInput::Get, None)).await;
     let proven_ns = current().now_ns();
     for mut cache in caches {
-        while worked_since(cache.open.pid) <= proven_ns && !cache.open.replies.is_closed() {
+        while cache.must_be_current_since() <= proven_ns && !cache.is_closed() {
             sleep(ms(20)).await;
         }
-        if !cache.open.replies.is_closed() {
+        if !cache.is_closed() {
             all_keys().for_each(|key| _ = cache.use_value(cluster, &key));
         }
     }
@@ -170,10 +186,14 @@ async fn read_all(cluster: &Cluster, caches: &mut [Cache]) {
 }
 
 /// Sends a command for each key over one connection.
-async fn send_to_all(cluster: &Cluster, mut input: impl FnMut(&str, Bytes) -> (StringInput, Option<u64>)) {
+async fn send_to(
+    cluster: &Cluster,
+    keys: impl Iterator<Item = String>,
+    mut input: impl FnMut(&str, Bytes) -> (StringInput, Option<u64>),
+) {
     let Some(mut open) = cluster.connect() else { return };
     let connection = cluster.next_connection();
-    for (number, key) in (0..).zip(all_keys()) {
+    for (number, key) in (0..).zip(keys) {
         let input = input(&key, Bytes::from(format!("{connection}.{number};")));
         if !send(cluster, &mut open, (connection, number), &key, input).await {
             return;
@@ -185,6 +205,8 @@ async fn send_to_all(cluster: &Cluster, mut input: impl FnMut(&str, Bytes) -> (S
 struct Cache {
     connection: u64,
     open: Connection,
+    /// The connection that gets the invalidations, if they are redirected. It may be at any node.
+    target: Option<Connection>,
     /// The values of keys, with the true times at which they came.
     values: BTreeMap<String, (Option<Bytes>, u64)>,
     is_lost: bool,
@@ -194,14 +216,28 @@ impl Cache {
     async fn open(cluster: &Cluster, stream: &mut Stream) -> Option<Self> {
         let open = cluster.connect_by(|count| stream.below(count))?;
         let connection = cluster.next_connection();
-        let mut cache = Self { connection, open, values: BTreeMap::new(), is_lost: false };
+        let mut cache = Self { connection, open, target: None, values: BTreeMap::new(), is_lost: false };
         let mut tracking = vec!["CLIENT", "TRACKING", "ON"];
         if stream.below(3) == 0 {
             tracking.push("BCAST");
             PREFIXES.iter().for_each(|prefix| tracking.extend(["PREFIX", prefix]));
         }
-        for words in [vec!["HELLO", "3"], tracking] {
+        let id;
+        if stream.below(3) == 0 {
+            id = read_value(&mut &cache.ask(&["CLIENT", "ID"]).await?[..]).ok()?.integer().to_string();
+            cache.ask(&["SUBSCRIBE", "__redis__:invalidate"]).await?;
+            tracking.extend(["REDIRECT", &id]);
+            let reader = cluster.connect_by(|count| stream.below(count))?;
+            cache.target = Some(std::mem::replace(&mut cache.open, reader));
+        }
+        // Who redirects speaks RESP2, as a rule, and so hears of nothing itself.
+        let version = if cache.target.is_some() { "2" } else { "3" };
+        for words in [vec!["HELLO", version], tracking] {
             let reply = cache.ask(&words).await?;
+            if reply.starts_with(b"-ERR The client ID you want redirect to") {
+                // Its node cannot be reached.
+                return None;
+            }
             assert!(!reply.starts_with(b"-"), "{words:?} is answered {:?}", String::from_utf8_lossy(&reply));
         }
         cluster.network.judge.note(|| format!("client {connection} keeps what it reads"));
@@ -243,15 +279,19 @@ impl Cache {
 
     /// Takes the invalidations that have come.
     fn listen(&mut self) {
-        while let Ok(message) = self.open.replies.try_recv() {
+        while let Ok(message) = self.target.as_mut().unwrap_or(&mut self.open).replies.try_recv() {
             self.drop_invalid(&message);
         }
     }
 
     /// Drops what one or more invalidations name.
     fn drop_invalid(&mut self, mut messages: &[u8]) {
-        while let Some(rest) = messages.strip_prefix(b">2\r\n$10\r\ninvalidate\r\n") {
-            messages = match rest.strip_prefix(b"_\r\n") {
+        let (beginning, null): (&[u8], &[u8]) = match self.target {
+            None => (b">2\r\n$10\r\ninvalidate\r\n", b"_\r\n"),
+            Some(_) => (b"*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n", b"$-1\r\n"),
+        };
+        while let Some(rest) = messages.strip_prefix(beginning) {
+            messages = match rest.strip_prefix(null) {
                 Some(rest) => {
                     self.values.clear();
                     rest
@@ -272,14 +312,21 @@ impl Cache {
         self.listen();
         let Some((value, read_ns)) = self.values.get(key).cloned() else { return false };
         let at_ns = current().now_ns();
-        let since_ns = worked_since(self.open.pid);
+        let since_ns = self.must_be_current_since();
         let (connection, key) = (self.connection, key.to_owned());
         cluster.record_use(Use { connection, key, value, read_ns, at_ns, since_ns });
         true
     }
-}
 
-/// The time since which a node has worked for as long as a client may use old values.
-fn worked_since(node: Pid) -> u64 {
-    current().worked_since(node, STALE_MAX.as_nanos() as u64)
+    fn is_closed(&self) -> bool {
+        self.open.replies.is_closed() || self.target.as_ref().is_some_and(|target| target.replies.is_closed())
+    }
+
+    /// The time since which the node that sends the invalidations has worked for as long as a client may use old values. Those that are
+    /// redirected pass two nodes.
+    fn must_be_current_since(&self) -> u64 {
+        let (node, stale) =
+            self.target.as_ref().map_or((self.open.pid, STALE_MAX), |target| (target.pid, 2 * STALE_MAX));
+        current().worked_since(node, stale.as_nanos() as u64)
+    }
 }

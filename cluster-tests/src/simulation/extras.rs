@@ -1,12 +1,12 @@
-//! Traffic beside that of the ordinary clients: transactions, commands that wait, keys that must survive a jump of a clock, and values
-//! that clients keep.
+//! Traffic beside that of the ordinary clients: transactions, commands that wait, keys that must survive a jump of a clock, values
+//! that clients keep, and messages.
 //!
 //! Each kind runs in only some of the seeds, and its clients draw from random streams of their own. So the runs of the other
 //! seeds stay as they were before the kind was added.
 
 use super::cluster::Cluster;
 use super::runtime::{Handle, Sim, current, ms, sleep};
-use super::{caches, lasting, line, lists, queues, transactions};
+use super::{caches, chat, lasting, line, lists, queues, transactions};
 use crate::process::{Value, encode, read_value};
 use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
@@ -46,8 +46,10 @@ pub struct Extras {
     lists: u64,
     /// Clients of keys with distant deadlines.
     lasting: u64,
-    /// Clients that keep what they read.
+    /// Clients that keep what they read. With them come a publisher and a subscriber.
     caches: u64,
+    /// Whether memory is limited.
+    evicts: bool,
 }
 
 impl Extras {
@@ -63,11 +65,12 @@ impl Extras {
             lists: some(!limited),
             lasting: u64::from(jumps) * 2,
             caches: some(true),
+            evicts: limited,
         }
     }
 
     pub fn none(seed: u64) -> Self {
-        Self { seed, transactions: 0, queues: 0, lists: 0, lasting: 0, caches: 0 }
+        Self { seed, transactions: 0, queues: 0, lists: 0, lasting: 0, caches: 0, evicts: false }
     }
 
     /// Whether nodes have to tell of changes.
@@ -90,7 +93,8 @@ impl Extras {
                 Sim::spawn(caches::keep(Arc::clone(cluster), keeps)),
             ]
         });
-        transactions.chain(queues).chain(lists).chain(lasting).chain(caches).collect()
+        let chat = self.has_caches().then(|| Sim::spawn(chat::run(Arc::clone(cluster), stream(9, 0))));
+        transactions.chain(queues).chain(lists).chain(lasting).chain(caches).chain(chat).collect()
     }
 
     /// Checks that clients are served in order, once the cluster is at rest and everything else is done.
@@ -101,7 +105,8 @@ impl Extras {
     /// Reads once more what the clients left, at rest.
     pub async fn finish(self, cluster: &Cluster) -> Result<(), String> {
         if self.caches > 0 {
-            caches::check_at_rest(cluster, Stream::new(self.seed, 8 << 8)).await;
+            caches::check_at_rest(cluster, Stream::new(self.seed, 8 << 8), self.evicts).await;
+            chat::check_at_rest(cluster).await?;
         }
         if self.transactions > 0 {
             transactions::read_all(cluster).await?;

@@ -11,6 +11,7 @@
 
 mod absences;
 mod caches;
+mod chat;
 mod client;
 mod cluster;
 mod directory;

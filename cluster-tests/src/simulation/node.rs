@@ -14,7 +14,7 @@ use larder::cluster::member::{Member, Surroundings};
 use larder::cluster::member_addresses::Place;
 use larder::cluster::{forwarding, service};
 use larder::commands::port::NodePort;
-use larder::commands::pubsub::{exchange, key_events};
+use larder::commands::pubsub::{exchange, hearing, key_events};
 use larder::commands::scripting::sharing;
 use larder::commands::session::{Client, PortKind, Session};
 use larder::commands::table;
@@ -165,6 +165,7 @@ impl Node {
         spawn(Arc::clone(&upkeep).run());
         let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));
         if settings.tells_changes {
+            spawn(member.messages.serve(&port));
             spawn(key_events::relay(Arc::downgrade(&port)));
             spawn(vigil::run(Arc::downgrade(&port)));
             spawn(sharing::learn(Arc::downgrade(&port)));
@@ -193,10 +194,8 @@ impl Node {
                 let requests = forwarding::decode_requests(body).expect("messages come whole");
                 forwarding::encode_outcomes(&self.dispatcher.serve_reads(requests, from).await)
             }
-            service::MESSAGES => {
-                let answer = self.member.messages.answer(from, &body);
-                answer.unwrap_or_else(|| exchange::answer(&*self.port, body))
-            }
+            service::MESSAGES if hearing::is_batch(&body) => self.member.messages.answer(from, body).await,
+            service::MESSAGES => exchange::answer(&*self.port, body),
             service::LEADERS => {
                 self.member.hear(from, number, body);
                 Bytes::new()

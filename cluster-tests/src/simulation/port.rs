@@ -38,7 +38,13 @@ impl Port {
             client_port: 6379,
             cluster_port: 7379,
         };
-        Self { clients: Clients::default(), settings: Settings::default(), stats, facts, member }
+        Self {
+            clients: Clients::new(member.me.node, Arc::default()),
+            settings: Settings::default(),
+            stats,
+            facts,
+            member,
+        }
     }
 }
 
@@ -71,10 +77,6 @@ impl NodePort for Port {
 
     fn ask_other_nodes(&self, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.member.messages.ask_others(request)
-    }
-
-    fn tell_subscribers(&self, publication: &dyn Fn() -> Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        self.member.messages.tell_subscribers(publication)
     }
 
     fn unsent_requests(&self) -> u64 {

@@ -82,12 +82,14 @@ fn a_first_subscriber_misses_nothing() {
             (0..5).for_each(|number| assert_eq!(next(&mut subscriber), format!("{node}.{number}")));
         }
         drop(subscriber);
-        wait_until("the subscriber is gone", LIMIT, || {
-            match publishers[0].words("PUBSUB NUMSUB news").unwrap().elements()[1].integer() {
-                0 => Ok(()),
-                left => Err(left.to_string()),
-            }
-        });
+        for publisher in &mut publishers {
+            wait_until("the subscriber is gone", LIMIT, || {
+                match publisher.words("PUBSUB NUMSUB news").unwrap().elements()[1].integer() {
+                    0 => Ok(()),
+                    left => Err(left.to_string()),
+                }
+            });
+        }
     }
 }
 
@@ -114,4 +116,113 @@ fn a_node_that_does_not_answer_holds_up_no_message_for_others() {
     });
     assert_eq!(next(&mut away), "both");
     while next(&mut away) != "again" {}
+}
+
+/// Long messages travel in parts, between which other requests of the link have their turn.
+#[test]
+fn a_short_message_does_not_overtake_a_long_one() {
+    let cluster = Cluster::start(3, &[]);
+    let (mut subscriber, mut client) = (subscribe(&cluster, 1), cluster[0].connect().unwrap());
+    let texts = ["x".repeat(2 << 20), "1".into(), "y".repeat(200 << 10), "2".into()];
+    // What a script publishes goes the same way, but nobody waits for it.
+    let mut script =
+        vec![&b"EVAL"[..], b"for _, text in ipairs(ARGV) do redis.call('PUBLISH', 'news', text) end", b"0"];
+    script.extend(texts.iter().map(String::as_bytes));
+    texts.iter().for_each(|text| client.queue(&[b"PUBLISH", b"news", text.as_bytes()]));
+    client.queue(&script);
+    client.flush().unwrap();
+    for text in texts.iter().chain(&texts) {
+        assert_eq!(next(&mut subscriber).len(), text.len());
+    }
+}
+
+#[test]
+fn scripts_count_the_subscribers_of_all_nodes() {
+    const COUNT: &[u8] = b"return {redis.call('PUBLISH', 'news', 'hello'), redis.call('PUBSUB', 'NUMSUB', 'news')[2]}";
+    let cluster = Cluster::start(3, &[]);
+    let mut client = cluster[0].connect().unwrap();
+    let mut count = || -> Vec<i64> {
+        client.command(&[b"EVAL", COUNT, b"0"]).unwrap().elements().iter().map(Value::integer).collect()
+    };
+    let mut subscribers = [0, 1, 2].map(|node| subscribe(&cluster, node));
+    for left in (0..3).rev() {
+        assert_eq!(count(), [left as i64 + 1; 2]);
+        subscribers[..=left].iter_mut().for_each(|subscriber| assert_eq!(next(subscriber), "hello"));
+        assert_eq!(subscribers[left].words("UNSUBSCRIBE").unwrap().elements()[2].integer(), 0);
+    }
+    assert_eq!(count(), [0, 0]);
+}
+
+#[test]
+fn a_node_that_starts_again_learns_who_has_subscribed() {
+    let mut cluster = Cluster::start(3, &[]);
+    let (mut stays, _goes) = (subscribe(&cluster, 0), subscribe(&cluster, 1));
+    cluster[1].kill();
+    cluster[1].start_again();
+    cluster.wait_ready();
+    for node in 0..3 {
+        assert_eq!(cluster[node].connect().unwrap().words("PUBLISH news again").unwrap().integer(), 1, "node {node}");
+        assert_eq!(next(&mut stays), "again");
+    }
+}
+
+#[test]
+fn monitor_shows_the_commands_of_all_nodes() {
+    let cluster = Cluster::start(3, &[]);
+    let mut monitor = Client::connect(cluster[0].address(), TIMEOUT).unwrap();
+    assert_eq!(monitor.words("MONITOR").unwrap().text(), "OK");
+    for node in 0..3 {
+        let mut client = cluster[node].connect().unwrap();
+        client.words("AUTH secret").unwrap();
+        client.command(&[b"EVAL", b"return redis.call('INCR', ARGV[1])", b"0", node.to_string().as_bytes()]).unwrap();
+        let mut lines = [(); 3].map(|()| monitor.read().unwrap().text());
+        assert!(lines[0].ends_with(r#""AUTH" "(redacted)""#), "{lines:?}");
+        // The script runs at the node that leads, so its line may come first.
+        lines[1..].sort_by_key(|line| line.contains(" lua]"));
+        assert!(
+            lines[1].contains(r#"] "EVAL" "#) && lines[2].ends_with(&format!(r#"lua] "INCR" "{node}""#)),
+            "{lines:?}"
+        );
+    }
+}
+
+/// As with the two connections of a program behind a load balancer.
+#[test]
+fn invalidations_are_redirected_to_a_client_of_another_node() {
+    let cluster = Cluster::start(3, &[]);
+    let [mut reader, mut target, mut writer] =
+        [0, 1, 2].map(|node| Client::connect(cluster[node].address(), TIMEOUT).unwrap());
+    let id = target.words("CLIENT ID").unwrap().integer();
+    target.words("SUBSCRIBE __redis__:invalidate").unwrap();
+    let refused = reader.words(&format!("CLIENT TRACKING ON OPTIN REDIRECT {}", id + 1000)).unwrap();
+    assert!(matches!(&refused, Value::Error(error) if error.contains("does not exist")), "{refused:?}");
+    assert!(matches!(reader.words("CLIENT CACHING YES").unwrap(), Value::Error(_)), "it does not track");
+    assert_eq!(reader.words(&format!("CLIENT TRACKING ON REDIRECT {id}")).unwrap().text(), "OK");
+    assert_eq!(reader.words("CLIENT GETREDIR").unwrap().integer(), id);
+    let mut invalid = || match &target.read().unwrap().elements()[2] {
+        Value::Array(Some(keys)) => Some(keys[0].text()),
+        _ => None,
+    };
+    // It is told to drop everything instead if a leadership moves just then.
+    wait_until("the key is named", LIMIT, || {
+        reader.words("GET price").unwrap();
+        writer.words("INCR price").unwrap();
+        invalid().filter(|key| key == "price").map(drop).ok_or("everything")
+    });
+    // The reader's node may be cut off and go on serving, for all that the target's node knows.
+    cluster[0].signal(Signal::STOP);
+    (0..3).for_each(|_| while invalid().is_some() {});
+    cluster[0].signal(Signal::CONT);
+    drop(target);
+    wait_until("the reader knows that the target is gone", LIMIT, || {
+        reader.words("GET price").unwrap();
+        writer.words("INCR price").unwrap();
+        let info = reader.words("CLIENT TRACKINGINFO").unwrap();
+        info.elements()[1]
+            .elements()
+            .iter()
+            .find(|flag| flag.text() == "broken_redirect")
+            .map(drop)
+            .ok_or(format!("{info:?}"))
+    });
 }

@@ -207,14 +207,27 @@ fn scripts_read_the_time_to_the_microsecond() {
 }
 
 #[test]
-fn scripts_may_ask_about_commands() {
+fn scripts_may_ask_about_commands_and_the_node() {
     for nodes in [1, 3] {
         let cluster = Cluster::start(nodes, &[]);
         let mut client = cluster[0].connect().unwrap();
-        for command in ["COMMAND COUNT", "COMMAND GETKEYS MSET a b c d", "XGROUP HELP"] {
+        for command in
+            ["COMMAND COUNT", "COMMAND GETKEYS MSET a b c d", "XGROUP HELP", "CLUSTER KEYSLOT a", "MEMORY PURGE"]
+        {
             let words = command.replace(' ', "', '");
             let answer = eval(&mut client, &format!("return redis.call('{words}')"), &["0"]).unwrap();
             assert_eq!(answer, client.words(command).unwrap(), "{command}");
+        }
+        let script =
+            "redis.call('SET', 'a', 1) redis.call('SET', 'b', 1, 'EX', 100) return redis.call('INFO', 'everything')";
+        // The first run of a script is on a thread of its own, the second on a core.
+        for _ in 0..2 {
+            let info = eval(&mut client, script, &["0"]).unwrap().text();
+            assert!(info.contains("\r\nredis_version:7.4") && info.contains("\r\ndb0:keys=2,expires=1,"), "{info}");
+            assert!(!info.contains("\r\nused_memory:0\r\n"), "{info}");
+        }
+        for call in ["redis.call('LASTSAVE')", "redis.call('MEMORY', 'STATS')[2]", "redis.call('SLOWLOG', 'LEN') + 1"] {
+            assert!(eval(&mut client, &format!("return {call}"), &["0"]).unwrap().integer() > 0, "{call}");
         }
         let refused = eval(&mut client, "return redis.call('SCRIPT', 'FLUSH')", &["0"]).unwrap();
         assert!(matches!(&refused, Value::Error(error) if error.contains("not allowed from script")), "{refused:?}");
@@ -231,4 +244,34 @@ fn what_scripts_call_is_counted_with_its_time() {
     let line = figures.lines().find_map(|line| line.strip_prefix("cmdstat_rpush:calls=1000,usec=")).expect(&figures);
     let (us, rest) = line.split_once(',').unwrap();
     assert!(us.parse::<u64>().unwrap() > 0 && rest.ends_with("failed_calls=0"), "{line}");
+}
+
+/// A script that has not changed anything and turns out to be slow begins again on another thread, but not after PUBLISH.
+#[test]
+fn a_slow_script_publishes_once() {
+    const SCRIPT: &str = "redis.call('PUBLISH', 'news', ARGV[1]) for _ = 1, tonumber(ARGV[1]) do end";
+    let cluster = Cluster::start(1, &[]);
+    let [mut client, mut subscriber] = [(); 2].map(|()| cluster[0].connect().unwrap());
+    subscriber.words("SUBSCRIBE news").unwrap();
+    for turns in ["1", "2", "5000000", "3"] {
+        eval(&mut client, SCRIPT, &["0", turns]).unwrap();
+        assert_eq!(subscriber.read().unwrap().elements()[2].text(), turns);
+    }
+}
+
+#[test]
+fn a_transaction_may_call_what_it_has_loaded() {
+    const LIBRARY: &[u8] = b"#!lua name=own\nredis.register_function('one', function() return 1 end)";
+    const DIGEST: &[u8] = b"7f923f79fe76194c868d7e1d0820de36700eb649";
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &[]);
+        let mut client = cluster[nodes - 1].connect().unwrap();
+        client.words("MULTI").unwrap();
+        client.command(&[b"FUNCTION", b"LOAD", LIBRARY]).unwrap();
+        client.command(&[b"SCRIPT", b"LOAD", b"return 2"]).unwrap();
+        client.words("FCALL one 0").unwrap();
+        client.command(&[b"EVALSHA", DIGEST, b"0"]).unwrap();
+        let replies = client.words("EXEC").unwrap();
+        assert_eq!(replies.elements()[2..], [Value::Integer(1), Value::Integer(2)], "{replies:?}");
+    }
 }

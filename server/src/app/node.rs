@@ -269,6 +269,7 @@ impl NodePort for Node {
         let little = |client: &Arc<Client>| client.memory.little() + size_of::<Client>() as u64;
         let waiting: u64 = self.partitions().iter().map(|partition| partition.waiting().1 as u64).sum();
         let messages = self.clients.subscriptions.bytes() as u64
+            + self.clients.other_nodes.bytes() as u64
             + self.clients.scripts.bytes() as u64
             + self.clients.tracking.bytes() as u64;
         let little: u64 = messages + waiting + self.clients.list().iter().map(little).sum::<u64>();
@@ -459,10 +460,6 @@ impl NodePort for Node {
 
     fn ask_other_nodes(&self, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.cluster.member().messages.ask_others(request)
-    }
-
-    fn tell_subscribers(&self, publication: &dyn Fn() -> Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        self.cluster.member().messages.tell_subscribers(publication)
     }
 
     fn unsent_requests(&self) -> u64 {

@@ -4,7 +4,7 @@ use super::huge_pages;
 use super::node::Node;
 use super::system;
 use crate::clock;
-use crate::commands::port::NodePort;
+use crate::commands::figures::Figures;
 use crate::keyspace::reclaim;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +49,9 @@ pub(super) async fn run(node: Arc<Node>) {
     loop {
         node.stats.sample(clock::boot_ns() / 1_000_000);
         // This also records the peak.
-        let memory = node.memory();
-        huge_pages = huge_pages::settle(huge_pages, memory.used, node.cluster.room().limit_bytes() as u64);
+        let figures = Figures::of(&*node);
+        huge_pages = huge_pages::settle(huge_pages, figures.memory.used, node.cluster.room().limit_bytes() as u64);
+        *node.clients.scripts.figures.write() = figures;
         clock::beat(PERIOD).await;
     }
 }

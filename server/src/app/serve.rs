@@ -27,7 +27,6 @@ use crate::cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
 use crate::cluster::routes::Forward;
 use crate::commands::access;
 use crate::commands::port::{NodeFacts, NodePort, SaveOrder, ShutdownMode};
-use crate::commands::pubsub::exchange;
 use crate::commands::pubsub::key_events;
 use crate::commands::scripting::sharing;
 use crate::commands::server::acl;
@@ -47,7 +46,6 @@ use crate::saves::FILE_NAME as SAVED_ITEMS;
 use crate::setting;
 use crate::telemetry::{Probe, Stats, init_logs, serve_http};
 use crate::topology::HostPort;
-use bytes::Bytes;
 use clap::ArgMatches;
 use futures::future::BoxFuture;
 use rustls::ServerConfig;
@@ -262,6 +260,7 @@ async fn serve(
     core.spawn(Arc::clone(&cluster).offer_settings(node.settings.given_shared()));
     let routes = Arc::clone(cluster.routes());
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
+    core.spawn(cluster.member().messages.serve(&port));
     cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher))));
     let (rejoin, mut rejoined) = watch::channel(None);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
@@ -584,10 +583,6 @@ impl ForwardServer for Forwarded {
     fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<ShareOutcome>> {
         let dispatcher = Arc::clone(&self.0);
         Box::pin(async move { dispatcher.serve_reads(requests, from).await })
-    }
-
-    fn hear_message(&self, request: Bytes) -> Bytes {
-        exchange::answer(&*self.0.node, request)
     }
 
     fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>> {

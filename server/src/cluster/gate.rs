@@ -47,11 +47,7 @@ impl PeerService for Gate {
             }
             (service::FORWARD | service::WAIT, node) if !guest => serve_forward(node, from.no, body),
             (service::READS, node) if !guest => serve_reads(node, from.no, body),
-            (service::MESSAGES, Some(node)) if !guest => {
-                let reply = node.member.messages.answer(from.no, &body);
-                let other = || node.forward.get().map_or(Bytes::new(), |server| server.hear_message(body));
-                Box::pin(std::future::ready(reply.unwrap_or_else(other)))
-            }
+            (service::MESSAGES, Some(node)) if !guest => node.member.messages.answer(from.no, body),
             (service::CLOCK, None) if !guest => {
                 Box::pin(async { Reading::now(World::default(), false, BTreeSet::new()).encode() })
             }

@@ -1,35 +1,50 @@
-//! Requests to all other nodes about messages to clients. What they mean is known to `commands::pubsub`.
+//! Carries what nodes tell and ask each other about their clients. What it means is known to `commands::pubsub`.
 
-use super::listening::{LinkNo, Listening};
 use super::member_addresses::PeerLinks;
 use super::service;
-use crate::commands::pubsub::exchange;
+use crate::commands::port::NodePort;
+use crate::commands::pubsub::other_nodes::OtherNode;
+use crate::commands::pubsub::{exchange, hearing};
 use crate::ids::NodeNo;
 use crate::links::CallError;
 use crate::world::World;
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, ready};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use tokio::sync::mpsc;
 
-/// How long a publisher waits for a node that does not answer.
+/// How long a client waits for a node that does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// While more bytes than this wait for a node that does not answer, its subscribers miss messages.
+/// It waits a millisecond longer for so many bytes, which a link of 100 Mbit/s carries in that time.
+const BYTES_PER_MS: usize = 10_000;
+/// A batch is waited for as long as its link lasts, or the next one could overtake it.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// While more bytes than this wait for a node that does not answer, no requests are sent there.
 const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// A member's way to ask and tell the others about messages.
+/// A node to which a link was made.
+type Linked = (NodeNo, Arc<OtherNode>);
+
+/// A member's way to ask and tell the others about clients.
 pub struct Messages {
     links: Arc<dyn PeerLinks>,
     world: World,
-    /// Nodes that have not answered in time. They are sent messages, but nobody waits for their replies until one comes.
+    /// There once the node serves clients.
+    node: OnceLock<Weak<dyn NodePort>>,
+    /// Where the nodes go whose feeds are to be carried, from then on. Locked while they are replaced.
+    feeds: Mutex<Option<mpsc::UnboundedSender<Linked>>>,
+    /// Nodes that have not answered in time. They are sent requests, but nobody waits for their replies until one comes.
     silent: Mutex<BTreeSet<NodeNo>>,
-    listening: Listening,
-    /// How many requests were not sent.
+    /// Held while a batch is carried out, so that the first one of a new link does not overtake the last one of the old.
+    hearing: tokio::sync::Mutex<()>,
+    /// How many requests were not sent, and batches that did not arrive.
     unsent: AtomicU64,
+    link_changes: AtomicU64,
 }
 
 impl Messages {
@@ -37,49 +52,89 @@ impl Messages {
         Arc::new(Self {
             links,
             world,
+            node: OnceLock::new(),
+            feeds: Mutex::default(),
             silent: Mutex::default(),
-            listening: Listening::default(),
+            hearing: tokio::sync::Mutex::default(),
             unsent: AtomicU64::new(0),
+            link_changes: AtomicU64::new(0),
         })
+    }
+
+    /// Begins to speak for the clients of `node`. Returns the task that starts the feeds, which belongs on the core of the links.
+    pub fn serve(self: &Arc<Self>, node: &Arc<dyn NodePort>) -> impl Future<Output = ()> + use<> {
+        let (sender, mut begun) = mpsc::unbounded_channel();
+        let mut feeds = self.feeds.lock();
+        let _ = self.node.set(Arc::downgrade(node));
+        for other in self.links.connected() {
+            let peer = hearing::link_made(node.clients(), other);
+            // What it has told so far was not heard.
+            hearing::ask_for_table(&peer);
+            let _ = sender.send((other, peer));
+        }
+        *feeds = Some(sender);
+        let this = Arc::clone(self);
+        async move {
+            while let Some((other, peer)) = begun.recv().await {
+                (this.world.spawn)(Box::pin(Arc::clone(&this).feed(other, peer)));
+            }
+        }
+    }
+
+    fn node(&self) -> Option<Arc<dyn NodePort>> {
+        self.node.get()?.upgrade()
+    }
+
+    /// To be called when a link to a node was made or lost, before anything is read from a new one.
+    pub fn link_changed(&self, other: NodeNo) {
+        self.link_changes.fetch_add(1, Ordering::Relaxed);
+        let feeds = self.feeds.lock();
+        let (Some(feeds), Some(node)) = (&*feeds, self.node()) else { return };
+        match self.links.is_connected(other) {
+            true => drop(feeds.send((other, hearing::link_made(node.clients(), other)))),
+            false => hearing::link_lost(node.clients(), other),
+        }
+    }
+
+    /// Sends a node its news, batch after batch, as long as the link lasts.
+    async fn feed(self: Arc<Self>, to: NodeNo, peer: Arc<OtherNode>) {
+        while peer.feed.has_news().await {
+            // Connections that are ready add theirs.
+            tokio::task::yield_now().await;
+            let Some((batch, mut done)) = peer.feed.take() else { continue };
+            let patience = ANSWER_TIMEOUT + Duration::from_millis((batch.len() / BYTES_PER_MS) as u64);
+            let mut call = self.links.call(to, service::MESSAGES, batch, BATCH_TIMEOUT);
+            let answer = match self.world.timeout(patience, &mut call).await {
+                Some(answer) => answer,
+                None => {
+                    done = None;
+                    peer.feed.falls_silent();
+                    call.await
+                }
+            };
+            match (answer, done) {
+                (Ok(_), Some(done)) => drop(done.send(())),
+                (Ok(_), None) => {}
+                (Err(_), _) => drop(self.unsent.fetch_add(1, Ordering::Relaxed)),
+            }
+            if peer.feed.answers()
+                && let Some(node) = self.node()
+            {
+                hearing::send_table(node.clients(), &peer);
+            }
+        }
     }
 
     /// Sends a request to all nodes that there is a link to. Returns their replies; `None` if there is no link.
     pub fn ask_others(self: &Arc<Self>, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        let nodes: Vec<_> = self.links.connected().into_iter().map(|node| (node, None)).collect();
-        (!nodes.is_empty()).then(|| self.ask_all(nodes, request))
-    }
-
-    /// The same for a message to clients, which only nodes with subscribers get.
-    pub fn tell_subscribers(
-        self: &Arc<Self>,
-        publication: &dyn Fn() -> Bytes,
-    ) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        let nodes = self.links.connected().into_iter();
-        let nodes = nodes.map(|node| (node, self.listening.link_to_subscribers(node)));
-        let nodes: Vec<_> = nodes.filter(|(_, link)| link.is_some()).collect();
-        (!nodes.is_empty()).then(|| self.ask_all(nodes, publication()))
-    }
-
-    /// Sends a request to nodes. Of those with a link, the replies tell whether they have subscribers.
-    fn ask_all(
-        self: &Arc<Self>,
-        nodes: Vec<(NodeNo, Option<LinkNo>)>,
-        request: Bytes,
-    ) -> BoxFuture<'static, Vec<Bytes>> {
-        let this = Arc::clone(self);
-        Box::pin(async move {
-            let replies = nodes.into_iter().map(|(node, link)| {
-                let (this, request) = (&this, request.clone());
-                async move {
-                    let reply = this.ask(node, request).await?;
-                    if let Some(turns) = exchange::turns_in_reply(&reply).filter(|_| link.is_some()) {
-                        this.listening.hear(node, link, turns);
-                    }
-                    Some(reply)
-                }
-            });
+        let (this, nodes) = (Arc::clone(self), self.links.connected());
+        if nodes.is_empty() {
+            return None;
+        }
+        Some(Box::pin(async move {
+            let replies = nodes.into_iter().map(|node| this.ask(node, request.clone()));
             join_all(replies).await.into_iter().flatten().collect()
-        })
+        }))
     }
 
     async fn ask(self: &Arc<Self>, node: NodeNo, request: Bytes) -> Option<Bytes> {
@@ -92,7 +147,7 @@ impl Messages {
                         this.silent.lock().remove(&node);
                     }
                 });
-                // Sent at once, so that the publisher's next message does not overtake it.
+                // Sent at once, so that the next request does not overtake it.
                 if (&mut told).now_or_never().is_none() {
                     (self.world.spawn)(told);
                 }
@@ -111,25 +166,27 @@ impl Messages {
         }
     }
 
-    /// Answers a request of another node that is about who has subscribers; `None` if it is about something else.
-    pub fn answer(&self, from: NodeNo, request: &[u8]) -> Option<Bytes> {
-        let turns = exchange::turns_in(request)?;
-        self.listening.hear(from, None, turns);
-        Some(Bytes::from_static(&[1]))
+    /// Answers a request of another node. All but batches are carried out before this returns, and so in the order of their link.
+    pub fn answer(self: &Arc<Self>, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes> {
+        let Some(node) = self.node() else { return Box::pin(ready(Bytes::new())) };
+        if !hearing::is_batch(&request) {
+            return Box::pin(ready(exchange::answer(&*node, request)));
+        }
+        let (this, peer) = (Arc::clone(self), node.clients().other_nodes.get(from).unwrap_or_default());
+        Box::pin(async move {
+            let _alone = this.hearing.lock().await;
+            hearing::hear(&*node, (from, &peer), &request).await;
+            Bytes::from_static(&[1])
+        })
     }
 
-    /// To be called when a link to a node was made or lost.
-    pub fn link_changed(&self, node: NodeNo) {
-        self.listening.link_changed(node);
-    }
-
-    /// How many requests were not sent since too many wait for a node that does not answer.
+    /// A number that is another one after something did not get to another node.
     pub fn unsent_requests(&self) -> u64 {
-        self.unsent.load(Ordering::Relaxed)
+        self.unsent.load(Ordering::Relaxed) + self.node().map_or(0, |node| node.clients().other_nodes.dropped())
     }
 
     /// How many times links were made or lost.
     pub fn link_changes(&self) -> u64 {
-        self.listening.link_changes()
+        self.link_changes.load(Ordering::Relaxed)
     }
 }

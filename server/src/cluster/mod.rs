@@ -13,7 +13,6 @@ pub mod identity;
 pub(crate) mod joining;
 pub mod keeping;
 mod leaving;
-mod listening;
 pub mod member;
 pub mod member_addresses;
 mod messages;

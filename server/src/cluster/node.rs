@@ -119,9 +119,6 @@ pub trait ForwardServer: Send + Sync + 'static {
     /// Runs several read-only shares that came in one message. Returns their outcomes in the same order.
     fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<ShareOutcome>>;
 
-    /// Carries out a request about messages to clients, before anything else that comes on the link.
-    fn hear_message(&self, request: Bytes) -> Bytes;
-
     /// Saves the items of this node. Resolves when they are on disk if `wait` is set, otherwise when that has begun.
     fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>>;
 

@@ -9,9 +9,11 @@ use super::session::PortKind;
 use bytes::Bytes;
 use larder_protocol::ProtocolVersion;
 use parking_lot::Mutex;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Poll, Waker};
 use tokio::sync::Notify;
 
 /// The part of a connection that CLIENT LIST shows and CLIENT KILL reaches.
@@ -50,7 +52,9 @@ pub struct Client {
     activity: AtomicU8,
     closing: AtomicBool,
     killed: AtomicBool,
-    interrupt: Notify,
+    /// Set when its task has to look at `killed` and `closing`. The task is polled for each command, and then only looks at this.
+    is_interrupted: AtomicBool,
+    task: Mutex<Option<Waker>>,
     /// Whether it waits in a blocking command and how that wait is to end: one of the constants below, or an [`Unblock`].
     blocked: AtomicU8,
     unblocked: Notify,
@@ -160,7 +164,8 @@ impl Client {
             activity: AtomicU8::new(Activity::Reading as u8),
             closing: AtomicBool::new(false),
             killed: AtomicBool::new(false),
-            interrupt: Notify::new(),
+            is_interrupted: AtomicBool::new(false),
+            task: Mutex::new(None),
             blocked: AtomicU8::new(NOT_BLOCKED),
             unblocked: Notify::new(),
             inbox: OnceLock::new(),
@@ -191,6 +196,12 @@ impl Client {
             inbox.set_version(self.version());
             inbox
         })
+    }
+
+    /// The same for another task than its own, which may be waiting for input alone.
+    pub fn open_inbox_for_it(&self) {
+        self.open_inbox();
+        self.interrupt();
     }
 
     /// The protocol that it speaks.
@@ -227,7 +238,7 @@ impl Client {
     /// Asks the connection to close at once.
     pub fn kill(&self) {
         self.killed.store(true, Ordering::Release);
-        self.interrupt.notify_one();
+        self.interrupt();
     }
 
     /// Whether it was asked to close at once.
@@ -238,7 +249,7 @@ impl Client {
     /// Asks the connection to close as soon as the commands that it has begun are answered.
     pub fn close_when_idle(&self) {
         self.closing.store(true, Ordering::Release);
-        self.interrupt.notify_one();
+        self.interrupt();
         self.unblock(Unblock::Forced);
     }
 
@@ -320,8 +331,23 @@ impl Client {
     /// Returns when the connection must close: at once after [`Client::kill`], when idle after [`Client::close_when_idle`]. Only
     /// for the connection's own task.
     pub async fn until_interrupted(&self) {
-        while !(self.is_killed() || self.is_closing() && self.activity() == Activity::Reading) {
-            self.interrupt.notified().await;
-        }
+        let mut is_first = true;
+        poll_fn(|context| {
+            if std::mem::take(&mut is_first) {
+                *self.task.lock() = Some(context.waker().clone());
+            } else if !(self.is_interrupted.load(Ordering::Relaxed)
+                && self.is_interrupted.swap(false, Ordering::AcqRel))
+            {
+                return Poll::Pending;
+            }
+            let must_close = self.is_killed() || self.is_closing() && self.activity() == Activity::Reading;
+            if must_close { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::Release);
+        self.task.lock().iter().for_each(Waker::wake_by_ref);
     }
 }

@@ -5,6 +5,7 @@ use super::client::Client;
 use super::client_memory::{ClientMemory, RunningCommandMemory, UnauthenticatedInputs, WaitingReplies};
 use super::key_costs::HotKeys;
 use super::pubsub::key_events::Unsent;
+use super::pubsub::other_nodes::{OtherNodes, Told};
 use super::pubsub::subscriptions::Subscriptions;
 use super::scripting::scripts::Scripts;
 use super::server::logged_commands::CommandLogs;
@@ -39,6 +40,8 @@ pub struct Clients {
     pub replies: Arc<WaitingReplies>,
     /// Who has subscribed to messages.
     pub subscriptions: Subscriptions,
+    /// Who listens at the other nodes, and what waits for them.
+    pub other_nodes: OtherNodes,
     /// Key events that were not sent to the other nodes yet.
     pub unsent: Arc<Unsent>,
     /// Who sees the commands of all others.
@@ -98,6 +101,12 @@ impl Clients {
         self.first_number + id
     }
 
+    /// The other node at which the client of this number is, if it is not this one.
+    pub fn node_of(&self, number: u64) -> Option<NodeNo> {
+        let node = number >> NUMBER_BITS;
+        (node != self.first_number >> NUMBER_BITS).then_some(NodeNo(node as u32 + 1))
+    }
+
     /// The client of this node that has this number.
     pub fn numbered(&self, number: u64) -> Option<Arc<Client>> {
         self.find(number.checked_sub(self.first_number)?)
@@ -122,22 +131,25 @@ impl Clients {
     pub fn unregister(&self, id: u64) {
         let client = self.open.lock().remove(&id);
         if let Some(client) = client {
-            self.subscriptions.remove_all(&client);
+            self.unsubscribe_all(&client);
             self.stop_monitor(&client);
-            self.tracking.unset(&client);
+            self.tracking.forget_client(&client);
         }
     }
 
+    /// Ends all subscriptions of a client.
+    pub fn unsubscribe_all(&self, client: &Client) {
+        self.subscriptions.remove_all(client, &self.other_nodes);
+    }
+
     /// MONITOR: shows the client all commands from now on.
-    pub fn monitor(&self, client: &Arc<Client>) {
-        self.monitors.add(client);
-        self.scripts.monitored.store(true, Ordering::Relaxed);
+    pub fn monitor(&self, client: &Arc<Client>) -> Told {
+        self.monitors.add(client, &self.other_nodes)
     }
 
     /// Ends [`Clients::monitor`].
     pub fn stop_monitor(&self, client: &Client) {
-        self.monitors.remove(client);
-        self.scripts.monitored.store(self.monitors.any(), Ordering::Relaxed);
+        self.monitors.remove(client, &self.other_nodes);
     }
 
     /// All that are open, by id.

@@ -27,6 +27,7 @@ mod error;
 pub mod event_stream;
 pub mod events;
 mod extended;
+pub mod figures;
 pub mod generic;
 pub mod geo;
 pub mod glob;

@@ -479,13 +479,7 @@ pub trait NodePort: Send + Sync + 'static {
         None
     }
 
-    /// Sends a message to clients (`pubsub::exchange`) to all other nodes that have subscribers, and returns their replies. `None`
-    /// if there is no such node.
-    fn tell_subscribers(&self, _publication: &dyn Fn() -> Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        None
-    }
-
-    /// How many requests were not sent to another node since too many wait for it.
+    /// A number that is another one after something did not get to another node.
     fn unsent_requests(&self) -> u64 {
         0
     }

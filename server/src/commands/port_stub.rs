@@ -80,6 +80,17 @@ impl StubNode {
 
     /// As [`StubNode::run`]; also says whether the connection is to be closed.
     pub fn run_words(self: &Arc<Self>, session: &mut Session, words: &[&[u8]]) -> (String, bool) {
+        let (mut reply, node) = (ReplyBuffer::new(session.version), Arc::clone(self) as Arc<dyn NodePort>);
+        let flow = Self::begin(&mut ConnectionContext { session, node: &node }, words, &mut reply);
+        let close = matches!(flow, Flow::Close);
+        if let Flow::Wait(later) = flow {
+            reply.raw(&later.now_or_never().expect("the stub answers at once"));
+        }
+        (String::from_utf8_lossy(reply.as_slice()).into_owned(), close)
+    }
+
+    /// Calls the handler of a command, and does not wait for its reply.
+    pub fn begin(context: &mut ConnectionContext<'_>, words: &[&[u8]], reply: &mut ReplyBuffer) -> Flow {
         let buffer = words.concat();
         let mut ranges = Vec::new();
         let mut at = 0;
@@ -90,19 +101,14 @@ impl StubNode {
         let args = Args::new(&buffer, &ranges);
         let spec = find(args).expect("a command");
         let Handler::Connection(handler) = spec.handler else { panic!("not a connection command") };
-        let mut reply = ReplyBuffer::new(session.version);
-        let node: Arc<dyn NodePort> = Arc::clone(self) as _;
         if !spec.arity.allows(args.len()) {
-            return ("arity".into(), false);
+            reply.raw(b"arity");
+            return Flow::Done;
         }
-        let mut close = false;
-        match handler(&mut ConnectionContext { session, node: &node }, args, &mut reply) {
-            Ok(Flow::Done) => {}
-            Ok(Flow::Close) => close = true,
-            Ok(Flow::Wait(later)) => reply.raw(&later.now_or_never().expect("the stub answers at once")),
-            Err(error) => error.write(&mut reply),
-        }
-        (String::from_utf8_lossy(reply.as_slice()).into_owned(), close)
+        handler(context, args, reply).unwrap_or_else(|error| {
+            error.write(reply);
+            Flow::Done
+        })
     }
 }
 

@@ -6,6 +6,7 @@ pub use super::reply_mode::ReplyMode;
 
 use super::access::User;
 use super::access::user::DEFAULT;
+use super::figures::Figures;
 use super::server::sync::WantedFile;
 use super::tracking::Mode;
 use crate::ids::DatabaseNo;
@@ -58,6 +59,8 @@ pub struct Session {
     pub caching: Option<bool>,
     /// Whether EXEC carries out its command, so that its reply is an element of an array.
     pub in_exec: bool,
+    /// There if it is no connection, but stands for a script that calls a command.
+    pub in_script: Option<Box<Figures>>,
     /// Whether the reply of the last command is sent whatever CLIENT REPLY says.
     pub pushes: bool,
     /// What it wants of SYNC.
@@ -94,6 +97,7 @@ impl Session {
             tracked: None,
             caching: None,
             in_exec: false,
+            in_script: None,
             pushes: false,
             wanted_file: WantedFile::default(),
             reset: false,

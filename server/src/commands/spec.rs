@@ -162,8 +162,8 @@ pub enum InScripts {
     Refused,
     /// By this function. The time is that of the script, for which it stands still.
     Answered(fn(Args<'_>, &mut ReplyBuffer) -> Result<(), CommandError>),
-    /// As on a connection: it only describes commands.
-    Described,
+    /// As on a connection. It must not wait, nor look into partitions other than by [`figures`](super::figures).
+    AsOnConnection,
     /// It chooses the database of what the script calls next.
     Select,
     Publish(Topic),
@@ -237,7 +237,7 @@ impl CommandSpec {
             family,
             since,
             summary: "List these subcommands.",
-            in_scripts: InScripts::Described,
+            in_scripts: InScripts::AsOnConnection,
             handler: Handler::Connection(super::help::show),
             ..Self::BASE
         }

@@ -55,6 +55,10 @@ impl Conversation {
             Flow::Wait(reply) => {
                 self.meter.stop();
                 out.raw(&reply.await);
+                if self.session.tracked.is_some() {
+                    // CLIENT TRACKING may have been refused only now.
+                    self.session.tracked = self.dispatcher.node.clients().tracking.reads_of(&self.session.client);
+                }
             }
             Flow::Close => self.closing = true,
         }

@@ -60,7 +60,7 @@ impl Conversation {
     /// The same for a command that does not end what CLIENT CACHING has said.
     pub(super) fn remember(&mut self, entry: &Entry, args: Args<'_>) {
         let may_write = entry.is_write() || entry.spec.runs_scripts && !entry.has(Flags::READONLY);
-        if may_write && self.dispatcher.node.clients().unsent.has_others() {
+        if may_write && self.dispatcher.node.clients().other_nodes.any() {
             match entry.name {
                 "flushall" | "flushdb" => self.own_changes.add_all(),
                 _ => self.own_changes.add(key_positions(entry.spec.keys, args).filter_map(|at| args.get(at))),

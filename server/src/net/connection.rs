@@ -21,6 +21,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// After the last reply, up to this much input is read and discarded, so that the close does not cut that reply off.
 const LINGER_BYTES_MAX: usize = 1024 * 1024;
@@ -34,6 +35,8 @@ const MESSAGE_BYTES_AT_ONCE: usize = 64 * 1024;
 /// How often a subscriber's task yields to others before it sends messages, so that publishers with commands ready can add theirs. On
 /// an idle core that takes no time; on a busy one it saves system calls.
 const GATHERING_TURNS: usize = 3;
+/// After messages that went to many subscribers, the next ones wait for this long, and leave together. A single message is not delayed.
+const GATHERING_TIME: Duration = Duration::from_millis(1);
 /// More input than this is there only when the client went on sending while one of its commands waited. The connection then
 /// yields to others between batches.
 const LONG_INPUT_BYTES: usize = 256 * 1024;
@@ -86,7 +89,7 @@ impl Connection {
             end = self.serve_to_the_end(stream, place) => match end {
                 End::Lost => None,
                 End::Said => {
-                    self.node.clients().subscriptions.remove_all(&client);
+                    self.node.clients().unsubscribe_all(&client);
                     let _ = tokio::time::timeout(LINGER, linger(stream)).await;
                     None
                 }
@@ -137,7 +140,7 @@ impl Connection {
                     Ok(()) => {}
                     Err(end) => return end,
                 }
-            } else if matches!(self.connection_io.read(stream, missing).await, Ok(0) | Err(_)) {
+            } else if matches!(self.connection_io.read_while_no_inbox(stream, missing).await, Some(Ok(0) | Err(_))) {
                 return End::Lost;
             }
             self.client.set_activity(Activity::Working);
@@ -171,8 +174,10 @@ impl Connection {
     async fn read_or_deliver(&mut self, stream: &mut Socket, missing: usize) -> Result<(), End> {
         let client = Arc::clone(&self.client);
         let inbox = client.open_inbox();
+        let mut gathers_until = None;
         if !inbox.is_empty() {
             self.deliver(stream, inbox).await?;
+            gathers_until = (inbox.was_among_many() && inbox.is_empty()).then(|| Instant::now() + GATHERING_TIME);
             if self.connection_io.is_behind() {
                 return Ok(());
             }
@@ -181,13 +186,19 @@ impl Connection {
                 return Err(End::Said);
             }
         }
+        let messages = async {
+            inbox.arrives().await;
+            if let Some(until) = gathers_until.filter(|until| *until > Instant::now()) {
+                tokio::time::sleep_until(until).await;
+            }
+        };
         tokio::select! {
             biased;
             read = self.connection_io.read(stream, missing) => match read {
                 Ok(0) | Err(_) => Err(End::Lost),
                 Ok(_) => Ok(()),
             },
-            () = inbox.arrives() => Ok(()),
+            () = messages => Ok(()),
         }
     }
 

@@ -59,6 +59,15 @@ impl ConnectionIo {
         poll_fn(|context| self.poll_read(stream, missing, context)).await
     }
 
+    /// The same, but returns `None` when another client opens this one's inbox, to redirect its invalidations there.
+    pub async fn read_while_no_inbox(&mut self, stream: &mut Socket, missing: usize) -> Option<io::Result<usize>> {
+        poll_fn(|context| match self.poll_read(stream, missing, context) {
+            Poll::Pending if self.client.inbox().is_some() => Poll::Ready(None),
+            read => read.map(Some),
+        })
+        .await
+    }
+
     /// Sends the replies of a batch. What the socket does not take is kept in the backlog.
     pub async fn write(&mut self, stream: &mut Socket, replies: &mut ReplyBuffer) -> Result<(), End> {
         let length = replies.len();

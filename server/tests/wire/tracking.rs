@@ -120,3 +120,15 @@ fn options_are_checked_and_shown() {
     );
     wire.ask(b"reset\r\nclient getredir\r\n", b"+RESET\r\n:-1\r\n");
 }
+
+#[test]
+fn a_client_that_only_waits_gets_what_is_redirected_to_it() {
+    let node = start();
+    let mut target = node.connect();
+    target.send(b"hello 3\r\nping end-of-it\r\nclient id\r\n");
+    while target.line() != "end-of-it" {}
+    let id = target.line();
+    let mut reader = reader(&node, &format!("redirect {}", id.trim_start_matches(':')));
+    reader.ask(b"get k\r\nset k 1\r\n", b"_\r\n+OK\r\n");
+    target.expect(&invalidation("k"));
+}

@@ -2,6 +2,7 @@
 
 use super::CLUSTER_ROW;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Handler, tips};
 use crate::ids::PartitionId;
 use crate::topology::Topology;
@@ -12,6 +13,7 @@ pub(super) static INFO: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "Tell whether all slots are served, and by how many nodes.",
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(info),
     ..CLUSTER_ROW
 };

@@ -3,6 +3,7 @@
 use super::{CLUSTER_ROW, QUERY};
 use crate::commands::connection::arguments::integer;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Handler, tips};
 use futures::FutureExt;
 use larder_protocol::{Args, Arity, ReplyBuffer, SLOTS, slot_of};
@@ -14,6 +15,7 @@ pub(super) static KEYSLOT: CommandSpec = CommandSpec {
     usage: "key",
     summary: "Tell which slot a key is in.",
     complexity: "O(N), N bytes",
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(key_slot),
     ..CLUSTER_ROW
 };

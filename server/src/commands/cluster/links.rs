@@ -2,6 +2,7 @@
 
 use super::CLUSTER_ROW;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Handler, tips};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -13,6 +14,7 @@ pub(super) static LINKS: CommandSpec = CommandSpec {
     complexity: "O(N), N nodes",
     differs: "Links that this node knows of; times and buffers are left out where they are not measured.",
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(links),
     ..CLUSTER_ROW
 };

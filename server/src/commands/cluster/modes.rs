@@ -2,6 +2,7 @@
 
 use super::CLUSTER_ROW;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::spec::Prepares;
 use crate::commands::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -13,6 +14,7 @@ pub static READONLY: CommandSpec = CommandSpec {
     summary: "Allow this connection to read from replicas.",
     differs: "A node with a copy asks the leader, so that reads are never stale. Transactions get MOVED.",
     categories: &["@connection"],
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(readonly),
     ..CLUSTER_ROW
 };
@@ -23,6 +25,7 @@ pub static READWRITE: CommandSpec = CommandSpec {
     flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
     summary: "Undo READONLY.",
     categories: &["@connection"],
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(readwrite),
     ..CLUSTER_ROW
 };
@@ -34,6 +37,7 @@ pub static ASKING: CommandSpec = CommandSpec {
     summary: "Let the next command run on this node although its slot is being moved.",
     categories: &["@connection"],
     prepares: Prepares::Asking,
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(asking),
     ..CLUSTER_ROW
 };

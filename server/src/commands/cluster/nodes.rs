@@ -6,6 +6,7 @@ use super::slots::is_address;
 use crate::commands::connection::arguments::text;
 use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::session::{PortKind, Session};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Handler, tips};
 use crate::ids::NodeName;
 use crate::topology::{NodeState, Topology};
@@ -19,6 +20,7 @@ pub(super) static NODES: CommandSpec = CommandSpec {
     complexity: "O(N), N nodes",
     differs: "Every node is shown as a master of the slots that it leads. On the client port StackExchange.Redis gets the error of a server without a cluster.",
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(nodes),
     ..CLUSTER_ROW
 };
@@ -27,6 +29,7 @@ pub(super) static MYID: CommandSpec = CommandSpec {
     name: "myid",
     arity: Arity::Exactly(2),
     summary: "Get this node's id.",
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(my_id),
     ..CLUSTER_ROW
 };
@@ -37,6 +40,7 @@ pub(super) static MYSHARDID: CommandSpec = CommandSpec {
     since: "7.2.0",
     summary: "Get the id of this node's shard.",
     differs: "Each node is a shard of its own: its id is the node's.",
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(my_id),
     ..CLUSTER_ROW
 };
@@ -50,6 +54,7 @@ pub(super) static REPLICAS: CommandSpec = CommandSpec {
     summary: "List the replicas of a node.",
     differs: "Always empty: copies belong to partitions, not to nodes.",
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(replicas),
     ..CLUSTER_ROW
 };

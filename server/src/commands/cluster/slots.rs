@@ -3,6 +3,7 @@
 use super::CLUSTER_ROW;
 use super::shape;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Deprecated, Handler, tips};
 use crate::topology::NodeInfo;
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -15,6 +16,7 @@ pub(super) static SLOTS: CommandSpec = CommandSpec {
     differs: "Names the leader of each range with its cluster port, then the copies on nodes that lead nothing.",
     deprecated: Some(Deprecated { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(slots),
     ..CLUSTER_ROW
 };
@@ -27,6 +29,7 @@ pub(super) static SHARDS: CommandSpec = CommandSpec {
     complexity: "O(N), N nodes",
     differs: "One shard per node, with the slots that it leads.",
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(shards),
     ..CLUSTER_ROW
 };

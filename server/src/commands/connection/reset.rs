@@ -28,7 +28,7 @@ pub static RESET: CommandSpec = CommandSpec {
 fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let session = &mut *context.session;
     session.reset = true;
-    context.node.clients().subscriptions.remove_all(&session.client);
+    context.node.clients().unsubscribe_all(&session.client);
     context.node.clients().stop_monitor(&session.client);
     context.node.clients().tracking.unset(&session.client);
     (session.tracked, session.caching) = (None, None);

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
@@ -155,6 +155,8 @@ pub struct Inbox {
     bytes: AtomicU64,
     /// The bytes of the messages that were copied for subscribers of this node, once there are any.
     copied: OnceLock<Arc<AtomicUsize>>,
+    /// Whether it has got a message that went to many, since this was last asked.
+    is_among_many: AtomicBool,
     arrived: Notify,
 }
 
@@ -201,6 +203,16 @@ impl Inbox {
     /// Adds a message. Returns how many bytes wait now. They count in full for each subscriber, though they are held only once.
     pub(super) fn share(&self, waiting: &Arc<Waiting>, pattern: Option<&Bytes>) -> u64 {
         self.deliver(Delivery::Shared(Arc::clone(waiting), pattern.cloned()))
+    }
+
+    /// Notes that its next message goes to many subscribers of this node.
+    pub(super) fn note_many(&self) {
+        self.is_among_many.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it has got such a message since this was last asked.
+    pub fn was_among_many(&self) -> bool {
+        self.is_among_many.swap(false, Ordering::Relaxed)
     }
 
     /// Adds what is sent as it is. Returns how many bytes wait now.

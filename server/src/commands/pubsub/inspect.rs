@@ -1,12 +1,13 @@
 //! PUBSUB: <https://redis.io/docs/latest/commands/pubsub/>
 
+use super::BASE;
+use super::other_nodes::OtherNodes;
 use super::subscriptions::Topic;
-use super::{BASE, exchange};
+use crate::commands::glob::Glob;
 use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::session::PortKind;
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Family, Handler};
-use bytes::Bytes;
-use futures::future::{BoxFuture, ready};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ static CHANNELS: CommandSpec = CommandSpec {
     summary: "List the channels that have subscribers, or those that match a pattern.",
     complexity: "O(N), N channels",
     differs: DIFFERS,
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(|context, args, reply| channels(context, args, reply, Topic::Channel)),
     ..BASE
 };
@@ -74,36 +76,22 @@ static SHARDNUMSUB: CommandSpec = CommandSpec {
 
 static HELP: CommandSpec = CommandSpec::help(Family::PubSub, "6.2.0");
 
-/// Asks this node and, on the client port, the others. Their replies, this node's first.
-pub(in crate::commands) fn ask(context: &ConnectionContext<'_>, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-    let here = exchange::answer(&**context.node, request.clone());
-    let others = match context.session.port {
-        PortKind::Client => context.node.ask_other_nodes(request),
-        PortKind::Cluster => None,
+/// The other nodes, if the client asks about them, too.
+fn others<'a>(context: &'a ConnectionContext<'_>) -> Option<&'a OtherNodes> {
+    (context.session.port == PortKind::Client).then(|| &context.node.clients().other_nodes)
+}
+
+/// The names that have subscribers and match a pattern, if one is given.
+fn names(context: &ConnectionContext<'_>, topic: Topic, pattern: Option<&[u8]>) -> BTreeSet<Box<[u8]>> {
+    let (pattern, mut names) = (pattern.map(Glob::new), BTreeSet::new());
+    let mut visit = |name: &[u8]| {
+        if pattern.as_ref().is_none_or(|pattern| pattern.matches(name)) {
+            names.insert(name.into());
+        }
     };
-    match others {
-        None => Box::pin(ready(vec![here])),
-        Some(others) => Box::pin(async move { [vec![here], others.await].concat() }),
-    }
-}
-
-/// Answers with what `write` makes of the replies.
-pub(in crate::commands) fn answer_with(
-    replies: BoxFuture<'static, Vec<Bytes>>,
-    out: &ReplyBuffer,
-    write: impl FnOnce(Vec<Bytes>, &mut ReplyBuffer) + Send + 'static,
-) -> Flow {
-    let version = out.version();
-    Flow::Wait(Box::pin(async move {
-        let replies = replies.await;
-        let mut out = ReplyBuffer::new(version);
-        write(replies, &mut out);
-        out.take()
-    }))
-}
-
-fn unique(replies: Vec<Bytes>) -> BTreeSet<Bytes> {
-    replies.into_iter().flat_map(exchange::names).collect()
+    context.node.clients().subscriptions.each_name(topic, &mut visit);
+    others(context).into_iter().for_each(|others| others.each_name(topic, &mut visit));
+    names
 }
 
 fn channels(
@@ -119,17 +107,15 @@ fn channels(
             b"'. Try PUBSUB HELP.",
         ]));
     }
-    let replies = ask(context, exchange::ask_names(topic, args.get(2)));
-    Ok(answer_with(replies, reply, |replies, out| {
-        let names = unique(replies);
-        out.array_header(names.len());
-        names.iter().for_each(|name| out.bulk(name));
-    }))
+    let names = names(context, topic, args.get(2));
+    reply.array_header(names.len());
+    names.iter().for_each(|name| reply.bulk(name));
+    Ok(Flow::Done)
 }
 
 fn patterns(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let replies = ask(context, exchange::ask_names(Topic::Pattern, None));
-    Ok(answer_with(replies, reply, |replies, out| out.integer(unique(replies).len() as i64)))
+    reply.integer(names(context, Topic::Pattern, None).len() as i64);
+    Ok(Flow::Done)
 }
 
 fn subscribers(
@@ -138,17 +124,11 @@ fn subscribers(
     reply: &mut ReplyBuffer,
     topic: Topic,
 ) -> Result<Flow, CommandError> {
-    let names: Vec<Bytes> = args.from(2).iter().map(Bytes::copy_from_slice).collect();
-    let replies = ask(context, exchange::ask_counts(topic, args.from(2).iter()));
-    Ok(answer_with(replies, reply, move |replies, out| {
-        let mut counts = vec![0; names.len()];
-        for reply in replies {
-            counts.iter_mut().zip(exchange::numbers(reply)).for_each(|(sum, count)| *sum += count);
-        }
-        out.array_header(2 * names.len());
-        for (name, count) in names.iter().zip(counts) {
-            out.bulk(name);
-            out.integer(count as i64);
-        }
-    }))
+    reply.array_header(2 * (args.len() - 2));
+    for name in args.from(2).iter() {
+        let here = context.node.clients().subscriptions.subscribers(topic, name);
+        reply.bulk(name);
+        reply.integer((here + others(context).map_or(0, |others| others.subscribers(topic, name))) as i64);
+    }
+    Ok(Flow::Done)
 }

@@ -22,7 +22,8 @@ use crate::world::World;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, select};
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use smallvec::SmallVec;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -37,23 +38,11 @@ const OVERTAKING_BYTES_MAX: usize = 64 * 1024;
 /// Events that were not sent to the other nodes yet.
 #[derive(Debug, Default)]
 pub struct Unsent {
-    /// Whether there are other nodes.
-    others: AtomicBool,
     waiting: Mutex<BytesMut>,
     wake: Notify,
 }
 
 impl Unsent {
-    /// Notes whether this node is connected to others.
-    pub fn set_others(&self, others: bool) {
-        self.others.store(others, Ordering::Relaxed);
-    }
-
-    /// Whether this node is connected to others.
-    pub fn has_others(&self) -> bool {
-        self.others.load(Ordering::Relaxed)
-    }
-
     /// Returns false if the event is lost.
     fn push(&self, event: &KeyEvent, name: &str) -> bool {
         let mut waiting = self.waiting.lock();
@@ -85,15 +74,15 @@ impl Unsent {
 /// Publishes events of commands that this node has carried out.
 pub fn tell(node: &dyn NodePort, events: &mut Vec<KeyEvent>) {
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
-    let (others, here) = (clients.unsent.has_others(), !clients.subscriptions.is_empty());
-    // A node that has asked is there, even if `others` is not up to date.
+    let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
     let (keep_there, keep_here) = (clients.interest.holds(node.world()), clients.tracking.any());
     let mut last: Option<Vec<u8>> = None;
     for event in events.drain(..) {
         // A key that was not found has not changed, and one message for a command is enough.
         let is_new = event.class != Classes::MISSED
             && last.as_ref() != Some(&event.key)
-            && !(planted(Bug::ExpiryInvalidatesNothing) && event.class == Classes::EXPIRED);
+            && !(planted(Bug::ExpiryInvalidatesNothing) && event.class == Classes::EXPIRED)
+            && !(planted(Bug::EvictionInvalidatesNothing) && event.class == Classes::EVICTED);
         let is_published = classes.are_wanted() && classes.has(event.class);
         if is_new && keep_here {
             invalidate(node, event.name.as_bytes(), &event.key, event.by);
@@ -127,16 +116,19 @@ fn own(node: &dyn NodePort, by: u64) -> u64 {
 }
 
 fn deliver(node: &dyn NodePort, classes: Classes, database: u16, name: &[u8], key: &[u8], skips_cluster_port: bool) {
-    let publish = |kind: &str, channel: &[u8], payload: &[u8]| {
-        let channel = &[format!("__key{kind}@{database}__:").as_bytes(), channel].concat();
-        let topic = Topic::Channel;
+    let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
+        let mut channel = SmallVec::<[u8; 128]>::from_slice(kind);
+        channel.extend_from_slice(itoa::Buffer::new().format(database).as_bytes());
+        channel.extend_from_slice(b"__:");
+        channel.extend_from_slice(name);
+        let (topic, channel) = (Topic::Channel, &channel);
         exchange::deliver(node, Message { topic, channel, payload, skips_cluster_port, buffer: None });
     };
     if classes.has(Classes::BY_KEY) {
-        publish("space", key, name);
+        publish(b"__keyspace@", key, name);
     }
     if classes.has(Classes::BY_EVENT) {
-        publish("event", name, key);
+        publish(b"__keyevent@", name, key);
     }
 }
 
@@ -154,7 +146,7 @@ pub(super) fn hear(node: &dyn NodePort, mut events: Bytes) {
         if clients.tracking.any() {
             invalidate(node, &name, &key, by);
         }
-        if !name.is_empty() && name != CLEARED && !clients.subscriptions.is_empty() {
+        if !name.is_empty() && name != CLEARED && clients.subscriptions.want_key_events() {
             deliver(node, classes, database, &name, &key, true);
         }
     }
@@ -229,7 +221,6 @@ mod tests {
         KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), by: 0 }
     }
 
-    /// A node looks only now and then whether it is connected to others, but one that asks is there.
     #[test]
     fn whoever_asks_is_told_of_the_next_change() {
         let node = StubNode::new();
@@ -256,7 +247,7 @@ mod tests {
         };
         let subscriber = messages(&here, PortKind::Client);
         let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
-        here.clients().unsent.set_others(true);
+        super::super::hearing::link_made(here.clients(), crate::ids::NodeNo(2));
         tell(&*here, &mut events);
         hear(&*there, here.clients().unsent.waiting.lock().split().freeze());
         let taken = |session: &crate::commands::session::Session| {

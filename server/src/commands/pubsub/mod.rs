@@ -2,15 +2,20 @@
 //!
 //! ```text
 //! PUBLISH --> Subscriptions of this node --> Inbox of each subscriber --> its connection, when the socket has room
-//!         --> the other nodes (`exchange`) --> the same there
+//!         --> the feed of each other node where somebody gets it (`other_nodes`) --> `hearing` --> the same there
 //! ```
 //! A message reaches the subscribers of every node, whichever node each is connected to. A node holds it once, however many
 //! subscribers it has. Nothing is kept for clients that are not connected.
 
+mod audience;
 pub mod exchange;
+pub mod feed;
+pub mod hearing;
 pub mod inbox;
-pub(super) mod inspect;
+mod inspect;
 pub mod key_events;
+pub mod news;
+pub mod other_nodes;
 pub(super) mod publish;
 mod subscribe;
 pub mod subscriptions;

@@ -1,12 +1,13 @@
 //! PUBLISH and SPUBLISH: <https://redis.io/docs/latest/commands/publish/>
 
+use super::feed::Sender;
+use super::other_nodes::Told;
 use super::subscriptions::{Message, Topic};
 use super::{BASE, exchange};
-use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::port::{ConnectionContext, Flow, NodePort};
 use crate::commands::session::PortKind;
 use crate::commands::spec::{Channels, InScripts};
 use crate::commands::{CommandError, CommandSpec, Handler, KeyAccess};
-use futures::FutureExt;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static PUBLISH: CommandSpec = CommandSpec {
@@ -44,31 +45,27 @@ fn publish(
     reply: &mut ReplyBuffer,
     topic: Topic,
 ) -> Result<Flow, CommandError> {
-    let message = Message { topic, channel: &args[1], payload: &args[2], skips_cluster_port: false, buffer: None };
-    let pack = || exchange::publication(topic, message.channel, message.payload);
-    // All subscribers share a long message.
-    let long = (!message.is_short()).then(pack);
-    let here = match &long {
-        Some(request) => exchange::deliver_request(&**context.node, request),
-        None => exchange::deliver(&**context.node, message),
-    };
-    let Some(mut others) = context.node.tell_subscribers(&|| long.clone().unwrap_or_else(pack)) else {
+    let (here, told) = send(&**context.node, (topic, &args[1], &args[2]), Sender::Waits);
+    if !told.is_awaited() {
         reply.integer(here as i64);
         return Ok(Flow::Done);
-    };
-    // Sent at once, so that the connection's next message does not overtake it.
-    let at_once = (&mut others).now_or_never();
+    }
     // Clients of a Redis Cluster expect the number of receivers at this node.
     let counts_all = context.session.port == PortKind::Client;
-    let version = reply.version();
     Ok(Flow::Wait(Box::pin(async move {
-        let replies = match at_once {
-            Some(replies) => replies,
-            None => others.await,
-        };
-        let there: u64 = replies.into_iter().filter_map(|reply| exchange::numbers(reply).next()).sum();
-        let mut reply = ReplyBuffer::new(version);
+        let there = told.arrived().await;
+        let mut reply = ReplyBuffer::default();
         reply.integer((here + if counts_all { there } else { 0 }) as i64);
         reply.take()
     })))
+}
+
+/// Gives a message to the subscribers of this node, whose number is returned, and sends it on its way to the others.
+pub(in crate::commands) fn send(
+    node: &dyn NodePort,
+    (topic, channel, payload): (Topic, &[u8], &[u8]),
+    sender: Sender,
+) -> (u64, Told) {
+    let message = Message { topic, channel, payload, skips_cluster_port: false, buffer: None };
+    (exchange::deliver(node, message), node.clients().other_nodes.publish(message, sender))
 }

@@ -1,7 +1,8 @@
 //! SUBSCRIBE, PSUBSCRIBE and SSUBSCRIBE: <https://redis.io/docs/latest/commands/subscribe/>
 
+use super::BASE;
+use super::other_nodes::Told;
 use super::subscriptions::Topic;
-use super::{BASE, exchange};
 use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::spec::Channels;
 use crate::commands::{CommandError, CommandSpec, Handler, KeyAccess};
@@ -15,6 +16,7 @@ pub static SUBSCRIBE: CommandSpec = CommandSpec {
     summary: "Receive the messages that are published to these channels, on any node.",
     complexity: "O(N), N channels",
     for_subscribers: true,
+    answers_late: true,
     channels: Channels::Names,
     handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::Channel)),
     ..BASE
@@ -49,26 +51,15 @@ fn subscribe(
     reply: &mut ReplyBuffer,
     topic: Topic,
 ) -> Result<Flow, CommandError> {
-    let client = &context.session.client;
-    let subscriptions = &context.node.clients().subscriptions;
-    let mut is_first = false;
+    let (client, clients) = (&context.session.client, context.node.clients());
+    let (word, mut confirmations) = (format!("{}subscribe", prefix(topic)), ReplyBuffer::new(reply.version()));
+    let mut told = Told::default();
     for name in args.from(1).iter() {
-        is_first |= subscriptions.add(topic, name, client);
-        confirm(reply, &format!("{}subscribe", prefix(topic)), Some(name), client.open_inbox().counts(), topic);
+        told = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(told);
+        confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
     }
-    let told = is_first.then(|| context.node.ask_other_nodes(exchange::listens(subscriptions.turns()))).flatten();
     context.session.note_subscriptions();
-    Ok(match told {
-        None => Flow::Done,
-        // The others have sent this node no messages so far.
-        Some(told) => {
-            let confirmed = reply.take();
-            Flow::Wait(Box::pin(async move {
-                told.await;
-                confirmed
-            }))
-        }
-    })
+    Ok(told.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
 }
 
 /// What the names of a topic's commands begin with.

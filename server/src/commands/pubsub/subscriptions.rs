@@ -1,16 +1,21 @@
 //! Who on this node has subscribed to what.
 
 use super::inbox::{COPIED_BYTES_MAX, Frame};
+use super::news::News;
+use super::other_nodes::{OtherNodes, Told};
 use crate::commands::glob;
 use crate::commands::session::Client;
 use bytes::Bytes;
 use parking_lot::RwLock;
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// What a subscription takes beside its name.
 const SUBSCRIPTION_BYTES: usize = 256;
+/// From so many subscribers of a name on, the system calls that send a message to each cost more than all else.
+const MANY: usize = 16;
 
 /// What clients subscribe to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +26,24 @@ pub enum Topic {
     Pattern,
     /// SSUBSCRIBE: a name apart from the channels of SUBSCRIBE.
     ShardChannel,
+}
+
+impl Topic {
+    /// In the order of their numbers.
+    pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
+
+    /// Whether the subscribers of a name may get key events.
+    pub(super) fn may_get_key_events(self, name: &[u8]) -> bool {
+        const BEGINNING: &[u8] = b"__key";
+        match self {
+            Self::Channel => name.starts_with(BEGINNING),
+            Self::Pattern => {
+                let literal = name.iter().take_while(|byte| !b"*?[\\".contains(byte));
+                literal.zip(BEGINNING).all(|(one, other)| one == other)
+            }
+            Self::ShardChannel => false,
+        }
+    }
 }
 
 /// A published message.
@@ -42,7 +65,7 @@ impl Message<'_> {
     }
 
     /// Whether it is copied for each subscriber, which takes less time than sharing it.
-    pub(super) fn is_short(&self) -> bool {
+    fn is_short(&self) -> bool {
         self.len() <= COPIED_BYTES_MAX
     }
 }
@@ -89,8 +112,8 @@ pub struct Subscriptions {
     /// By [`Topic`].
     names: RwLock<[HashMap<Bytes, Subscribers>; 3]>,
     bytes: Arc<AtomicUsize>,
-    /// How often the first subscriber came or the last one left. Changes with `names`.
-    turns: AtomicU64,
+    /// How many subscriptions may get key events.
+    for_key_events: AtomicUsize,
 }
 
 /// How a message was received.
@@ -103,52 +126,61 @@ pub struct Delivered {
 }
 
 impl Subscriptions {
-    /// Subscribes a client. Returns whether nobody had subscribed to anything before.
-    pub(super) fn add(&self, topic: Topic, name: &[u8], client: &Arc<Client>) -> bool {
-        let name = Bytes::copy_from_slice(name);
-        let inbox = client.open_inbox();
-        if !inbox.add(topic, &name) {
-            return false;
+    /// Subscribes a client, and tells the other nodes. `None` if it had subscribed before.
+    pub(super) fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &OtherNodes) -> Option<Told> {
+        let (own, inbox) = (Bytes::copy_from_slice(name), client.open_inbox());
+        if !inbox.add(topic, &own) {
+            return None;
         }
         inbox.count_copies_in(&self.bytes);
         // Another client may have opened the inbox just when this one changed its protocol.
         inbox.set_version(client.version());
         self.bytes.fetch_add(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+        self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(name)), Ordering::Release);
         let mut names = self.names.write();
-        let is_first = names.iter().all(HashMap::is_empty);
-        names[topic as usize].entry(name).or_default().insert(client.id, Arc::clone(client));
-        self.turns.fetch_add(u64::from(is_first), Ordering::Release);
-        is_first
+        let subscribers = names[topic as usize].entry(own).or_default();
+        subscribers.insert(client.id, Arc::clone(client));
+        // Under the lock, so that the latest number comes last.
+        Some(others.tell_all(News::Subscribers { topic, name, number: subscribers.len() as u32 }))
     }
 
-    /// How often the first subscriber of this node has come or the last one left: odd while there are any.
-    pub fn turns(&self) -> u64 {
-        self.turns.load(Ordering::Acquire)
-    }
-
-    /// Ends a subscription, if there is one.
-    pub(super) fn remove(&self, topic: Topic, name: &[u8], client: &Client) {
-        if !client.inbox().is_some_and(|inbox| inbox.remove(topic, name)) {
-            return;
-        }
+    /// Ends a subscription, and tells the other nodes. `None` if there was none.
+    pub(super) fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
+        client.inbox().filter(|inbox| inbox.remove(topic, name))?;
         self.bytes.fetch_sub(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
-        let mut all = self.names.write();
-        let names = &mut all[topic as usize];
-        if let Some(subscribers) = names.get_mut(name) {
-            subscribers.remove(&client.id);
-            if subscribers.is_empty() {
-                names.remove(name);
-                self.turns.fetch_add(u64::from(all.iter().all(HashMap::is_empty)), Ordering::Release);
-            }
+        self.for_key_events.fetch_sub(usize::from(topic.may_get_key_events(name)), Ordering::Release);
+        let names = &mut self.names.write()[topic as usize];
+        let subscribers = names.get_mut(name)?;
+        subscribers.remove(&client.id);
+        let number = subscribers.len() as u32;
+        if number == 0 {
+            names.remove(name);
         }
+        Some(others.tell_all(News::Subscribers { topic, name, number }))
     }
 
     /// Ends all subscriptions of a client.
-    pub fn remove_all(&self, client: &Client) {
+    pub(in crate::commands) fn remove_all(&self, client: &Client, others: &OtherNodes) {
         let Some(inbox) = client.inbox().filter(|inbox| inbox.is_subscribed()) else { return };
-        for topic in [Topic::Channel, Topic::Pattern, Topic::ShardChannel] {
-            inbox.names(topic).iter().for_each(|name| self.remove(topic, name, client));
+        for topic in Topic::ALL {
+            inbox.names(topic).iter().for_each(|name| drop(self.remove((topic, name), client, others)));
         }
+    }
+
+    /// Tells a node of all subscriptions.
+    pub(super) fn tell_all(&self, tell: impl Fn(News<'_>)) {
+        let all = self.names.read();
+        tell(News::TableBegins);
+        for (topic, names) in Topic::ALL.into_iter().zip(&*all) {
+            names.iter().for_each(|(name, all)| tell(News::Subscribers { topic, name, number: all.len() as u32 }));
+        }
+        tell(News::TableEnds);
+    }
+
+    /// Whether anybody may get key events.
+    #[inline]
+    pub(super) fn want_key_events(&self) -> bool {
+        self.for_key_events.load(Ordering::Acquire) > 0
     }
 
     /// Number of channels, patterns and shard channels that have subscribers.
@@ -166,12 +198,9 @@ impl Subscriptions {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The names that have subscribers and match a pattern, if one is given.
-    pub(super) fn names(&self, topic: Topic, pattern: Option<&[u8]>) -> Vec<Bytes> {
-        let names = self.names.read();
-        let pattern = pattern.map(glob::Glob::new);
-        let wanted = names[topic as usize].keys().filter(|name| pattern.as_ref().is_none_or(|it| it.matches(name)));
-        wanted.cloned().collect()
+    /// Visits the names of a topic that have subscribers.
+    pub(super) fn each_name(&self, topic: Topic, mut visit: impl FnMut(&[u8])) {
+        self.names.read()[topic as usize].keys().for_each(|name| visit(name));
     }
 
     /// Number of subscribers of a name.
@@ -191,7 +220,7 @@ impl Subscriptions {
         let matching = patterns
             .iter()
             .filter(|(pattern, _)| message.topic == Topic::Channel && glob::matches(pattern, message.channel));
-        let matching: Vec<_> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
+        let matching: SmallVec<[_; 4]> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
         let skips = message.skips_cluster_port;
         let gets = |client: &&Arc<Client>| !(client.is_killed() || skips && client.uses_cluster_port());
         let shared = (!message.is_short()).then(|| Waiting::new(message, &self.bytes));
@@ -206,6 +235,9 @@ impl Subscriptions {
             let mut copies = 0;
             for client in subscribers.values().filter(gets) {
                 let Some(inbox) = client.inbox() else { continue };
+                if subscribers.len() >= MANY {
+                    inbox.note_many();
+                }
                 let waits = match &shared {
                     None => inbox.copy(&frame),
                     Some(waiting) => inbox.share(waiting, pattern),

@@ -1,5 +1,6 @@
 //! UNSUBSCRIBE, PUNSUBSCRIBE and SUNSUBSCRIBE: <https://redis.io/docs/latest/commands/unsubscribe/>
 
+use super::other_nodes::Told;
 use super::subscribe::{PSUBSCRIBE, SSUBSCRIBE, SUBSCRIBE, confirm, prefix};
 use super::subscriptions::Topic;
 use crate::commands::port::{ConnectionContext, Flow};
@@ -46,13 +47,17 @@ fn unsubscribe(
 ) -> Result<Flow, CommandError> {
     let (client, in_exec) = (&context.session.client, context.session.in_exec);
     let word = format!("{}unsubscribe", prefix(topic));
+    let (clients, mut told) = (context.node.clients(), Told::default());
+    let confirmations = &mut ReplyBuffer::new(reply.version());
     let mut end = |name: &[u8]| {
-        context.node.clients().subscriptions.remove(topic, name, client);
+        if let Some(later) = clients.subscriptions.remove((topic, name), client, &clients.other_nodes) {
+            told = later;
+        }
         // Messages from before come before the confirmation. In EXEC's reply they would be taken for its elements, so there they
         // come after it.
-        client.inbox().filter(|_| !in_exec).into_iter().for_each(|inbox| inbox.take(reply, usize::MAX));
+        client.inbox().filter(|_| !in_exec).into_iter().for_each(|inbox| inbox.take(confirmations, usize::MAX));
         let counts = client.inbox().map_or([0; 3], |inbox| inbox.counts());
-        confirm(reply, &word, Some(name), counts, topic);
+        confirm(confirmations, &word, Some(name), counts, topic);
     };
     if args.len() > 1 {
         args.from(1).iter().for_each(end);
@@ -61,9 +66,9 @@ fn unsubscribe(
         names.iter().for_each(|name| end(name));
         if names.is_empty() {
             let counts = client.inbox().map_or([0; 3], |inbox| inbox.counts());
-            confirm(reply, &word, None, counts, topic);
+            confirm(confirmations, &word, None, counts, topic);
         }
     }
     context.session.note_subscriptions();
-    Ok(Flow::Done)
+    Ok(told.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
 }

@@ -11,13 +11,17 @@ use crate::commands::effort::{Effort, LONG};
 use crate::commands::key_positions::key_positions;
 use crate::commands::lookup::{Entry, Lookup};
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::pubsub::feed::Sender;
+use crate::commands::pubsub::publish;
+use crate::commands::pubsub::subscriptions::Topic;
 use crate::commands::run::run_one;
 use crate::commands::session::{PortKind, Session};
 use crate::commands::spec::InScripts;
-use crate::commands::{Context, Handler, effort, number, pubsub};
+use crate::commands::{Context, Handler, effort, number};
 use crate::ids::{DatabaseNo, UserNo};
 use crate::keyspace::Extent;
 use crate::limits::REPLY_BYTES_MAX;
+use futures::FutureExt;
 use larder_lua::{Host, LogLevel};
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
 use std::net::Ipv4Addr;
@@ -54,6 +58,8 @@ pub struct Runner<'c, 'k> {
     /// Number of commands called, for their seeds.
     calls: u64,
     wrote: bool,
+    /// Whether it has published anything, which it must not do a second time.
+    has_told: bool,
     /// What it has cost so far. Clocks would do, but a simulation has to repeat what has happened.
     spent: Effort,
     /// The function that runs, with its command, if it is one.
@@ -96,6 +102,7 @@ impl<'c, 'k> Runner<'c, 'k> {
             database,
             calls: 0,
             wrote: false,
+            has_told: false,
             spent: 0,
             function,
             run: None,
@@ -218,29 +225,29 @@ impl<'c, 'k> Runner<'c, 'k> {
                 }
                 Err(error) => error.write(reply),
             },
-            InScripts::Publish(topic) => {
-                reply.integer(self.publish(pubsub::exchange::publication(topic, &args[1], &args[2])) as i64);
-            }
-            InScripts::Described if self.describe(entry, args, reply) => {}
-            InScripts::Described | InScripts::Refused => reply.error(FORBIDDEN),
+            InScripts::Publish(topic) => reply.integer(self.publish((topic, &args[1], &args[2])) as i64),
+            InScripts::AsOnConnection if self.as_on_connection(entry, args, reply) => {}
+            InScripts::AsOnConnection | InScripts::Refused => reply.error(FORBIDDEN),
         }
     }
 
-    /// Runs a command that only describes commands. Others, LASTSAVE included, look at the node's partitions, and the script holds the
-    /// lock of one.
-    fn describe(&self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
+    /// Runs a command that is about the node. False if its reply would have to be waited for.
+    fn as_on_connection(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
         let (Handler::Connection(run), Some(node)) = (&entry.spec.handler, self.scripts.node()) else { return false };
         let nobody = (Ipv4Addr::UNSPECIFIED, 0).into();
         let client = Client::new(0, nobody, nobody, 0, ClientMemory::new(Arc::default(), Arc::default()));
         let mut session = Session::new(Arc::new(client), PortKind::Client, true);
         session.version = reply.version();
+        let mut figures = self.scripts.figures.read().clone();
+        // As for DBSIZE, the keys are those that the script can reach, as they are now.
+        figures.keyspace.databases = self.context.keyspace.figures(self.context.now).into_iter().collect();
+        session.in_script = Some(Box::new(figures));
+        self.spent = self.spent.saturating_add(LUA);
         let mark = reply.len();
         match run(&mut ConnectionContext { session: &mut session, node: &node }, args, reply) {
             Ok(Flow::Done) => true,
-            Ok(_) => {
-                reply.truncate(mark);
-                false
-            }
+            Ok(Flow::Wait(later)) => later.now_or_never().map(|later| reply.raw(&later)).is_some(),
+            Ok(Flow::Close) => false,
             Err(error) => {
                 reply.truncate(mark);
                 error.write(reply);
@@ -249,11 +256,11 @@ impl<'c, 'k> Runner<'c, 'k> {
         }
     }
 
-    /// Publishes a message, and returns how many clients of this node get it: the script cannot wait for the others.
-    fn publish(&mut self, request: bytes::Bytes) -> u64 {
-        let receivers = self.scripts.node().map_or(0, |node| pubsub::exchange::deliver_request(&*node, &request));
-        self.scripts.outbox.push(request);
-        receivers
+    /// Publishes a message, and returns how many clients get it. The script cannot wait until it has arrived at the other nodes.
+    fn publish(&mut self, message: (Topic, &[u8], &[u8])) -> u64 {
+        self.has_told = true;
+        let sent = self.scripts.node().map(|node| publish::send(&*node, message, Sender::GoesOn));
+        sent.map_or(0, |(here, told)| here + told.receivers)
     }
 }
 
@@ -264,7 +271,7 @@ impl Host for Runner<'_, '_> {
                 if let Err(text) = self.permit(entry, args) {
                     return reply.error_bytes(&text);
                 }
-                if self.scripts.monitored.load(Ordering::Relaxed)
+                if self.scripts.is_monitored()
                     && let Some(node) = self.scripts.node()
                 {
                     node.clients().monitors.show(&*node, "lua", self.database, entry, args);
@@ -304,7 +311,7 @@ impl Host for Runner<'_, '_> {
             return Some(KILLED);
         }
         self.spent = self.spent.saturating_add(LUA);
-        self.again |= self.context.may_begin_again && !self.wrote && self.spent > LONG;
+        self.again |= self.context.may_begin_again && !self.wrote && !self.has_told && self.spent > LONG;
         self.again.then_some(AGAIN)
     }
 }

@@ -4,6 +4,7 @@ use super::functions::Functions;
 use super::limits::Running;
 use super::sharing::Outbox;
 use crate::commands::effort::{Effort, LONG};
+use crate::commands::figures::Figures;
 use crate::commands::lookup::Entry;
 use crate::commands::port::NodePort;
 use crate::telemetry::{CommandCounters, Stats};
@@ -174,8 +175,10 @@ pub struct Scripts {
     pub heap_bytes_max: AtomicUsize,
     pub running: Running,
     pub outbox: Outbox,
-    /// Whether MONITOR shows what scripts call.
-    pub monitored: AtomicBool,
+    /// Whether anybody is in MONITOR.
+    monitored: OnceLock<Arc<AtomicBool>>,
+    /// The figures of the node as they were noted last.
+    pub figures: RwLock<Figures>,
     node: OnceLock<Weak<dyn NodePort>>,
     stats: OnceLock<Arc<Stats>>,
 }
@@ -193,7 +196,8 @@ impl Default for Scripts {
             heap_bytes_max: AtomicUsize::new(HEAP_BYTES_MAX),
             running: Running::default(),
             outbox: Outbox::default(),
-            monitored: AtomicBool::new(false),
+            monitored: OnceLock::default(),
+            figures: RwLock::default(),
             node: OnceLock::default(),
             stats: OnceLock::default(),
         }
@@ -211,6 +215,12 @@ impl Scripts {
     pub fn connect(&self, node: &Arc<dyn NodePort>, stats: &Arc<Stats>) {
         let _ = self.node.set(Arc::downgrade(node));
         let _ = self.stats.set(Arc::clone(stats));
+        let _ = self.monitored.set(node.clients().monitors.flag());
+    }
+
+    /// Whether anybody is to see the commands that scripts call.
+    pub(super) fn is_monitored(&self) -> bool {
+        self.monitored.get().is_some_and(|any| any.load(Ordering::Relaxed))
     }
 
     /// Begins to count a command that a script calls.

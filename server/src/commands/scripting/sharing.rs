@@ -56,11 +56,7 @@ pub async fn relay(node: Weak<dyn NodePort>) {
     loop {
         while let Some(request) = scripts.outbox.requests.pop() {
             let Some(node) = node.upgrade() else { return };
-            let replies = match exchange::is_publication(&request) {
-                true => node.tell_subscribers(&|| request.clone()),
-                false => node.ask_other_nodes(request),
-            };
-            let Some(mut replies) = replies else { continue };
+            let Some(mut replies) = node.ask_other_nodes(request) else { continue };
             // The first poll sends it.
             if (&mut replies).now_or_never().is_none() {
                 (world.spawn)(Box::pin(async move { drop(replies.await) }));
@@ -93,7 +89,6 @@ pub async fn learn(node: Weak<dyn NodePort>) {
         }
         connected = now;
         let clients = node.clients();
-        clients.unsent.set_others(now > 0);
         let is_wanted = clients.interest.holds(world) || clients.tracking.any();
         if std::mem::replace(&mut interest, is_wanted) && !is_wanted {
             // Nobody keeps values any more.

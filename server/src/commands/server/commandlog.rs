@@ -4,6 +4,7 @@ use super::SERVER;
 use super::logged_commands::{self, Reason};
 use super::slowlog::{DIFFERS, FLAGS, entries};
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Family, Handler, tips};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -29,6 +30,7 @@ static GET: CommandSpec = CommandSpec {
     complexity: "O(N), N entries",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(get),
     ..SERVER
 };
@@ -42,6 +44,7 @@ static LEN: CommandSpec = CommandSpec {
     summary: "Count the entries of one log.",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, "response_policy:agg_sum", tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(|context, args, reply| Ok(logged_commands::len(context, reason(&args[2])?, reply))),
     ..SERVER
 };
@@ -56,6 +59,7 @@ static RESET: CommandSpec = CommandSpec {
     complexity: "O(N), N entries",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(|context, args, reply| Ok(logged_commands::reset(context, reason(&args[2])?, reply))),
     ..SERVER
 };

@@ -3,7 +3,7 @@
 use super::SERVER;
 use crate::commands::key_costs::{Cost, Plan, Report};
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
-use crate::commands::pubsub::inspect::{answer_with, ask};
+use crate::commands::pubsub::exchange::{answer_with, ask};
 use crate::commands::session::PortKind;
 use crate::commands::{CommandError, CommandSpec, Family, Handler, number, tips};
 use bytes::Bytes;

@@ -4,7 +4,7 @@
 
 use crate::commands::lookup::Entry;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
-use crate::commands::pubsub::inspect::{answer_with, ask};
+use crate::commands::pubsub::exchange::{answer_with, ask};
 use crate::commands::secrets;
 use crate::commands::session::Client;
 use crate::config::{SettingName, Settings};

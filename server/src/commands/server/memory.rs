@@ -5,8 +5,9 @@
 use super::SERVER;
 use crate::commands::generic::memory_usage::MEMORY_USAGE;
 use crate::commands::port::{ConnectionContext, Flow, MemoryFigures};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Family, Handler, tips};
-use crate::keyspace::give_back_freed;
+use crate::keyspace::{give_back_freed, reclaim};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
 pub static MEMORY: CommandSpec = CommandSpec {
@@ -24,6 +25,7 @@ static DOCTOR: CommandSpec = CommandSpec {
     since: "4.0.0",
     summary: "Report memory problems in plain words.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(doctor),
     ..SERVER
 };
@@ -36,6 +38,11 @@ static PURGE: CommandSpec = CommandSpec {
     since: "4.0.0",
     summary: "Return freed memory to the system at once. It goes there by itself soon.",
     tips: Some(&[tips::ALL_SHARDS, tips::ALL_SUCCEED]),
+    in_scripts: InScripts::Answered(|_, reply| {
+        reclaim::give_back();
+        reply.ok();
+        Ok(())
+    }),
     handler: Handler::Connection(purge),
     ..SERVER
 };
@@ -47,6 +54,7 @@ static STATS: CommandSpec = CommandSpec {
     summary: "Get the figures of this node's memory.",
     differs: "Only the fields that apply to Larder.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(stats),
     ..SERVER
 };
@@ -55,7 +63,7 @@ static STATS: CommandSpec = CommandSpec {
 const SMALL_BYTES: u64 = 5 * 1024 * 1024;
 
 fn doctor(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let memory = context.node.memory();
+    let memory = context.memory();
     let limit = context.node.settings().live().maxmemory();
     reply.verbatim(diagnose(&memory, limit, context.node.clients().len() as u64).as_bytes());
     Ok(Flow::Done)
@@ -97,7 +105,7 @@ fn purge(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) ->
 }
 
 fn stats(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let (memory, keyspace) = (context.node.memory(), context.node.keyspace().total());
+    let (memory, keyspace) = (context.memory(), context.keyspace().total());
     let mut integers: Vec<(&str, u64)> = vec![
         ("peak.allocated", memory.peak),
         ("total.allocated", memory.used),

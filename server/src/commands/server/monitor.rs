@@ -3,6 +3,8 @@
 use super::SERVER;
 use crate::commands::lookup::Entry;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
+use crate::commands::pubsub::news::News;
+use crate::commands::pubsub::other_nodes::{OtherNodes, Told};
 use crate::commands::secrets;
 use crate::commands::session::Client;
 use crate::commands::{CommandError, CommandSpec, Handler};
@@ -20,8 +22,8 @@ pub static MONITOR: CommandSpec = CommandSpec {
     name: "monitor",
     arity: Arity::Exactly(1),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
-    summary: "See every command that this node's clients send from now on.",
-    differs: "Shows the clients of the node that is asked, and the commands that scripts call there.",
+    summary: "See every command that clients send from now on.",
+    differs: "On the client port, covers all nodes; commands at different nodes come in no certain order.",
     handler: Handler::Connection(monitor),
     ..SERVER
 };
@@ -30,34 +32,59 @@ fn monitor(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBu
     if context.session.in_exec {
         return Err(CommandError::text("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
-    context.node.clients().monitor(&context.session.client);
-    reply.ok();
-    Ok(Flow::Done)
+    let told = context.node.clients().monitor(&context.session.client);
+    Ok(told.confirm(reply, ReplyBuffer::ok))
 }
 
 /// The clients that see the commands of all others.
 #[derive(Debug, Default)]
 pub struct Monitors {
     clients: RwLock<BTreeMap<u64, Arc<Client>>>,
-    any: AtomicBool,
+    /// Whether other nodes have any. Changes under the lock of `clients`, as `any` does.
+    elsewhere: AtomicBool,
+    any: Arc<AtomicBool>,
+}
+
+/// Tells other nodes how many of the clients want to see their commands, too.
+fn news(clients: &BTreeMap<u64, Arc<Client>>) -> News<'static> {
+    News::Monitors(clients.values().filter(|client| !client.uses_cluster_port()).count() as u32)
 }
 
 impl Monitors {
+    /// What says [`Monitors::any`], for those that have no node at hand.
+    pub(in crate::commands) fn flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.any)
+    }
+
     /// Adds a client.
-    pub(in crate::commands) fn add(&self, client: &Arc<Client>) {
+    pub(in crate::commands) fn add(&self, client: &Arc<Client>, others: &OtherNodes) -> Told {
         client.open_inbox();
         let mut clients = self.clients.write();
         clients.insert(client.id, Arc::clone(client));
         self.any.store(true, Ordering::Relaxed);
+        others.tell_all(news(&clients))
     }
 
     /// Forgets a client.
-    pub(in crate::commands) fn remove(&self, client: &Client) {
-        if self.any() {
+    pub(in crate::commands) fn remove(&self, client: &Client, others: &OtherNodes) {
+        if self.has(client) {
             let mut clients = self.clients.write();
             clients.remove(&client.id);
-            self.any.store(!clients.is_empty(), Ordering::Relaxed);
+            self.any.store(!clients.is_empty() || self.elsewhere.load(Ordering::Relaxed), Ordering::Relaxed);
+            drop(others.tell_all(news(&clients)));
         }
+    }
+
+    /// Notes whether other nodes have any.
+    pub(in crate::commands) fn set_elsewhere(&self, any: bool) {
+        let clients = self.clients.write();
+        self.elsewhere.store(any, Ordering::Relaxed);
+        self.any.store(any || !clients.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Tells a node how many there are here.
+    pub(in crate::commands) fn tell(&self, tell: impl FnOnce(News<'_>)) {
+        tell(news(&self.clients.read()));
     }
 
     /// Whether a client is one of them.
@@ -65,7 +92,7 @@ impl Monitors {
         self.any() && self.clients.read().contains_key(&client.id)
     }
 
-    /// Whether there are any.
+    /// Whether there are any, on this node or another one.
     #[inline]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
@@ -79,9 +106,18 @@ impl Monitors {
             return;
         }
         let line = line(from, database, &secrets::shown(entry, args));
+        self.show_here(node, &line, false);
+        if self.elsewhere.load(Ordering::Relaxed) {
+            node.clients().other_nodes.show(&line);
+        }
+    }
+
+    /// Shows a line to those of this node. Clients of the cluster port see only what happens here.
+    pub(in crate::commands) fn show_here(&self, node: &dyn NodePort, line: &Bytes, is_from_elsewhere: bool) {
         let limit = node.settings().live().output_limit(true).hard_bytes;
-        for client in self.clients.read().values().filter(|client| !client.is_killed()) {
-            if client.open_inbox().push_line(&line) > limit && limit > 0 {
+        let sees = |client: &&Arc<Client>| !(client.is_killed() || is_from_elsewhere && client.uses_cluster_port());
+        for client in self.clients.read().values().filter(sees) {
+            if client.open_inbox().push_line(line) > limit && limit > 0 {
                 tracing::warn!(client = client.id, address = %client.address, "closing a client that is too slow for MONITOR");
                 client.kill();
             }

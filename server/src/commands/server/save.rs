@@ -4,6 +4,7 @@ use super::SERVER;
 use crate::commands::connection::arguments::is;
 use crate::commands::port::{ConnectionContext, Flow, SaveOrder};
 use crate::commands::session::PortKind;
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Handler, table, tips};
 use crate::telemetry::Stats;
 use futures::FutureExt;
@@ -48,6 +49,7 @@ pub static LASTSAVE: CommandSpec = CommandSpec {
     summary: "Get the Unix time at which this node last saved its items.",
     categories: &["@admin", "@dangerous"],
     tips: Some(&[tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(lastsave),
     ..SERVER
 };
@@ -103,7 +105,7 @@ fn begin(
 }
 
 fn lastsave(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.integer((context.node.saves().last_ms / 1000) as i64);
+    reply.integer((context.saves().last_ms / 1000) as i64);
     Ok(Flow::Done)
 }
 

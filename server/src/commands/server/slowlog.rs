@@ -3,6 +3,7 @@
 use super::SERVER;
 use super::logged_commands::{self, Reason};
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Family, Handler, number, tips};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -31,6 +32,7 @@ static GET: CommandSpec = CommandSpec {
     complexity: "O(N), N entries",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(get),
     ..SERVER
 };
@@ -43,6 +45,7 @@ static LEN: CommandSpec = CommandSpec {
     summary: "Count the entries.",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, "response_policy:agg_sum", tips::VARIES]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(|context, _, reply| Ok(logged_commands::len(context, Reason::Slow, reply))),
     ..SERVER
 };
@@ -56,6 +59,7 @@ static RESET: CommandSpec = CommandSpec {
     complexity: "O(N), N entries",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(|context, _, reply| Ok(logged_commands::reset(context, Reason::Slow, reply))),
     ..SERVER
 };

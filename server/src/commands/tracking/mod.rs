@@ -9,24 +9,28 @@
 //! value that it is about. What a client has changed itself it is told with the reply (`own`).
 
 mod own;
+mod readers;
+pub mod redirect;
 pub mod vigil;
 
 pub use own::OwnChanges;
 
+use super::pubsub::news::News;
 use super::session::{Client, Clients};
+use crate::keyspace::reclaim;
 use bytes::Bytes;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use parking_lot::Mutex;
-use smallvec::SmallVec;
-use std::collections::{HashMap, VecDeque};
+use readers::Readers;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
 /// Where RESP2 clients get invalidations, if others redirect theirs to them.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
-/// What a remembered key takes beside its bytes.
-const KEY_BYTES: usize = 128;
+/// More keys than this are freed on another thread.
+const FREED_AT_ONCE_MAX: usize = 10_000;
 
 /// Which keys a client is told of.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +49,7 @@ pub enum Mode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     pub mode: Mode,
-    /// The client that gets the messages in its place.
+    /// The [number](Clients::number_of) of the client that gets the messages in its place.
     pub redirect: Option<u64>,
     /// Whether it is not told of its own changes.
     pub no_loop: bool,
@@ -71,10 +75,9 @@ struct Table {
     clients: HashMap<u64, Tracked>,
     /// Those that are told of all keys with certain prefixes.
     with_prefixes: Vec<u64>,
-    readers: HashMap<Arc<[u8]>, SmallVec<[u64; 2]>>,
-    /// The keys of `readers` in the order in which they came, and some that are there no more.
-    order: VecDeque<Arc<[u8]>>,
-    bytes: usize,
+    /// Those to which clients of other nodes redirect.
+    targets: BTreeMap<u64, redirect::Target>,
+    readers: Readers,
     /// Whether nothing was read since all were told to drop everything.
     is_clear: bool,
 }
@@ -94,8 +97,9 @@ impl Tracking {
     }
 
     /// Sets how a client is told of changes. New prefixes come on top of those that it has.
-    pub fn set(&self, client: &Arc<Client>, options: Options) {
+    pub fn set(&self, clients: &Clients, client: &Arc<Client>, options: Options) {
         client.open_inbox();
+        options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_for_it());
         let mut table = self.table.lock();
         let options = match (table.clients.get(&client.id).map(|old| &old.options.mode), options.mode) {
             (Some(Mode::Prefixes(old)), Mode::Prefixes(new)) => {
@@ -118,9 +122,17 @@ impl Tracking {
             table.clients.remove(&client.id);
             table.with_prefixes.retain(|id| *id != client.id);
             if table.clients.is_empty() {
-                *table = Table::default();
-                self.any.store(false, Ordering::SeqCst);
+                table.forget_readers();
+                self.any.store(!table.targets.is_empty(), Ordering::SeqCst);
             }
+        }
+    }
+
+    /// Forgets a client that has disconnected.
+    pub fn forget_client(&self, client: &Client) {
+        if self.any() {
+            self.table.lock().targets.remove(&client.id);
+            self.unset(client);
         }
     }
 
@@ -133,6 +145,11 @@ impl Tracking {
         table.clients.get(&client.id).map(|tracked| (tracked.options.clone(), tracked.is_broken))
     }
 
+    /// Which of a client's reads are remembered, if any.
+    pub fn reads_of(&self, client: &Client) -> Option<Mode> {
+        self.options(client).map(|(options, _)| options.mode).filter(|mode| !matches!(mode, Mode::Prefixes(_)))
+    }
+
     /// Number of clients, of keys that they have read, of readers of keys, and of prefixes.
     pub fn figures(&self) -> [usize; 4] {
         let table = self.table.lock();
@@ -140,24 +157,23 @@ impl Tracking {
             Mode::Prefixes(prefixes) => prefixes.len(),
             _ => 0,
         });
-        let readers = table.readers.values().map(|readers| readers.len()).sum();
-        [table.clients.len(), table.readers.len(), readers, prefixes.sum()]
+        let [keys, readers] = table.readers.counts();
+        [table.clients.len(), keys, readers, prefixes.sum()]
     }
 
     /// Memory that the remembered keys take.
     pub fn bytes(&self) -> usize {
-        if self.any() { self.table.lock().bytes } else { 0 }
+        if self.any() { self.table.lock().readers.bytes() } else { 0 }
     }
 
     /// Notes that a client is about to read keys. Beyond `keys_max` (0: any number), the oldest ones are given up.
     pub fn remember<'a>(&self, clients: &Clients, client: u64, keys: impl Iterator<Item = &'a [u8]>, keys_max: usize) {
-        let mut table = self.table.lock();
+        let table = &mut *self.table.lock();
         table.is_clear = false;
         for key in keys {
-            table.add(key, client);
+            table.readers.add(key, client, |id| table.clients.contains_key(&id));
         }
-        while keys_max > 0 && table.readers.len() > keys_max {
-            let Some(oldest) = table.order.pop_front() else { break };
+        while let Some(oldest) = table.readers.surplus(keys_max) {
             table.tell_readers(clients, &oldest, 0);
         }
     }
@@ -173,7 +189,7 @@ impl Tracking {
     pub fn forget_all(&self, clients: &Clients) {
         if self.any() {
             let mut table = self.table.lock();
-            (table.readers, table.order, table.bytes) = Default::default();
+            table.forget_readers();
             let was_clear = std::mem::replace(&mut table.is_clear, true);
             // What is kept by prefix is not known here.
             let concerned = |tracked: &&mut Tracked| !was_clear || matches!(tracked.options.mode, Mode::Prefixes(_));
@@ -183,27 +199,16 @@ impl Tracking {
 }
 
 impl Table {
-    fn add(&mut self, key: &[u8], client: u64) {
-        if let Some(readers) = self.readers.get_mut(key) {
-            if !readers.contains(&client) {
-                readers.push(client);
-            }
-            return;
-        }
-        let key: Arc<[u8]> = key.into();
-        self.bytes += key.len() + KEY_BYTES;
-        self.readers.insert(Arc::clone(&key), [client].into_iter().collect());
-        self.order.push_back(key);
-        if self.order.len() > 2 * self.readers.len() + 1024 {
-            self.order.retain(|key| self.readers.contains_key(key));
+    fn forget_readers(&mut self) {
+        let readers = std::mem::take(&mut self.readers);
+        if readers.counts()[0] > FREED_AT_ONCE_MAX {
+            reclaim::later(readers);
         }
     }
 
     /// Tells the clients that have read a key, and forgets it.
     fn tell_readers(&mut self, clients: &Clients, key: &[u8], by: u64) {
-        let Some(readers) = self.readers.remove(key) else { return };
-        self.bytes -= key.len() + KEY_BYTES;
-        for id in readers {
+        for id in self.readers.remove(key) {
             if let Some(tracked) = self.clients.get_mut(&id).filter(|tracked| !(tracked.options.no_loop && id == by)) {
                 tracked.tell(clients, What::Key(key));
             }
@@ -213,14 +218,9 @@ impl Table {
     /// Tells one client that a key has changed, if it has read it, and forgets that.
     fn tell_reader(&mut self, clients: &Clients, key: &[u8], client: u64) {
         let Some(tracked) = self.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop) else { return };
-        let Some(readers) = self.readers.get_mut(key) else { return };
-        let Some(at) = readers.iter().position(|id| *id == client) else { return };
-        readers.swap_remove(at);
-        if readers.is_empty() {
-            self.readers.remove(key);
-            self.bytes -= key.len() + KEY_BYTES;
+        if self.readers.remove_one(key, client) {
+            tracked.tell(clients, What::Key(key));
         }
-        tracked.tell(clients, What::Key(key));
     }
 
     /// Tells the clients that want to hear of all keys with certain prefixes.
@@ -239,28 +239,38 @@ impl Table {
 
 impl Tracked {
     fn tell(&mut self, clients: &Clients, what: What<'_>) {
-        let to = match self.options.redirect {
-            None => Arc::clone(&self.client),
-            Some(id) => match clients.find(id) {
-                Some(other) => other,
-                None => {
-                    self.is_broken = true;
-                    if is_resp3(&self.client) {
-                        let mut out = ReplyBuffer::new(ProtocolVersion::Resp3);
-                        out.push_header(2);
-                        out.bulk(b"tracking-redir-broken");
-                        out.integer(clients.number_of(id) as i64);
-                        self.client.open_inbox().push_line(&out.take());
-                    }
-                    return;
-                }
-            },
+        let Some(number) = self.options.redirect else { return push(&self.client, what, false) };
+        let is_there = match clients.node_of(number) {
+            Some(node) => {
+                let key = if let What::Key(key) = what { Some(key) } else { None };
+                clients.other_nodes.tell(node, News::Invalidate { client: number, key })
+            }
+            None => clients.numbered(number).map(|target| push(&target, what, true)).is_some(),
         };
-        if is_resp3(&to) {
-            to.open_inbox().push_line(&message(ProtocolVersion::Resp3, what));
-        } else if self.options.redirect.is_some() && to.is_subscribed() {
-            to.open_inbox().push_line(&message(ProtocolVersion::Resp2, what));
+        if !is_there {
+            self.break_redirect(number);
         }
+    }
+
+    /// Tells the client that the one of this number does not get its messages.
+    fn break_redirect(&mut self, number: u64) {
+        self.is_broken = true;
+        if is_resp3(&self.client) {
+            let mut out = ReplyBuffer::new(ProtocolVersion::Resp3);
+            out.push_header(2);
+            out.bulk(b"tracking-redir-broken");
+            out.integer(number as i64);
+            self.client.open_inbox().push_line(&out.take());
+        }
+    }
+}
+
+/// Sends a client an invalidation, if its protocol has a way for that.
+fn push(to: &Client, what: What<'_>, is_redirected: bool) {
+    if is_resp3(to) {
+        to.open_inbox().push_line(&message(ProtocolVersion::Resp3, what));
+    } else if is_redirected && to.is_subscribed() {
+        to.open_inbox().push_line(&message(ProtocolVersion::Resp2, what));
     }
 }
 
@@ -313,9 +323,9 @@ mod tests {
             node.run(session, "HELLO 3");
         }
         let (clients, tracking) = (node.clients(), &node.clients().tracking);
-        tracking.set(&reader.client, options(Mode::Read));
-        tracking.set(&other.client, options(Mode::Prefixes(vec![b"k".to_vec()])));
-        tracking.set(&other.client, options(Mode::Prefixes(vec![b"x".to_vec()])));
+        tracking.set(clients, &reader.client, options(Mode::Read));
+        tracking.set(clients, &other.client, options(Mode::Prefixes(vec![b"k".to_vec()])));
+        tracking.set(clients, &other.client, options(Mode::Prefixes(vec![b"x".to_vec()])));
         tracking.remember(clients, reader.client.id, [&b"k1"[..], b"y"].into_iter(), 0);
         for key in [&b"k1"[..], b"k1", b"x", b"z"] {
             tracking.changed(clients, key, 0);
@@ -336,7 +346,7 @@ mod tests {
         let mut reader = node.connect(PortKind::Client);
         node.run(&mut reader, "HELLO 3");
         let (clients, tracking) = (node.clients(), &node.clients().tracking);
-        tracking.set(&reader.client, options(Mode::Read));
+        tracking.set(clients, &reader.client, options(Mode::Read));
         for key in [b"a", b"b", b"a", b"c"] {
             tracking.remember(clients, reader.client.id, [&key[..]].into_iter(), 2);
         }
@@ -350,7 +360,7 @@ mod tests {
         node.run(&mut target, "SUBSCRIBE __redis__:invalidate");
         let (clients, tracking) = (node.clients(), &node.clients().tracking);
         let redirected = Options { redirect: Some(target.client.id), no_loop: true, ..options(Mode::Read) };
-        tracking.set(&reader.client, redirected);
+        tracking.set(clients, &reader.client, redirected);
         for by in [reader.client.id, 0] {
             tracking.remember(clients, reader.client.id, [&b"k"[..]].into_iter(), 0);
             tracking.changed(clients, b"k", by);

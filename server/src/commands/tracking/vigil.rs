@@ -5,7 +5,9 @@
 //! made or lost, if the question took longer than a lease, or if another copy leads a partition now.
 
 use crate::commands::port::NodePort;
+use crate::ids::NodeNo;
 use crate::planted::{Bug, planted};
+use crate::topology::NodeState;
 use crate::world::World;
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeSet;
@@ -46,7 +48,7 @@ fn boot_ms(world: World) -> u64 {
     (world.boot_ns)() / 1_000_000
 }
 
-/// Answers a question with this node's token. From now on it tells of changes.
+/// Answers a question with this node's token, which begins with its number. From now on it tells of changes.
 pub fn answer(node: &dyn NodePort) -> Bytes {
     let (interest, world) = (&node.clients().interest, node.world());
     let had = interest.holds(world);
@@ -54,7 +56,8 @@ pub fn answer(node: &dyn NodePort) -> Bytes {
     if !had {
         node.settings_changed();
     }
-    let mut token = BytesMut::from(node.facts().run_id.as_bytes());
+    let mut token = BytesMut::from(&node.topology().me.0.to_le_bytes()[..]);
+    token.put_slice(node.facts().run_id.as_bytes());
     token.put_u64_le(interest.losses.load(Ordering::Relaxed) + node.unsent_requests());
     token.freeze()
 }
@@ -119,6 +122,10 @@ async fn keep_watch(node: &Weak<dyn NodePort>) {
         if is_broken && !planted(Bug::MissedChangesAreIgnored) {
             clients.tracking.forget_all(clients);
         }
+        let tokens = || seen.iter().flat_map(|seen| &seen.tokens);
+        let is_heard = |node: NodeNo| tokens().any(|token| token.starts_with(&node.0.to_le_bytes()));
+        let is_member = |node| here.topology().node(node).is_some_and(|node| node.state != NodeState::Left);
+        clients.tracking.warn_targets(|node| is_broken || !is_heard(node) && is_member(node));
         last = Some((seen, now));
         drop(here);
         (world.sleep)(PERIOD).await;

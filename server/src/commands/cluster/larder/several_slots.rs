@@ -3,7 +3,7 @@
 use super::SeveralSlots;
 use crate::clock;
 use crate::commands::port::{ConnectionContext, NodePort};
-use crate::commands::pubsub::inspect::ask;
+use crate::commands::pubsub::exchange::ask;
 use crate::telemetry::{KeyName, SeveralSlotsReport};
 use bytes::Bytes;
 use futures::FutureExt;

@@ -4,7 +4,7 @@ use super::LARDER_ROW;
 use crate::clock;
 use crate::commands::connection::arguments::is;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
-use crate::commands::pubsub::inspect::{answer_with, ask};
+use crate::commands::pubsub::exchange::{answer_with, ask};
 use crate::commands::server::slow_commands::{self, SlowCommand};
 use crate::commands::session::Session;
 use crate::commands::{CommandError, CommandSpec, Handler, tips};

@@ -7,8 +7,8 @@
 
 use super::{kill, line, unblock};
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
+use crate::commands::pubsub::exchange::answer_with;
 use crate::commands::pubsub::exchange::{names, put_name};
-use crate::commands::pubsub::inspect::answer_with;
 use crate::commands::session::PortKind;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_protocol::{Args, ReplyBuffer};

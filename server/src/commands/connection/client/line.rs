@@ -133,8 +133,7 @@ fn write_line(out: &mut String, clients: &Clients, client: &Client, readonly: bo
     use std::fmt::Write;
     let tracked = clients.tracking.options(client);
     let by_prefix = tracked.as_ref().is_some_and(|(options, _)| matches!(options.mode, Mode::Prefixes(_)));
-    let redirect =
-        tracked.as_ref().map_or(-1, |(options, _)| options.redirect.map_or(0, |id| clients.number_of(id) as i64));
+    let redirect = tracked.as_ref().map_or(-1, |(options, _)| options.redirect.unwrap_or(0) as i64);
     let now_boot_ms = clock::boot_ms();
     let labels = client.labels.lock().clone();
     let multi = client.multi.load(Relaxed);

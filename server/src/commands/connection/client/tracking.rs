@@ -4,7 +4,7 @@ use super::super::arguments::{integer, is};
 use super::{CLIENT_ROW, COMMON};
 use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::spec::Prepares;
-use crate::commands::tracking::{Mode, Options, vigil};
+use crate::commands::tracking::{Mode, Options, redirect, vigil};
 use crate::commands::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use std::sync::Arc;
@@ -56,6 +56,7 @@ pub(super) static TRACKINGINFO: CommandSpec = CommandSpec {
 const BOTH: CommandError = CommandError::text("ERR You can't specify both OPTIN mode and OPTOUT mode");
 const WITH_BCAST: CommandError = CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
 const NEEDS_BCAST: CommandError = CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
+const NO_TARGET: CommandError = CommandError::text("ERR The client ID you want redirect to does not exist");
 const SWITCHES_BCAST: CommandError =
     CommandError::text("ERR You can't switch BCAST mode on/off before disabling tracking for this client");
 const SWITCHES_CHOICE: CommandError =
@@ -78,10 +79,12 @@ fn parse(context: &ConnectionContext<'_>, args: Args<'_>) -> Result<Options, Com
                 if redirect.is_some() {
                     return Err(CommandError::text("ERR A client can only redirect to a single other client"));
                 }
-                let target = u64::try_from(id).ok().and_then(|number| context.node.clients().numbered(number));
-                // One at another node is none either.
-                let missing = CommandError::text("ERR The client ID you want redirect to does not exist");
-                redirect = Some(target.ok_or(missing)?.id);
+                let clients = context.node.clients();
+                let may_be = |number: &u64| match clients.node_of(*number) {
+                    Some(node) => clients.other_nodes.get(node).is_some(),
+                    None => clients.numbered(*number).is_some(),
+                };
+                redirect = Some(u64::try_from(id).ok().filter(may_be).ok_or(NO_TARGET)?);
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -153,11 +156,23 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
         (_, mode) => mode,
     };
     context.session.tracked = (!matches!(mode, Mode::Prefixes(_))).then(|| mode.clone());
-    tracking.set(&client, Options { mode, ..options });
-    let node = Arc::clone(context.node);
+    let (node, options) = (Arc::clone(context.node), Options { mode, ..options });
+    let elsewhere = options.redirect.filter(|number| node.clients().node_of(*number).is_some());
+    if elsewhere.is_none() {
+        tracking.set(node.clients(), &client, options.clone());
+    }
     Ok(Flow::Wait(Box::pin(async move {
+        let mut reply = ReplyBuffer::default();
+        if let Some(number) = elsewhere {
+            if !redirect::ask(&node, number).await {
+                NO_TARGET.write(&mut reply);
+                return reply.take();
+            }
+            node.clients().tracking.set(node.clients(), &client, options);
+        }
         vigil::begin(&node).await;
-        bytes::Bytes::from_static(b"+OK\r\n")
+        reply.ok();
+        reply.take()
     })))
 }
 
@@ -193,9 +208,8 @@ fn get_redirect(
     _: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let clients = context.node.clients();
-    let options = clients.tracking.options(&context.session.client);
-    reply.integer(options.map_or(-1, |(options, _)| options.redirect.map_or(0, |id| clients.number_of(id) as i64)));
+    let options = context.node.clients().tracking.options(&context.session.client);
+    reply.integer(options.map_or(-1, |(options, _)| options.redirect.unwrap_or(0) as i64));
     Ok(Flow::Done)
 }
 
@@ -213,7 +227,7 @@ fn info(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
         flags.extend(context.session.caching.map(|yes| if yes { "caching-yes" } else { "caching-no" }));
         flags.extend(options.no_loop.then_some("noloop"));
         flags.extend(is_broken.then_some("broken_redirect"));
-        redirect = options.redirect.map_or(0, |id| context.node.clients().number_of(id) as i64);
+        redirect = options.redirect.unwrap_or(0) as i64;
         if let Mode::Prefixes(all) = options.mode {
             prefixes = all;
         }

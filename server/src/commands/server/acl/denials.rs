@@ -5,7 +5,7 @@ use crate::clock;
 use crate::commands::access::denials::Logged;
 use crate::commands::connection::arguments::is;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
-use crate::commands::pubsub::inspect::{answer_with, ask};
+use crate::commands::pubsub::exchange::{answer_with, ask};
 use crate::commands::{CommandError, CommandSpec, Handler, number};
 use bytes::Bytes;
 use larder_protocol::{Args, Arity, ReplyBuffer};

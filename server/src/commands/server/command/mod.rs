@@ -15,8 +15,13 @@ use crate::commands::{CommandError, CommandSpec, Family, Handler, table, tips};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 const QUERY: Flags = Flags::LOADING.union(Flags::STALE);
-const BASE: CommandSpec =
-    CommandSpec { family: Family::Server, flags: QUERY, since: "2.8.13", in_scripts: InScripts::Described, ..SERVER };
+const BASE: CommandSpec = CommandSpec {
+    family: Family::Server,
+    flags: QUERY,
+    since: "2.8.13",
+    in_scripts: InScripts::AsOnConnection,
+    ..SERVER
+};
 
 pub static COMMAND: CommandSpec = CommandSpec {
     name: "command",

@@ -8,8 +8,10 @@ mod sections;
 use super::SERVER;
 use crate::commands::connection::arguments::is;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Handler, tips};
 use futures::FutureExt;
+use futures::future::ready;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 use sections::Section;
 pub(in crate::commands) use sections::processor_ms;
@@ -22,6 +24,7 @@ pub static INFO: CommandSpec = CommandSpec {
     differs: "Fields that do not apply are left out. `redis_mode`, `cluster_enabled` and `keyspace` depend on the port: the client port counts the keys of the whole cluster, the cluster port those of the slots that the node leads.",
     categories: &["@dangerous"],
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
+    in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(info),
     ..SERVER
 };
@@ -53,7 +56,10 @@ fn info(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
         reply.verbatim(out.as_bytes());
         return Ok(Flow::Done);
     }
-    let mut figures = context.node.keyspace_of(context.session.port);
+    let mut figures = match &context.session.in_script {
+        Some(noted) => ready(noted.keyspace.clone()).boxed(),
+        None => context.node.keyspace_of(context.session.port),
+    };
     let finish = |mut out: String, figures: &_, reply: &mut ReplyBuffer| {
         sections::keyspace(figures, &mut out);
         reply.verbatim(out.as_bytes());

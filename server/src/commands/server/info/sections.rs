@@ -3,7 +3,7 @@
 use crate::clock;
 use crate::commands::access::denials::Reason;
 use crate::commands::connection::hello::REDIS_VERSION;
-use crate::commands::port::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceFigures};
+use crate::commands::port::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceFigures, NodePort};
 use crate::commands::session::PortKind;
 use crate::commands::table;
 use crate::keyspace::{DatabaseFigures, reclaim};
@@ -114,13 +114,13 @@ fn clients(context: &ConnectionContext<'_>, out: &mut String) {
     let watched: Vec<u64> = clients.iter().map(|client| client.watching.load(Relaxed)).filter(|n| *n > 0).collect();
     field(out, "watching_clients", watched.len());
     field(out, "total_watched_keys", watched.iter().sum::<u64>());
-    let (blocking, on_nokey) = context.node.blocking_keys();
+    let (blocking, on_nokey) = context.figure(NodePort::blocking_keys, |noted| &noted.blocking_keys);
     field(out, "total_blocking_keys", blocking);
     field(out, "total_blocking_keys_on_nokey", on_nokey);
 }
 
 fn memory(context: &ConnectionContext<'_>, out: &mut String) {
-    let memory = context.node.memory();
+    let memory = context.memory();
     let live = context.node.settings().live();
     bytes(out, "used_memory", memory.used);
     if let Some(resident) = memory.resident {
@@ -138,7 +138,9 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
     }
     bytes(out, "maxmemory", live.maxmemory());
     field(out, "maxmemory_policy", live.policy());
-    for DatabaseMemory { database, used, max, policy } in context.node.database_memory() {
+    for DatabaseMemory { database, used, max, policy } in
+        context.figure(NodePort::database_memory, |noted| &noted.database_memory)
+    {
         field(out, &format!("maxmemory_db{database}"), format_args!("used={used},max={max},policy={policy}"));
     }
     if let Some(resident) = memory.resident {
@@ -165,7 +167,7 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
 }
 
 fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
-    let (saves, now) = (context.node.saves(), clock::unix_ms());
+    let (saves, now) = (context.saves(), clock::unix_ms());
     let seconds = |since_ms: Option<u64>| since_ms.map_or(-1, |since_ms| (now.saturating_sub(since_ms) / 1000) as i64);
     field(out, "loading", u8::from(saves.loading.is_some()));
     field(out, "async_loading", 0);
@@ -211,7 +213,8 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "rejected_connections", stats.connections_rejected.load(Relaxed));
     field(out, "expired_subkeys", stats.expired_fields.load(Relaxed));
     field(out, "expired_keys", stats.expired_keys.load(Relaxed));
-    let (overdue, expires) = (context.node.overdue_items(), context.node.keyspace().total().expires);
+    let (overdue, expires) =
+        (context.figure(NodePort::overdue_items, |noted| &noted.overdue_items), context.keyspace().total().expires);
     field(out, "expired_stale_perc", format_args!("{:.2}", overdue as f64 * 100.0 / (expires as f64).max(1.0)));
     field(out, "evicted_keys", stats.evicted_keys.load(Relaxed));
     field(out, "evicted_clients", stats.evicted_clients.load(Relaxed));
@@ -263,7 +266,7 @@ fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "connected_slaves", 0);
     field(out, "master_failover_state", "no-failover");
     field(out, "master_replid", &context.node.facts().run_id);
-    field(out, "master_repl_offset", context.node.log_position());
+    field(out, "master_repl_offset", context.figure(NodePort::log_position, |noted| &noted.log_position));
     field(out, "second_repl_offset", -1);
 }
 

@@ -1,0 +1,199 @@
+//! The news that wait for one other node.
+//!
+//! One batch is under way at a time, and the next one gathers meanwhile. So news arrive in order, whatever their length, and a busy
+//! node sends few requests. `cluster::messages` carries the batches.
+
+use super::news::{BATCH, News};
+use bytes::{BufMut, Bytes, BytesMut};
+use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::future::Shared;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use tokio::sync::Notify;
+
+/// A batch of this size takes no more news.
+const BATCH_BYTES: usize = 256 * 1024;
+/// While more bytes than this wait for a node that does not answer, it misses news.
+const BACKLOG_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// Resolves when the other node has carried out a batch, or with an error when nobody is to wait for that any longer.
+pub type Receipt = Shared<oneshot::Receiver<()>>;
+
+/// News that travel together.
+#[derive(Debug)]
+struct Batch {
+    bytes: BytesMut,
+    /// There if somebody waits for it.
+    awaited: Option<(oneshot::Sender<()>, Receipt)>,
+}
+
+/// What has become of news that were added.
+#[derive(Debug)]
+pub enum Added {
+    /// They will be sent, and this says when they have arrived.
+    Awaited(Receipt),
+    /// They will be sent.
+    Queued,
+    /// They will not.
+    Dropped,
+}
+
+/// Whether whoever adds news waits for them, which keeps them from piling up while the node answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sender {
+    Waits,
+    /// It does not wait, but what it sends is in proportion to what others wait for.
+    GoesOn,
+    /// It may be faster than the link for good.
+    Floods,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    batches: VecDeque<Batch>,
+    bytes: usize,
+    /// Whether the batch that is under way has taken too long. Nobody waits for the node until it has answered.
+    is_silent: bool,
+    is_closed: bool,
+    /// Whether news about subscribers were dropped.
+    lacks_table: bool,
+}
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub struct Feed {
+    state: Mutex<State>,
+    wake: Notify,
+}
+
+impl Feed {
+    /// Adds news behind all others.
+    pub fn add(&self, news: News<'_>, sender: Sender) -> Added {
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return Added::Dropped;
+        }
+        if state.bytes > BACKLOG_BYTES_MAX && (state.is_silent || sender == Sender::Floods) {
+            state.lacks_table |= !matches!(news, News::Message { .. } | News::Command(_) | News::Invalidate { .. });
+            return Added::Dropped;
+        }
+        if state.batches.is_empty() {
+            self.wake.notify_one();
+        }
+        let State { batches, bytes, is_silent, .. } = &mut *state;
+        let batch = match batches.back_mut() {
+            Some(batch) if batch.bytes.len() < BATCH_BYTES => batch,
+            _ => {
+                let mut first = BytesMut::with_capacity(1024);
+                first.put_u8(BATCH);
+                *bytes += first.len();
+                batches.push_back_mut(Batch { bytes: first, awaited: None })
+            }
+        };
+        let before = batch.bytes.len();
+        news.write(&mut batch.bytes);
+        *bytes += batch.bytes.len() - before;
+        if sender != Sender::Waits || *is_silent {
+            return Added::Queued;
+        }
+        let (_, receipt) = batch.awaited.get_or_insert_with(|| {
+            let (done, receipt) = oneshot::channel();
+            (done, receipt.shared())
+        });
+        Added::Awaited(receipt.clone())
+    }
+
+    /// Waits until there are news. False if the feed is closed.
+    pub async fn has_news(&self) -> bool {
+        loop {
+            {
+                let state = self.state.lock();
+                if state.is_closed || !state.batches.is_empty() {
+                    return !state.is_closed;
+                }
+            }
+            self.wake.notified().await;
+        }
+    }
+
+    /// Takes the first batch, and what tells those who wait that it has arrived.
+    pub fn take(&self) -> Option<(Bytes, Option<oneshot::Sender<()>>)> {
+        let mut state = self.state.lock();
+        let Batch { bytes, awaited } = state.batches.pop_front()?;
+        state.bytes -= bytes.len();
+        Some((bytes.freeze(), awaited.map(|(done, _)| done)))
+    }
+
+    /// Notes that the node does not answer in time, and lets all go on who wait for it.
+    pub fn falls_silent(&self) {
+        let mut state = self.state.lock();
+        state.is_silent = true;
+        state.batches.iter_mut().for_each(|batch| batch.awaited = None);
+    }
+
+    /// Notes that the node has answered. Returns whether it has missed news about subscribers.
+    pub fn answers(&self) -> bool {
+        let mut state = self.state.lock();
+        state.is_silent = false;
+        std::mem::take(&mut state.lacks_table)
+    }
+
+    /// Drops what waits, and takes nothing any more.
+    pub fn close(&self) {
+        *self.state.lock() = State { is_closed: true, ..State::default() };
+        self.wake.notify_one();
+    }
+
+    /// Bytes of the news that wait.
+    pub fn bytes(&self) -> usize {
+        self.state.lock().bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::pubsub::subscriptions::Topic;
+
+    fn message(payload: &[u8]) -> News<'_> {
+        News::Message { topic: Topic::Channel, channel: b"c", payload }
+    }
+
+    fn receipt(added: Added) -> Receipt {
+        let Added::Awaited(receipt) = added else { panic!("{added:?}") };
+        receipt
+    }
+
+    #[test]
+    fn news_leave_together_and_in_order() {
+        let (feed, long) = (Feed::default(), vec![7; BATCH_BYTES]);
+        let sent = [message(b"1"), message(&long), message(b"3")];
+        let receipts = sent.map(|news| receipt(feed.add(news, Sender::Waits)));
+        let (first, done) = feed.take().unwrap();
+        let mut rest = &first[1..];
+        assert_eq!([(); 3].map(|()| News::read(&mut rest)), [Some(sent[0]), Some(sent[1]), None]);
+        done.unwrap().send(()).unwrap();
+        assert_eq!(receipts.map(FutureExt::now_or_never), [Some(Ok(())), Some(Ok(())), None]);
+        assert_eq!(News::read(&mut &feed.take().unwrap().0[1..]), Some(sent[2]));
+        assert!(feed.take().is_none() && feed.bytes() == 0);
+    }
+
+    #[test]
+    fn nobody_waits_for_a_silent_node_and_only_so_much_is_kept_for_it() {
+        let (feed, long) = (Feed::default(), vec![7; BACKLOG_BYTES_MAX]);
+        let waiting = receipt(feed.add(message(b"1"), Sender::Waits));
+        feed.falls_silent();
+        assert!(matches!(waiting.now_or_never(), Some(Err(_))));
+        assert!(matches!(feed.add(message(&long), Sender::Waits), Added::Queued));
+        assert!(matches!(feed.add(message(b"2"), Sender::Waits), Added::Dropped));
+        assert!(!feed.answers(), "it knows all about subscribers");
+        assert!(matches!(feed.add(message(b"3"), Sender::GoesOn), Added::Queued));
+        assert!(matches!(feed.add(News::Command(b"+"), Sender::Floods), Added::Dropped));
+        feed.falls_silent();
+        assert!(matches!(feed.add(News::Monitors(1), Sender::Waits), Added::Dropped));
+        assert!(feed.answers() && !feed.answers());
+        feed.close();
+        assert_eq!(feed.has_news().now_or_never(), Some(false));
+    }
+}

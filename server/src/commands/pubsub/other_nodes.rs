@@ -1,0 +1,189 @@
+//! The other nodes, as far as messages to clients are concerned: who listens at each, and what waits for it.
+//!
+//! A node tells each node that it has a link to how many subscribers each name has: all of it when the link is made, and then each
+//! change, before SUBSCRIBE or UNSUBSCRIBE is answered. So a publisher's node knows by itself where a message has to go and how many
+//! get it, also in a script, which cannot wait for an answer (decision 0035).
+
+use super::audience::Audience;
+use super::feed::{Added, Feed, Receipt, Sender};
+use super::news::News;
+use super::subscriptions::{Message, Topic};
+use crate::commands::port::Flow;
+use crate::ids::NodeNo;
+use crate::telemetry::WarningLimiter;
+use futures::FutureExt;
+use larder_protocol::ReplyBuffer;
+use parking_lot::RwLock;
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// Another node, for as long as one link to it lasts.
+#[derive(Debug, Default)]
+pub struct OtherNode {
+    pub feed: Feed,
+    pub(super) audience: RwLock<Audience>,
+}
+
+/// All nodes that there is a link to.
+#[derive(Debug, Default)]
+pub struct OtherNodes {
+    all: RwLock<BTreeMap<NodeNo, Arc<OtherNode>>>,
+    any: AtomicBool,
+    wants_key_events: AtomicBool,
+    dropped: AtomicU64,
+}
+
+/// News that are on their way to other nodes, each with the number of clients there that get them.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct Told {
+    receipts: SmallVec<[(Receipt, u64); 2]>,
+    /// The sum of these numbers, and of those of nodes that nobody waits for.
+    pub receivers: u64,
+}
+
+impl Told {
+    /// Whether there is anything to wait for.
+    pub fn is_awaited(&self) -> bool {
+        !self.receipts.is_empty()
+    }
+
+    /// Waits for the nodes that answer in time, and returns the number of their receivers.
+    pub async fn arrived(self) -> u64 {
+        let mut sum = 0;
+        for (receipt, receivers) in self.receipts {
+            sum += receipt.await.map_or(0, |()| receivers);
+        }
+        sum
+    }
+
+    /// Answers a command with what `write` writes, once the news have arrived.
+    pub(in crate::commands) fn confirm(self, reply: &mut ReplyBuffer, write: impl FnOnce(&mut ReplyBuffer)) -> Flow {
+        if !self.is_awaited() {
+            write(reply);
+            return Flow::Done;
+        }
+        let mut reply = ReplyBuffer::new(reply.version());
+        write(&mut reply);
+        Flow::Wait(Box::pin(self.arrived().map(move |_| reply.take())))
+    }
+
+    fn note(&mut self, added: Added, receivers: u64) {
+        match added {
+            Added::Awaited(receipt) => self.receipts.push((receipt, receivers)),
+            Added::Queued => {}
+            Added::Dropped => return,
+        }
+        self.receivers += receivers;
+    }
+}
+
+impl OtherNodes {
+    /// Whether there are any.
+    #[inline]
+    pub fn any(&self) -> bool {
+        self.any.load(Ordering::Acquire)
+    }
+
+    /// The node of this number, if there is a link to it.
+    pub fn get(&self, node: NodeNo) -> Option<Arc<OtherNode>> {
+        self.all.read().get(&node).cloned()
+    }
+
+    /// Forgets all about a node, and begins anew with `peer` if there is one.
+    pub(super) fn replace(&self, node: NodeNo, peer: Option<Arc<OtherNode>>) {
+        let mut all = self.all.write();
+        let before = match peer {
+            Some(peer) => all.insert(node, peer),
+            None => all.remove(&node),
+        };
+        self.any.store(!all.is_empty(), Ordering::Release);
+        before.into_iter().for_each(|before| before.feed.close());
+    }
+
+    /// Adds news for one node, and counts those that it will miss.
+    fn add(&self, (node, peer): (NodeNo, &OtherNode), news: News<'_>, sender: Sender) -> Added {
+        let added = peer.feed.add(news, sender);
+        if matches!(added, Added::Dropped) {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+            static DROPPED: WarningLimiter = WarningLimiter::new();
+            if let Some(silent) = DROPPED.may_repeat() {
+                tracing::warn!(peer = node.0, silent, "clients of another node miss messages: it does not take them");
+            }
+        }
+        added
+    }
+
+    /// How many news were dropped since too many waited for a node.
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
+    /// Passes a message on to the nodes where somebody gets it.
+    pub fn publish(&self, Message { topic, channel, payload, .. }: Message<'_>, sender: Sender) -> Told {
+        let mut told = Told::default();
+        if self.any() {
+            for (node, peer) in &*self.all.read() {
+                let audience = peer.audience.read();
+                let receivers = audience.receivers(topic, channel);
+                if receivers > 0 || !audience.is_complete {
+                    told.note(self.add((*node, peer), News::Message { topic, channel, payload }, sender), receivers);
+                }
+            }
+        }
+        told
+    }
+
+    /// Tells all nodes of a change among the clients of this one. Whoever waits for that waits for earlier news, too.
+    pub(in crate::commands) fn tell_all(&self, news: News<'_>) -> Told {
+        let mut told = Told::default();
+        for (node, peer) in &*self.all.read() {
+            told.note(self.add((*node, peer), news, Sender::Waits), 0);
+        }
+        told
+    }
+
+    /// Tells one node something that nobody waits for. False if there is no link to it.
+    pub(in crate::commands) fn tell(&self, node: NodeNo, news: News<'_>) -> bool {
+        self.get(node).map(|peer| self.add((node, &peer), news, Sender::GoesOn)).is_some()
+    }
+
+    /// Passes a line on to the nodes that have clients in MONITOR.
+    pub(in crate::commands) fn show(&self, line: &[u8]) {
+        for (node, peer) in self.all.read().iter().filter(|(_, peer)| peer.audience.read().monitors > 0) {
+            self.add((*node, peer), News::Command(line), Sender::Floods);
+        }
+    }
+
+    /// Number of subscribers of a name.
+    pub(super) fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
+        self.all.read().values().map(|peer| peer.audience.read().subscribers(topic, name)).sum()
+    }
+
+    /// Visits the names of a topic that have subscribers, once for each node.
+    pub(super) fn each_name(&self, topic: Topic, mut visit: impl FnMut(&[u8])) {
+        self.all.read().values().for_each(|peer| peer.audience.read().names(topic).for_each(&mut visit));
+    }
+
+    /// Whether clients of any node may get key events.
+    #[inline]
+    pub fn want_key_events(&self) -> bool {
+        self.wants_key_events.load(Ordering::Acquire)
+    }
+
+    /// To be called when a node has come or gone, or has told of its clients. Returns whether any of these is in MONITOR.
+    pub(super) fn sum_up(&self) -> bool {
+        // Written under the lock, so that the latest sum stays.
+        let all = self.all.write();
+        let wants = all.values().any(|peer| peer.audience.read().wants_key_events());
+        self.wants_key_events.store(wants, Ordering::Release);
+        all.values().any(|peer| peer.audience.read().monitors > 0)
+    }
+
+    /// Memory that all this takes.
+    pub fn bytes(&self) -> usize {
+        self.all.read().values().map(|peer| peer.audience.read().bytes + peer.feed.bytes()).sum()
+    }
+}
