@@ -7,11 +7,11 @@ use std::alloc::{GlobalAlloc, Layout};
 /// As C's `malloc`, mimalloc aligns blocks that are at least this long to this.
 const ALIGNED_BYTES: usize = 16;
 
-/// mimalloc, which is asked for an alignment only where it might give less by itself. That takes longer, for most sizes of Lua's
-/// objects twice as long.
+/// mimalloc, which is asked for an alignment only where it might give less by itself. That takes longer, and Lua asks for one
+/// with every object.
 pub struct Allocator;
 
-#[expect(unsafe_code, reason = "an allocator is")]
+#[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
 // SAFETY: all blocks come from mimalloc, and are aligned as the layout says.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
@@ -85,7 +85,7 @@ mod tests {
     use std::alloc::{GlobalAlloc, Layout};
 
     #[test]
-    #[expect(unsafe_code, reason = "an allocator is")]
+    #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
     fn blocks_of_all_sizes_are_aligned() {
         for (size, align) in
             (1..=1100).chain([70_001, 1 << 20]).flat_map(|size| [2, 8, 16, 64].map(|align| (size, align)))
