@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The only files that may contain `unsafe`: see ARCHITECTURE.md, "House rules".
-const UNSAFE: [&str; 5] = [
+const UNSAFE: [&str; 6] = [
     "server/lua/src/stack.rs",
+    "server/lua/src/stack/guards.rs",
     "server/lua/src/stack/tests.rs",
     "server/src/keyspace/memory/allocator.rs",
     "server/src/keyspace/memory/area.rs",

@@ -6,21 +6,41 @@ use larder_protocol::{ProtocolVersion, ReplyBuffer};
 /// Tables may be nested this deep. In Redis, Lua's stack allows some 8,000.
 const DEPTH_MAX: usize = 1000;
 
+/// A table that holds itself twice is too deep in more places than could ever be written.
+const CUTS_MAX: usize = 10_000;
+
 /// The fields that give a table a meaning. The first one counts that has a value of the right type.
 const FIELDS: [&str; 7] = ["err", "ok", "double", "map", "set", "big_number", "verbatim_string"];
 
 /// Appends the value at a position to `out`. `version` is the one that the script has chosen for its own replies.
 pub fn value(stack: &mut Stack<'_>, at: usize, version: ProtocolVersion, out: &mut ReplyBuffer) {
-    Writer { stack, version, out }.value(at, 0);
+    let mut writer = Writer { start: out.len(), stack, version, out, cuts: 0 };
+    writer.value(at, 0);
+    if writer.is_endless() {
+        writer.out.truncate(writer.start);
+        writer.out.error(
+            "ERR the reply of the script is too long: it takes more memory than a script may have, or has no end",
+        );
+    }
 }
 
 struct Writer<'a, 'l> {
     stack: &'a mut Stack<'l>,
     version: ProtocolVersion,
     out: &'a mut ReplyBuffer,
+    /// Where the reply begins.
+    start: usize,
+    /// How many tables were too deep.
+    cuts: usize,
 }
 
 impl Writer<'_, '_> {
+    /// Whether the reply is given up. Headers may make it somewhat longer than its values are in Lua.
+    #[inline]
+    fn is_endless(&self) -> bool {
+        self.cuts > CUTS_MAX || self.stack.is_too_long((self.out.len() - self.start) / 2)
+    }
+
     fn value(&mut self, at: usize, depth: usize) {
         match self.stack.get(at) {
             Slot::Text(text) => self.out.bulk(text),
@@ -38,6 +58,7 @@ impl Writer<'_, '_> {
     /// A table is what one of its [`FIELDS`] says, or else an array.
     fn table(&mut self, table: usize, depth: usize) {
         if depth > DEPTH_MAX || self.stack.reserve(3).is_err() {
+            self.cuts += 1;
             return self.out.error("ERR reached lua stack limit");
         }
         for name in FIELDS {
@@ -52,7 +73,7 @@ impl Writer<'_, '_> {
         let (start, mut count) = (self.out.len(), 0);
         loop {
             let element = self.stack.push_element(table, count + 1);
-            if self.stack.get(element) == Slot::Nil {
+            if self.stack.get(element) == Slot::Nil || self.is_endless() {
                 break self.stack.pop();
             }
             self.value(element, depth);
@@ -86,7 +107,7 @@ impl Writer<'_, '_> {
     fn pairs(&mut self, table: usize, has_values: bool, depth: usize) {
         let (start, mut count) = (self.out.len(), 0);
         let walk = self.stack.begin_walk(table);
-        while self.stack.next_pair(&walk) {
+        while !self.is_endless() && self.stack.next_pair(&walk) {
             self.value(walk.key, depth);
             if has_values {
                 self.value(walk.key + 1, depth);
@@ -99,6 +120,9 @@ impl Writer<'_, '_> {
 
     /// Puts a header in front of the items that were written from `start` on.
     fn put_before(&mut self, start: usize, header: fn(&mut ReplyBuffer, usize), count: usize) {
+        if self.is_endless() {
+            return;
+        }
         let end = self.out.len();
         header(self.out, count);
         let length = self.out.len() - end;

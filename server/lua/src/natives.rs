@@ -2,6 +2,7 @@
 
 use crate::failure::{self, Failure, error};
 use crate::registration;
+use crate::stack::guards;
 use crate::vm::Shared;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, IntoLua, Lua, LuaString, MultiValue, Table, Value};
@@ -18,6 +19,7 @@ type Environment = Rc<RefCell<Option<Table>>>;
 pub fn table(lua: &Lua, shared: &Rc<Shared>, environment: &Environment) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     natives.set("nothing", lua.create_table()?)?;
+    natives.set("guard", lua.create_function(guards::guard)?)?;
     natives.set("collectgarbage", lua.create_function(collect_garbage)?)?;
     natives.set(
         "text",

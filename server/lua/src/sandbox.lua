@@ -42,7 +42,7 @@ local globals = {
     tonumber = tonumber,
     tostring = tostring,
     type = type,
-    unpack = unpack,
+    unpack = native.guard("unpack", unpack, behind),
 }
 
 function globals.next(table, key)
@@ -92,6 +92,11 @@ end
 local resume = coroutine.resume
 function coroutine.resume(...)
     return settle(resume(...))
+end
+
+table.insert = native.guard("insert", table.insert, behind)
+for _, name in ipairs({ "find", "gfind", "gmatch", "gsub", "match" }) do
+    string[name] = string[name] and native.guard(name, string[name], behind)
 end
 
 libraries.coroutine = coroutine

@@ -1,7 +1,7 @@
 //! Values on Lua's stack, read and made where they are (decision 0036).
 //!
 //! mlua gives each string and table a handle, which costs more than most commands. [`Stack`] is a vector with checked positions
-//! instead. This is the only `unsafe` code of the crate, and wrong use of it panics.
+//! instead. Wrong use of it panics. With [`guards`] it is the only `unsafe` code of the crate.
 //!
 //! Two things make every call of Lua's C functions here sound:
 //!
@@ -9,6 +9,8 @@
 //! - **Lua raises no error**, which would jump over Rust's frames. Memory has no limit while a [`Stack`] is used, no metamethod runs,
 //!   keys that tables refuse are refused before, tables stay below Lua's largest size, and the key of a walk cannot be changed.
 #![expect(unsafe_code, reason = "Lua's C functions have no safe names")]
+
+pub mod guards;
 
 use mlua::state::RawLua;
 use mlua::{Error, FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Value, ffi};
@@ -74,6 +76,8 @@ pub struct Stack<'l> {
     fixed: usize,
     /// How many more pairs may be put into tables.
     pairs_left: usize,
+    /// The limit of the interpreter's memory; 0 if it has none.
+    bytes_max: usize,
 }
 
 /// Values that stay on the stack when mlua hands them over or takes them back: their number.
@@ -110,7 +114,7 @@ pub fn function<E>(
 ) -> mlua::Result<Function> {
     lua.create_function(move |lua, InPlace(arguments)| {
         let limit = lua.set_memory_limit(0)?;
-        let mut stack = Stack::above(lua, arguments);
+        let mut stack = Stack { bytes_max: limit, ..Stack::above(lua, arguments) };
         let result = body(&mut stack).map_err(|error| raise(error, lua));
         lua.set_memory_limit(limit)?;
         result.map(|()| InPlace((stack.len - stack.arguments) as c_int))
@@ -137,7 +141,7 @@ pub fn call<R>(
     }
     let value = |error| Value::Error(Box::new(error));
     let before = lua.set_memory_limit(0).map_err(value)?;
-    let mut stack = Stack { room: 0, ..Stack::above(lua, 0) };
+    let mut stack = Stack { room: 0, bytes_max, ..Stack::above(lua, 0) };
     let _restore = Restore(stack.state, stack.base);
     stack.reserve(ROOM_AT_FIRST).map_err(value)?;
     for handle in [failed, function] {
@@ -172,7 +176,7 @@ impl<'l> Stack<'l> {
         let base = unsafe { ffi::lua_gettop(state) } - arguments;
         let len = arguments as usize;
         let (lua, room) = (PhantomData, len + ROOM_AT_FIRST);
-        Self { lua, state, base, len, room, arguments: len, fixed: len, pairs_left: ELEMENTS_MAX }
+        Self { lua, state, base, len, room, arguments: len, fixed: len, pairs_left: ELEMENTS_MAX, bytes_max: 0 }
     }
 
     /// Lua's index of a position that exists.
@@ -208,6 +212,13 @@ impl<'l> Stack<'l> {
     /// Number of the arguments.
     pub fn arguments(&self) -> usize {
         self.arguments
+    }
+
+    /// Whether a text of so many bytes is more than a script may have. Tables that hold one value many times, or each other, have far
+    /// longer texts than they take memory.
+    #[inline]
+    pub fn is_too_long(&self, bytes: usize) -> bool {
+        self.bytes_max != 0 && bytes > self.bytes_max
     }
 
     /// Position of the last value.

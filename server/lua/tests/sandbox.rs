@@ -57,12 +57,54 @@ impl Bench {
 }
 
 #[test]
+fn arguments_that_would_overrun_a_stack_are_refused() {
+    let mut bench = Bench::new();
+    for range in ["0, 2^31 - 1", "-2, 2^31 - 1", "-2^31", "'0', '2147483647'", "1, 9000"] {
+        let refused = "ERR user_script:1: too many results to unpack at 1";
+        assert_eq!(bench.run(&format!("return unpack({{1}}, {range})")), refused, "{range}");
+    }
+    assert_eq!(bench.run("return {unpack({1, 2, 3}, 2)}"), "*2|:2|:3|");
+    assert_eq!(
+        bench.run("unpack(1)"),
+        "ERR user_script:1: bad argument #1 to 'unpack' (table expected, got number) at 1"
+    );
+    for call in ["find(pattern)", "match(pattern)", "gmatch(pattern)()", "gsub(pattern, '', 1)"] {
+        let script =
+            |count| format!("local a = 'a' local pattern = ('a?'):rep({count}) return a:rep({count}):{call} ~= nil");
+        assert_eq!(bench.run(&script(4_000)), ":1|", "{call}");
+        assert_eq!(bench.run(&script(300_000)), "ERR user_script:1: pattern too complex at 1", "{call}");
+    }
+    assert_eq!(bench.run("local text = ('-'):rep(9000) return text:find(text, 1, true)"), ":1|");
+    assert_eq!(bench.run("local t = setmetatable({}, {}) table.insert(t, 5) return t"), "*1|:5|");
+}
+
+#[test]
+fn tables_that_hold_each_other_take_no_more_memory_as_text() {
+    let mut bench = Bench::new();
+    let doubled = "local t = {} for i = 1, 40 do t = {t, t} end";
+    let too_long = "-ERR the reply of the script is too long";
+    assert!(bench.run("local t = {} t[1], t[2] = t, t return t").starts_with(too_long));
+    bench.vm.limit_bytes(1 << 20);
+    assert!(bench.run(&format!("{doubled} return t")).starts_with(too_long));
+    assert!(bench.run("local t = {} t.a, t.b = {map = t}, {map = t} return t.a").starts_with(too_long));
+    let no_memory = "ERR user_script:1: not enough memory at 1";
+    assert_eq!(bench.run(&format!("{doubled} cjson.encode(t)")), no_memory);
+    assert_eq!(bench.run("local t = {} for i = 1, 30 do t[i] = t end cmsgpack.pack(t)"), no_memory);
+}
+
+#[test]
 fn a_script_leaves_nothing_behind() {
     let mut bench = Bench::new();
     let readonly = "ERR user_script:1: Attempt to modify a readonly table at 1";
-    for change in
-        ["x = 1", "string.x = 1", "redis.call = nil", "KEYS = {}", "getmetatable('').__index = nil", "_G.x = 1"]
-    {
+    for change in [
+        "x = 1",
+        "string.x = 1",
+        "redis.call = nil",
+        "KEYS = {}",
+        "table.insert(_G, 1)",
+        "getmetatable('').__index = nil",
+        "_G.x = 1",
+    ] {
         assert_eq!(bench.run(change), readonly, "{change}");
     }
     for change in ["rawset(_G, 'x', 1)", "setmetatable(string, {})", "rawset(getmetatable('').__index, 'x', 1)"] {

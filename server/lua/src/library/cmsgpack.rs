@@ -26,6 +26,9 @@ pub fn table(lua: &Lua) -> mlua::Result<Table> {
         let mut out = Vec::with_capacity(256);
         stack.reserve(pack::ROOM)?;
         (0..stack.arguments()).for_each(|at| pack::write(stack, at, 0, &mut out));
+        if stack.is_too_long(out.len()) {
+            return Err(Fault::too_long());
+        }
         stack.push(Slot::Text(&out));
         Ok(())
     })?;

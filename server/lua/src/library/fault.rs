@@ -32,6 +32,12 @@ impl Fault {
         Self(Box::new(Reason::Text(text.into())))
     }
 
+    /// A text would take more memory than the script may have.
+    #[cold]
+    pub(super) fn too_long() -> Self {
+        Self::text("not enough memory")
+    }
+
     /// The error for the script, worded and placed as `luaL_error` and `luaL_argerror` do it.
     #[cold]
     pub(super) fn raise(self, lua: &Lua) -> mlua::Error {

@@ -19,6 +19,9 @@ pub(super) fn write(stack: &mut Stack<'_>, at: usize, settings: &Settings, out: 
             Some((_, value)) => writer.scalar(value)?,
             None => open.pop().into_iter().for_each(|innermost| writer.close(stack, innermost)),
         }
+        if stack.is_too_long(writer.out.len()) {
+            return Err(Fault::too_long());
+        }
         let Some(innermost) = open.last_mut() else { return Ok(()) };
         next = writer.advance(stack, innermost)?;
     }

@@ -8,9 +8,10 @@ const DEPTH_MAX: usize = 16;
 /// The places on the stack that so many tables take.
 pub(super) const ROOM: usize = 2 * DEPTH_MAX;
 
-/// Writes the value at a position, which is within `depth` tables.
+/// Writes the value at a position, which is within `depth` tables. Once `out` is too long for a script, nothing is added.
 pub(super) fn write(stack: &mut Stack<'_>, at: usize, depth: usize, out: &mut Vec<u8>) {
     match stack.get(at) {
+        _ if stack.is_too_long(out.len()) => {}
         Slot::Text(text) => write_string(text, out),
         Slot::Number(number) => write_number(number, out),
         Slot::Boolean(value) => out.push(0xc2 + u8::from(value)),
