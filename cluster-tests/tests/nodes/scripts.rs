@@ -229,6 +229,10 @@ fn scripts_may_ask_about_commands_and_the_node() {
         for call in ["redis.call('LASTSAVE')", "redis.call('MEMORY', 'STATS')[2]", "redis.call('SLOWLOG', 'LEN') + 1"] {
             assert!(eval(&mut client, &format!("return {call}"), &["0"]).unwrap().integer() > 0, "{call}");
         }
+        let popped =
+            "redis.call('RPUSH', 'l', 7) return {redis.call('BLPOP', 'l', 0)[2] + 0, redis.call('BLPOP', 'l', 0) or 0}";
+        let popped = eval(&mut client, popped, &["0"]).unwrap();
+        assert_eq!(popped.elements().iter().map(Value::integer).collect::<Vec<_>>(), [7, 0], "it does not wait");
         let refused = eval(&mut client, "return redis.call('SCRIPT', 'FLUSH')", &["0"]).unwrap();
         assert!(matches!(&refused, Value::Error(error) if error.contains("not allowed from script")), "{refused:?}");
     }
