@@ -116,6 +116,24 @@ fn a_lone_node_goes_on_where_it_was_killed() {
     ["always", "everysec"].into_iter().for_each(go_on_alone);
 }
 
+#[test]
+fn a_lone_node_does_not_start_with_a_log_whose_items_are_gone() {
+    let mut cluster = Cluster::start(1, FLAGS);
+    let mut client = cluster[0].connect().unwrap();
+    for line in ["SET k 1", "SAVE", "APPEND k 2"] {
+        client.words(line).unwrap();
+    }
+    cluster[0].kill();
+    let [file, aside] = ["items.saved", "aside"].map(|name| cluster[0].data_dir().join(name));
+    fs::rename(&file, &aside).unwrap();
+    cluster[0].start_again();
+    wait_until("the node has ended", LIMIT, || cluster[0].try_wait().ok_or("it runs"));
+    assert!(cluster[0].log().contains("items.saved is missing"), "{}", cluster[0].log());
+    fs::rename(&aside, &file).unwrap();
+    start_all(&mut cluster, &[0]);
+    assert_eq!(cluster[0].connect().unwrap().words("GET k").unwrap().text(), "12");
+}
+
 fn go_on_alone(mode: &str) {
     let mut cluster = Cluster::start(1, &[FLAGS, &["--appendfsync", mode]].concat());
     let log = |cluster: &Cluster| {

@@ -238,6 +238,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 saved_ms: self.host.world.unix_ms(),
                 is_final,
                 is_logged: false,
+                has_gap: false,
             };
             let is_whole = write_view(writer, id, position, &mut view, |step| {
                 if pace == Pace::Gentle

@@ -90,6 +90,9 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// Whether a node should lead no partition: it cannot follow its own wall clock, or its disk is full.
     fn must_not_lead(&self, no: NodeNo) -> bool;
 
+    /// Whether this node logs all changes on its disk, and so is to keep answered writes through a crash of all nodes.
+    fn logs_changes(&self) -> bool;
+
     /// Whether a node does not reach another node which a third one reaches.
     fn is_cut_off(&self, no: NodeNo) -> bool;
 
@@ -120,6 +123,10 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
 
     fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
         Box::pin(self.give(to, order))
+    }
+
+    fn logs_changes(&self) -> bool {
+        self.copies.journal().is_some()
     }
 
     fn is_connected(&self, no: NodeNo) -> bool {

@@ -146,6 +146,7 @@ impl Recovery {
         let bytes = log.iter().filter_map(|segment| fs::metadata(&segment.path).ok()).map(|file| file.len()).sum();
         // Until the end, so that it counts as one load.
         let _whole = self.progress.begin(0);
+        let has_file = file.is_some();
         let is_adopted = file.as_ref().is_some_and(SaveFile::is_adopted);
         match file {
             Some(file) if file.is_adopted() => self.load_adopted(file, &mut replay)?,
@@ -163,9 +164,20 @@ impl Recovery {
                     .map_err(|error| SaveError::Damaged { path: segment.path.clone(), reason: error.to_string() })?;
             }
         }
+        let has_gap = replay.has_gap();
+        if has_gap && self.is_alone && !has_file {
+            return Err(SaveError::Missing { path });
+        }
         let told = || {
             let seconds = format!("{:.1}", begun.elapsed().as_secs_f64());
-            tracing::info!(seconds, "the log of changes went on after the last save: the items are complete again");
+            if has_gap {
+                tracing::warn!(
+                    seconds,
+                    "the log of changes builds on items that are not saved here: part of it is of no use"
+                );
+            } else {
+                tracing::info!(seconds, "the log of changes went on after the last save: the items are complete again");
+            }
         };
         if self.is_alone && !is_adopted && replay.is_settled() {
             // What is on the disk leads to the same again, until it is saved.
@@ -174,7 +186,7 @@ impl Recovery {
             return Ok(Some(self.take(replay, beyond.is_whole)));
         }
         let is_written = self.write(replay, beyond.is_whole)?;
-        if beyond.is_damaged || !is_written {
+        if beyond.is_damaged || !is_written || has_gap && self.is_alone {
             log.iter().try_for_each(Segment::put_aside)?;
         } else {
             remove(log.into_iter());
@@ -237,7 +249,8 @@ impl Recovery {
             let mut state = partition.lock();
             let shape = state.keyspace.shape();
             let saved_ms = self.world.unix_ms();
-            let position = Position { layout: shape.layout, generation, applied, saved_ms, is_final: false, is_logged };
+            let position =
+                Position { layout: shape.layout, generation, applied, saved_ms, is_logged, ..Position::default() };
             (Section::new(partition.id(), position, state.clock, shape), state.reset())
         });
         SaveFile::of_copies(&self.data_dir.join(FILE_NAME), self.cluster, copies.collect())
@@ -270,6 +283,7 @@ impl Recovery {
                 saved_ms: self.world.unix_ms(),
                 is_final: false,
                 is_logged: is_whole && is_complete,
+                has_gap: !is_complete,
             };
             write_view(&mut writer, partition.id(), position, &mut view, |_| {})?;
         }

@@ -161,6 +161,11 @@ impl Replay {
         Ok(before > 0)
     }
 
+    /// Whether the log has changes of items that are neither in it nor among those that were saved.
+    pub fn has_gap(&self) -> bool {
+        self.copies.iter().any(|copy| copy.is_broken)
+    }
+
     /// Whether each copy that there is has all changes of its log, in one layout.
     pub fn is_settled(&self) -> bool {
         let here = || self.partitions.iter().zip(&self.copies).filter(|(_, copy)| copy.is_here);

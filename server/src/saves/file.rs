@@ -47,6 +47,9 @@ pub struct Position {
     /// Whether a log on disk has everything that the copy was told to change, up to its end.
     #[serde(default)]
     pub is_logged: bool,
+    /// Whether the copy had come further by items from another node, which were not saved yet. Its log was of no use from there on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_gap: bool,
 }
 
 /// One partition's part of a file.
@@ -316,7 +319,10 @@ impl SaveFile {
 
     /// Takes note of the copies that a log on disk shows to be complete.
     pub fn mark_logged(&mut self, is_logged: impl Fn(PartitionId) -> bool) {
-        self.index.sections.iter_mut().for_each(|one| one.position.is_logged = is_logged(one.partition));
+        self.index
+            .sections
+            .iter_mut()
+            .for_each(|one| one.position.is_logged = is_logged(one.partition) && !one.position.has_gap);
     }
 
     /// Whether it is a backup that another cluster began with.

@@ -43,6 +43,11 @@ pub enum SaveError {
     Io { path: PathBuf, source: std::io::Error },
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
+    #[error(
+        "{} is missing, and the log of changes builds on it: put it back, or move changes.log.* away to begin without any items",
+        path.display()
+    )]
+    Missing { path: PathBuf },
     #[error("{} was written by a later version of Larder (format {format})", path.display())]
     Later { path: PathBuf, format: u16 },
     /// The directory of the cluster has to be able to write, too.

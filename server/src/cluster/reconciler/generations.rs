@@ -15,6 +15,7 @@ use crate::ids::{CopyId, PartitionId};
 use crate::level::Level;
 use crate::planted::{Bug, planted};
 use crate::raft::Standing;
+use crate::telemetry::WarningLimiter;
 use futures::future::{Either, join_all, select};
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -36,6 +37,17 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     let saved = homes.has_all(state, partition, record);
     // `None`: it has to be found out first whether its items were saved.
     let Some(saved) = saved else { return Ok(false) };
+    if let Some(away) = homes.missed(&**node, state, partition, record) {
+        static MISSED: WarningLimiter = WarningLimiter::new();
+        if homes.is_complete() && MISSED.may_repeat().is_some() {
+            tracing::warn!(
+                partition,
+                peer = away.0,
+                "a node is waited for, since its disk may have writes that no other has: start it, or `larder remove` it"
+            );
+        }
+        return Ok(false);
+    }
     let is_out = |copy: &CopyId| planted(Bug::UnreachableIsDead) && !is_here(&**node, copy.node);
     let living = record.copies().filter(|copy| !state.is_dead(record, *copy) && !is_out(copy));
     // A copy that could decide nothing even if it came back is not waited for without end.

@@ -1,6 +1,7 @@
 //! Chooses who begins a partition that has no copy left: the node that has saved the latest of its items, if any has.
 //!
-//! An older state must not win over a newer one, so every node is asked that should hold a copy, unless it has been away for long.
+//! An older state must not win over a newer one, so every node is asked that should hold a copy, unless it has been away for long. Where
+//! changes are logged, it is waited for beyond that if it may have writes that the disks of the others lack.
 
 use super::super::directory::{DirectoryError, DirectoryState, PartitionRecord};
 use super::super::orders::{Order, OrderKind, OrderReply};
@@ -28,6 +29,8 @@ pub(super) struct Homes {
     ends: BTreeSet<(PartitionId, NodeNo, u32)>,
     /// Copies whose log on disk is complete.
     logs: BTreeSet<(PartitionId, NodeNo, u32)>,
+    /// Copies that are on disk up to their end, or up to the last sync before it.
+    unbroken: BTreeSet<(PartitionId, NodeNo, u32)>,
 }
 
 /// Whether a partition without voters had any before.
@@ -41,11 +44,30 @@ fn is_gone(state: &DirectoryState, record: &PartitionRecord) -> bool {
     !record.voters.is_empty() && record.voters.iter().all(|copy| state.is_dead(record, *copy))
 }
 
+/// Whether all that is left of a partition is on disks, or on nodes that have been away for long, and these disks are to have
+/// every answered write.
+fn is_on_disks<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> bool {
+    let is_out = |copy: &CopyId| state.is_dead(record, *copy) || node.away().is_long(node, copy.node);
+    node.logs_changes()
+        && !record.voters.is_empty()
+        && state.has_lost_quorum(record, &record.voters)
+        && record.voters.iter().all(is_out)
+}
+
+/// Whether a majority of the voters is among `copies`, and of those that are to become the voters.
+fn has_majority(copies: &BTreeSet<(PartitionId, NodeNo, u32)>, partition: u16, record: &PartitionRecord) -> bool {
+    let is_among = |copy: &&CopyId| copies.contains(&(PartitionId(partition), copy.node, record.generation));
+    let has_most = |voters: &Vec<CopyId>| voters.iter().filter(is_among).count() > voters.len() / 2;
+    has_most(&record.voters) && record.planned.as_ref().is_none_or(has_most)
+}
+
 impl Homes {
     /// Asks the nodes, if a partition needs that.
     pub(super) async fn look<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<Self, DirectoryError> {
         let mut homes = Self { is_complete: true, ..Self::default() };
-        let concerned = |record: &&PartitionRecord| had_copies(record) || is_gone(state, record);
+        let concerned = |record: &&PartitionRecord| {
+            had_copies(record) || is_gone(state, record) || is_on_disks(&**node, state, record)
+        };
         if state.level < Level::SAVED_ITEMS || !state.partitions.iter().any(|record| concerned(&record)) {
             return Ok(homes);
         }
@@ -84,6 +106,7 @@ impl Homes {
                 let copy = (*partition, no, position.generation);
                 homes.ends.extend(position.is_final.then_some(copy));
                 homes.logs.extend((position.is_final || position.is_logged).then_some(copy));
+                homes.unbroken.extend((!position.has_gap).then_some(copy));
             }
             for (partition, position) in positions.into_iter().filter(is_earlier) {
                 let latest = homes.latest.entry(partition).or_insert((position, no));
@@ -100,13 +123,33 @@ impl Homes {
             return Some(false);
         }
         let key = |copy: CopyId| (PartitionId(partition), copy.node, record.generation);
-        let are_logged = |voters: &Vec<CopyId>| {
-            voters.iter().filter(|copy| self.logs.contains(&key(**copy))).count() > voters.len() / 2
-        };
         self.is_complete.then(|| {
-            record.copies().all(|copy| self.ends.contains(&key(copy)))
-                || are_logged(&record.voters) && record.planned.as_ref().is_none_or(are_logged)
+            record.copies().all(|copy| self.ends.contains(&key(copy))) || has_majority(&self.logs, partition, record)
         })
+    }
+
+    /// A node that is away, and whose disk may have answered writes of a partition that no other has. A copy that has just got its
+    /// items from another node votes before it has saved them, so a majority of the voters is not always a majority of the disks.
+    pub(super) fn missed<N: ReconcilerNode>(
+        &self,
+        node: &N,
+        state: &DirectoryState,
+        partition: u16,
+        record: &PartitionRecord,
+    ) -> Option<NodeNo> {
+        let is_member = |no: &NodeNo| {
+            state.nodes.get(no).is_some_and(|one| !matches!(one.state, NodeState::Down | NodeState::Left))
+        };
+        let may_lack = state.level >= Level::SAVED_ITEMS
+            && is_on_disks(node, state, record)
+            && !(self.is_complete && has_majority(&self.unbroken, partition, record));
+        let mut voters = record.voters.iter().map(|copy| copy.node);
+        voters.find(|no| may_lack && is_member(no) && !is_here(node, *no))
+    }
+
+    /// Whether all nodes have answered that need to.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     /// Whether a node has saved more of a partition that has lost its voters than a copy has whose last entry is this one.

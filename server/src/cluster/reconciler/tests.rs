@@ -37,6 +37,7 @@ struct Leader {
     work: Mutex<BTreeSet<PartitionId>>,
     /// What nodes have saved, unless that is nothing.
     saved: Mutex<BTreeMap<NodeNo, Saved>>,
+    logs_changes: bool,
 }
 
 impl DirectoryPort for Decided {
@@ -88,6 +89,10 @@ impl ReconcilerNode for Leader {
 
     fn directory(&self) -> &dyn DirectoryPort {
         &self.directory
+    }
+
+    fn logs_changes(&self) -> bool {
+        self.logs_changes
     }
 
     fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
@@ -209,6 +214,7 @@ fn leader(state: DirectoryState, standings: impl Into<BTreeMap<NodeNo, Standing>
         orders: Mutex::default(),
         work: Mutex::default(),
         saved: Mutex::default(),
+        logs_changes: false,
     })
 }
 
@@ -444,6 +450,42 @@ async fn a_copy_that_could_decide_nothing_is_waited_for_half_a_minute() {
     Arc::get_mut(&mut leader).unwrap().unreachable.clear();
     let back = look(&mut leader, 93);
     assert_eq!(desired(&*leader, &back, &back.partitions[0]).len(), 3);
+}
+
+/// The same where changes are logged. The others had just got their items from the node that stays off.
+#[tokio::test]
+async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
+    let whole = Position { generation: 1, applied: (1, 1, 70), ..Position::default() };
+    let (broken, earlier) = (Position { has_gap: true, ..whole }, Position { generation: 0, ..whole });
+    for (second, waits) in [(Some(whole), false), (Some(broken), true), (Some(earlier), true), (None, true)] {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: Level::NEWEST });
+        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        apply(register(1, 2));
+        apply(register(2, 2));
+        let mut leader = leader(state, []);
+        for (no, position) in [(1, Some(whole)), (2, second)] {
+            leader
+                .saved
+                .lock()
+                .insert(NodeNo(no), Some(position.map(|one| (PartitionId(0), one)).into_iter().collect()));
+        }
+        for seconds in [1, 600] {
+            let this = Arc::get_mut(&mut leader).unwrap();
+            (this.logs_changes, this.unreachable) = (true, BTreeSet::from([NodeNo(3)]));
+            this.boot_ns = seconds * 1_000_000_000;
+            leader.away.look(&*leader, &leader.state());
+        }
+        let generation = async || {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+            leader.state().partitions[0].generation
+        };
+        assert_eq!(generation().await, if waits { 1 } else { 2 }, "{second:?}");
+        leader.directory.0.lock().nodes.get_mut(&NodeNo(3)).unwrap().state = NodeState::Down;
+        assert_eq!(generation().await, 2, "it was removed; {second:?}");
+    }
 }
 
 /// All nodes have started again. Nobody begins a partition before it is known who has saved the latest of its items.
