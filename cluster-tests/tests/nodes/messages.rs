@@ -137,6 +137,23 @@ fn a_short_message_does_not_overtake_a_long_one() {
 }
 
 #[test]
+fn a_message_does_not_overtake_that_of_a_script_before_it() {
+    let cluster = Cluster::start(3, &[]);
+    let mut subscribers = [0, 1, 2].map(|node| subscribe(&cluster, node));
+    // Two of the nodes have another one run the script.
+    for node in 0..3 {
+        let mut client = cluster[node].connect().unwrap();
+        for _ in 0..MESSAGES {
+            client.command(&[b"EVAL", b"return redis.call('PUBLISH', 'news', 'first')", b"1", b"k"]).unwrap().integer();
+            client.words("PUBLISH news second").unwrap().integer();
+            for subscriber in &mut subscribers {
+                assert_eq!([next(subscriber), next(subscriber)], ["first", "second"], "published at node {node}");
+            }
+        }
+    }
+}
+
+#[test]
 fn scripts_count_the_subscribers_of_all_nodes() {
     const COUNT: &[u8] = b"return {redis.call('PUBLISH', 'news', 'hello'), redis.call('PUBSUB', 'NUMSUB', 'news')[2]}";
     let cluster = Cluster::start(3, &[]);

@@ -99,7 +99,7 @@ impl Dispatcher {
         from: NodeNo,
         moment: Moment,
     ) -> ShareOutcome {
-        match kind {
+        let outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &block, None, moment).await,
             ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &block).await,
             ForwardKind::Unwatch { session } => {
@@ -120,7 +120,12 @@ impl Dispatcher {
             ForwardKind::Fence { first, last } => {
                 fencing::serve(&partition, Fence { node: from, first, last }, block.term_max).await
             }
+        };
+        if block.scripts {
+            // What the client publishes next leaves from its own node, and could overtake what its script has published here.
+            self.node.clients().other_nodes.told_by_scripts().arrived().await;
         }
+        outcome
     }
 
     async fn admit_and_run(

@@ -45,6 +45,8 @@ pub enum Sender {
     Waits,
     /// It does not wait, but what it sends is in proportion to what others wait for.
     GoesOn,
+    /// It is a script, which cannot wait. Whoever answers it may: [`Feed::of_scripts`].
+    Script,
     /// It may be faster than the link for good.
     Floods,
 }
@@ -58,6 +60,7 @@ struct State {
     is_closed: bool,
     /// Whether news about subscribers were dropped.
     lacks_table: bool,
+    of_scripts: Option<Receipt>,
 }
 
 /// See the [module](self).
@@ -81,7 +84,7 @@ impl Feed {
         if state.batches.is_empty() {
             self.wake.notify_one();
         }
-        let State { batches, bytes, is_silent, .. } = &mut *state;
+        let State { batches, bytes, is_silent, of_scripts, .. } = &mut *state;
         let batch = match batches.back_mut() {
             Some(batch) if batch.bytes.len() < BATCH_BYTES => batch,
             _ => {
@@ -94,14 +97,25 @@ impl Feed {
         let before = batch.bytes.len();
         news.write(&mut batch.bytes);
         *bytes += batch.bytes.len() - before;
-        if sender != Sender::Waits || *is_silent {
+        if matches!(sender, Sender::GoesOn | Sender::Floods) || *is_silent {
             return Added::Queued;
         }
         let (_, receipt) = batch.awaited.get_or_insert_with(|| {
             let (done, receipt) = oneshot::channel();
             (done, receipt.shared())
         });
+        if sender == Sender::Script {
+            *of_scripts = Some(receipt.clone());
+            return Added::Queued;
+        }
         Added::Awaited(receipt.clone())
+    }
+
+    /// What says when the messages that scripts have published so far have arrived, unless they have.
+    pub fn of_scripts(&self) -> Option<Receipt> {
+        let mut state = self.state.lock();
+        state.of_scripts.take_if(|receipt| receipt.peek().is_some());
+        state.of_scripts.clone()
     }
 
     /// Waits until there are news. False if the feed is closed.

@@ -136,6 +136,12 @@ impl OtherNodes {
         told
     }
 
+    /// The messages of scripts that are still on their way.
+    pub fn told_by_scripts(&self) -> Told {
+        let receipts = self.all.read().values().filter_map(|peer| Some((peer.feed.of_scripts()?, 0))).collect();
+        Told { receipts, receivers: 0 }
+    }
+
     /// Tells all nodes of a change among the clients of this one. Whoever waits for that waits for earlier news, too.
     pub(in crate::commands) fn tell_all(&self, news: News<'_>) -> Told {
         let mut told = Told::default();

@@ -259,7 +259,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     /// Publishes a message, and returns how many clients get it. The script cannot wait until it has arrived at the other nodes.
     fn publish(&mut self, message: (Topic, &[u8], &[u8])) -> u64 {
         self.has_told = true;
-        let sent = self.scripts.node().map(|node| publish::send(&*node, message, Sender::GoesOn));
+        let sent = self.scripts.node().map(|node| publish::send(&*node, message, Sender::Script));
         sent.map_or(0, |(here, told)| here + told.receivers)
     }
 }
