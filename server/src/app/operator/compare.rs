@@ -44,6 +44,12 @@ pub(super) struct Compared {
 }
 
 impl Compared {
+    /// The values that differ, in words.
+    pub fn differences(&self) -> Option<String> {
+        let named = self.different.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
+        (!self.different.is_empty()).then(|| format!("values that differ: {} ({named})", self.different.len()))
+    }
+
     /// What is wrong, in words.
     pub fn reasons(&self) -> Vec<String> {
         let is_wrong = |one: &&Count| one.here.abs_diff(one.there) > one.expiring;
@@ -51,10 +57,7 @@ impl Compared {
         let mut reasons: Vec<String> = counts
             .map(|one| format!("database {} has {} keys there and {} here", one.number, one.there, one.here))
             .collect();
-        if !self.different.is_empty() {
-            let named = self.different.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-            reasons.push(format!("values that differ: {} ({named})", self.different.len()));
-        }
+        reasons.extend(self.differences());
         if !reasons.is_empty() {
             reasons.push("was anything written meanwhile, on either side, or evicted here?".into());
         }
@@ -86,14 +89,14 @@ pub(super) async fn offset(source: &Server) -> Result<u64> {
     field("master_repl_offset:").ok_or_else(|| failed(format!("{} does not say how far it is", source.address)))
 }
 
-/// Compares a node with the server that its items came from.
-pub(super) async fn run(source: &Server, target: &Server) -> Result<Compared> {
+/// Compares a node with the server that its items came from, or `only` one of their databases.
+pub(super) async fn run(source: &Server, target: &Server, only: Option<u64>) -> Result<Compared> {
     let mut there = source.connect_plainly().await.map_err(unreachable)?;
     let mut here = target.connect_plainly().await.map_err(unreachable)?;
     let mut compared = Compared::default();
     let (theirs, ours) = (databases(&mut there).await?, databases(&mut here).await?);
     let numbers: BTreeSet<u64> = theirs.iter().chain(&ours).map(|database| database.number).collect();
-    for number in numbers {
+    for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {
         let find = |all: &[Database]| all.iter().find(|one| one.number == number).copied().unwrap_or_default();
         let (their, our) = (find(&theirs), find(&ours));
         let expiring = their.expiring.max(our.expiring);

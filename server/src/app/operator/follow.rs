@@ -36,7 +36,7 @@ pub(super) async fn run(remote: &Remote, source: Server, mut target: Target, pro
     progress.end();
     followed?;
     progress.show("comparing");
-    let compared = compare::run(&follower.source, &follower.target).await?;
+    let compared = compare::run(&follower.source, &follower.target, None).await?;
     progress.end();
     let refused = follower.status.refused.load(Ordering::Relaxed);
     let keys: u64 = compared.counts.iter().map(|count| count.here).sum();

@@ -2,6 +2,7 @@
 
 use super::super::takeover::{Figures, Server, Target};
 use super::super::{Outcome, failed, misconfigured, say};
+use super::compare::Compared;
 use super::remote_keys::Source;
 use super::{Progress, Remote, compare, follow, tls};
 use crate::rdb::file::{FileItem, FileValue};
@@ -28,6 +29,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
         target.hurry();
     }
     let before = keys(&mut target).await;
+    let mut compared = None;
     match url {
         Some(url) => {
             let tls = if url.is_secure { Some(tls::from_files(matches).map_err(misconfigured)?) } else { None };
@@ -35,14 +37,21 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
             if follow {
                 return follow::run(remote, server, target, &progress).await;
             }
-            let mut source = Source::connect(server, "redis://:PASSWORD@HOST:PORT").await?;
+            let mut source = Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await?;
             from_server(&mut source, url.database, &mut target, &progress).await?;
+            progress.end();
+            match compare::run(&server, &remote.server(), url.database).await {
+                Ok(found) => compared = Some(found),
+                Err((_, why)) => complain(format!("values cannot be compared: {why}")),
+            }
         }
         None if from.contains("://") => {
             return Err(misconfigured(format!("{from}: give a file, redis://HOST:PORT or rediss://HOST:PORT")));
         }
         None => {
-            let file = File::open(from).map_err(|error| failed(format!("{from}: {error}")))?;
+            let has_port = from.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+            let hint = if has_port { format!(". A running server is redis://{from}") } else { String::new() };
+            let file = File::open(from).map_err(|error| failed(format!("{from}: {error}{hint}")))?;
             let told = |percent, stored| progress.show_often(&format!("{percent} %, {stored} keys"));
             let loaded = target.load(from, file, told).await;
             progress.end();
@@ -52,7 +61,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     progress.end();
     let after = keys(&mut target).await;
     let missing = before.zip(after).map(|(before, (here, _))| missing(before, here, (target.replace, &target.figures)));
-    report(&target.figures, missing, remote.json)
+    report(&target.figures, missing, compared.as_ref(), remote.json)
 }
 
 /// How many keys a node has, and how many of them expire. `None` if it does not say: the user need not have the right to ask.
@@ -72,16 +81,22 @@ pub(super) fn complain(text: String) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-fn report(figures: &Figures, missing: Option<u64>, json: bool) -> Outcome {
+fn report(figures: &Figures, missing: Option<u64>, compared: Option<&Compared>, json: bool) -> Outcome {
     let Figures { stored, expired, existed, libraries_existed, libraries_failed, failed: lost, .. } = *figures;
     if json {
         say(json!({
             "imported": stored, "expired": expired, "existed": existed, "libraries_existed": libraries_existed,
             "libraries_failed": libraries_failed, "failed": lost,
-            "missing": missing,
+            "missing": missing, "compared": compared.map(|found| found.values),
+            "different": compared.map(|found| found.different.len()),
         }));
     } else {
         say(format_args!("keys imported: {stored}; expired, and left out: {expired}"));
+        compared.inspect(|found| say(format_args!("values compared: {}", found.values)));
+    }
+    // No failure: the source may be in use.
+    if let Some(differences) = compared.and_then(Compared::differences) {
+        complain(format!("{differences}. Was anything written meanwhile, or here before?"));
     }
     let mut reasons = Vec::new();
     if existed > 0 {

@@ -60,7 +60,15 @@ impl Source {
 
     /// The code of its libraries of functions; none if it has no functions.
     pub async fn libraries(&mut self) -> Vec<Vec<u8>> {
-        let Ok(list) = self.connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await else { return Vec::new() };
+        let list = match self.connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await {
+            Ok(list) => list,
+            // Before Redis 7 there are none.
+            Err(Error::Reply(text)) if text.starts_with("ERR unknown command") => return Vec::new(),
+            Err(error) => {
+                eprintln!("if {} has functions, they are left out: {error}", self.address);
+                return Vec::new();
+            }
+        };
         let code = |library: &Value| Some(library.get("library_code")?.as_bytes()?.to_vec());
         list.as_slice().unwrap_or_default().iter().filter_map(code).collect()
     }
