@@ -189,6 +189,15 @@ impl Saver {
     }
 }
 
+/// A node that saves nothing still loads what is there, as Redis does. That brings old values back at each start.
+pub(super) fn warn_of_old_items(node: &Node) {
+    let file = Path::new(&node.settings.get(setting!("data-dir"))).join(FILE_NAME);
+    if !Saver::is_on(node) && file.exists() {
+        let file = file.display();
+        tracing::warn!(%file, "nothing is saved, but items of earlier times are loaded after each stop of all nodes: delete the file");
+    }
+}
+
 /// Lets the log of changes be synced as the settings say.
 pub(super) fn apply(node: &Node) {
     if let Some(log) = node.cluster.copies().journal() {

@@ -10,7 +10,7 @@ use super::addresses::{self, Advertised, Bound, Unreachable};
 use super::certificates::CertificateFiles;
 use super::node::Node;
 use super::replica::Replica;
-use super::saving::Saver;
+use super::saving::{self, Saver};
 use super::secret;
 use super::sending::Sending;
 use super::signals::StopSignals;
@@ -233,6 +233,7 @@ async fn serve(
         certificates: files,
         unreachable,
     });
+    saving::warn_of_old_items(&node);
     node.apply_memory_settings();
     node.apply_limits();
     node.apply_observers();
@@ -393,7 +394,11 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, stop: &StopSwitch, mode: Shutd
         return;
     }
     let live = node.settings.live();
-    let (grace, delay) = if mode.now { (0, 0) } else { (live.shutdown_grace_seconds(), live.shutdown_delay_seconds()) };
+    // SHUTDOWN NOSAVE is what ends a script that cannot be killed. No leadership is handed over while that runs.
+    let busy = Duration::from_millis(node.settings.number(setting!("busy-reply-threshold")));
+    let ends_script = mode.save == Some(false) && node.clients.scripts.running.any_exceeds(busy);
+    let (grace, delay) =
+        if mode.now || ends_script { (0, 0) } else { (live.shutdown_grace_seconds(), live.shutdown_delay_seconds()) };
     let delay = Duration::from_secs(delay);
     let noticed = async {
         if !mode.now {

@@ -98,6 +98,11 @@ impl Running {
     pub fn on(&self, thread: ThreadId) -> Option<Duration> {
         self.0.lock().iter().find(|run| run.thread == thread).map(|run| run.since.elapsed())
     }
+
+    /// Whether a script has been running for longer than this.
+    pub fn any_exceeds(&self, time: Duration) -> bool {
+        self.0.lock().iter().any(|run| run.since.elapsed() > time)
+    }
 }
 
 #[cfg(test)]
