@@ -2,6 +2,7 @@
 
 use super::CommandError;
 use super::events::KeyEvent;
+use super::generic::type_::type_name;
 use super::key_costs::HotKeys;
 use super::key_samples::Sample;
 use super::scripting::effects::Effects;
@@ -160,16 +161,38 @@ impl Context<'_> {
     /// Removes the item at `key` if it is due. To clients it is absent already.
     pub fn drop_due(&mut self, key: &[u8]) {
         if self.keyspace.is_due(key, self.now) {
-            self.keyspace.expire(key);
+            self.keyspace.expire(key, self.now);
         }
     }
 
-    /// Removes an item that is due before its key gets another value, if key events are wanted: without this there would be no event
-    /// `expired`.
-    pub fn tell_expired(&mut self, key: &[u8]) {
-        if self.events.is_some() {
+    /// Lets `store` give `key` a value that owes nothing to the one before, and notes what has become of that one.
+    #[inline]
+    pub fn replace(&mut self, key: &[u8], store: impl FnOnce(&mut Self)) {
+        let before = if self.events.is_some() { self.type_to_replace(key) } else { None };
+        store(self);
+        if let Some(before) = before {
+            self.note_replaced(key, before);
+        }
+    }
+
+    /// The type of the item at `key`, and the place among the notes for what becomes of it. An item that is due is removed, or there
+    /// would be no event `expired`.
+    #[cold]
+    fn type_to_replace(&mut self, key: &[u8]) -> Option<(&'static str, usize)> {
+        let found = self.keyspace.peek(key, self.now).map(|item| (type_name(item.value), changes::count()));
+        if found.is_none() {
             self.drop_due(key);
         }
+        found
+    }
+
+    #[cold]
+    fn note_replaced(&self, key: &[u8], (type_before, place): (&str, usize)) {
+        let Some(item) = self.keyspace.peek(key, self.now) else { return };
+        if type_name(item.value) != type_before {
+            changes::insert(place, self.keyspace.database(), key, How::Named("type_changed"));
+        }
+        changes::insert(place, self.keyspace.database(), key, How::Named("overwritten"));
     }
 
     /// Notes another event than the one that the command's row names.
@@ -177,9 +200,14 @@ impl Context<'_> {
         changes::note(self.keyspace.database(), key, How::Named(event));
     }
 
-    /// Stores a string. If its deadline has passed already, the key is deleted instead, as in Redis.
+    /// Stores a string in place of what is there. If its deadline has passed already, the key is deleted instead, as in Redis.
+    #[inline]
     pub fn store_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
-        self.tell_expired(key);
+        self.replace(key, |context| context.update_string(key, value, deadline));
+    }
+
+    /// [`Context::store_string`] for a string that was made from the one at `key`.
+    pub fn update_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
         match deadline {
             Deadline::At(at) if at <= self.now => {
                 self.keyspace.remove(key);
@@ -239,9 +267,11 @@ impl Context<'_> {
         let deadline = item.deadline.map_or(Deadline::Clear, Deadline::At);
         if let ValueRef::String(bytes) = item.value {
             let bytes = bytes.to_vec();
-            self.in_database(database, |there| there.keyspace.set_string(to, &bytes, deadline, there.touch));
+            self.in_database(database, |there| there.store_string(to, &bytes, deadline));
         } else if let Some((copy, _)) = self.keyspace.copy_collection(from) {
-            self.in_database(database, |there| there.keyspace.store_collection(to, copy, deadline, there.touch));
+            self.in_database(database, |there| {
+                there.replace(to, |there| there.keyspace.store_collection(to, copy, deadline, there.touch));
+            });
         }
     }
 
@@ -358,8 +388,7 @@ impl Context<'_> {
     /// Stores a new collection at `key`, without a deadline, and replaces what is there. An empty collection just removes the
     /// key.
     pub fn store_built(&mut self, key: &[u8], built: Built) {
-        self.tell_expired(key);
-        self.keyspace.store_collection(key, built, Deadline::Clear, self.touch);
+        self.replace(key, |context| context.keyspace.store_collection(key, built, Deadline::Clear, context.touch));
     }
 }
 

@@ -7,6 +7,7 @@
 use super::events::KeyEvent;
 use crate::config::Settings;
 use crate::config::key_events::Classes;
+use crate::ids::DatabaseNo;
 use crate::setting;
 
 /// The stream that key events go to.
@@ -30,6 +31,11 @@ impl EventStream {
     /// Whether an event belongs into it. Its own changes do not, nor does a read that has found nothing: that changes nothing.
     pub fn takes(&self, event: &KeyEvent) -> bool {
         event.class != Classes::MISSED && self.classes.has(event.class) && event.key != self.key
+    }
+
+    /// Its own change in a database: an event without a name, which only invalidates what clients keep.
+    pub fn change(&self, database: DatabaseNo) -> KeyEvent {
+        KeyEvent { class: Classes::default(), name: "", database, key: self.key.clone(), by: 0 }
     }
 
     /// The arguments of the XADD that stores an event: their bytes, and where each of them is.
@@ -59,7 +65,6 @@ impl EventStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::DatabaseNo;
 
     #[test]
     fn it_takes_what_was_chosen_but_not_its_own_changes() {

@@ -59,6 +59,7 @@ pub fn name(
         }
         match (change.how, spec.event) {
             (How::Expired, _) => names.push("expired"),
+            (How::FieldsExpired, _) => names.extend(["hexpired", "del"]),
             (How::Cleared, _) => names.push(CLEARED),
             (How::Missed, _) => names.push("keymiss"),
             (How::Named(name), _) => names.push(name),
@@ -109,6 +110,8 @@ fn class_of(name: &str, family: Family) -> Classes {
     match name {
         "" | CLEARED => Classes::default(),
         "new" => Classes::NEW,
+        "overwritten" => Classes::OVERWRITTEN,
+        "type_changed" => Classes::TYPE_CHANGED,
         "keymiss" => Classes::MISSED,
         "expired" => Classes::EXPIRED,
         "evicted" => Classes::EVICTED,
@@ -148,13 +151,46 @@ mod tests {
     }
 
     #[test]
+    fn a_value_that_owes_nothing_to_the_last_one_overwrites_it() {
+        let mut bench = Bench::new();
+        for (line, events) in [
+            ("SET a 1", "new a, set a"),
+            ("MSET a 1 b 2", "overwritten a, set a, new b, set b"),
+            ("SET a 2 KEEPTTL", "overwritten a, set a"),
+            ("GETSET a 3", "overwritten a, set a"),
+            ("INCR a", "incrby a"),
+            ("APPEND a 0", "append a"),
+            ("SADD s 1", "new s, sadd s"),
+            ("SUNIONSTORE a s", "overwritten a, type_changed a, sunionstore a"),
+            ("SUNIONSTORE a s", "overwritten a, sunionstore a"),
+            ("BITOP NOT a b", "overwritten a, type_changed a, set a"),
+            ("COPY b a REPLACE", "overwritten a, copy_to a"),
+            ("RENAME s a", "overwritten a, type_changed a, rename_from s, rename_to a"),
+            ("SORT s STORE a", "keymiss s, del a"),
+        ] {
+            assert_eq!(bench.events(line), events, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_hash_whose_last_field_expires_is_deleted() {
+        let mut bench = Bench::new();
+        bench.events("HSETEX fields PX 5 FIELDS 1 f v");
+        bench.events("HSETEX whole PX 5 FIELDS 1 f v");
+        bench.events("PEXPIRE whole 5");
+        bench.now += 5;
+        assert_eq!(bench.events("SET fields v"), "hexpired fields, del fields, new fields, set fields");
+        assert_eq!(bench.events("SET whole v"), "expired whole, new whole, set whole");
+    }
+
+    #[test]
     fn events_are_called_as_in_redis() {
         let mut bench = Bench::new();
         let mut check = |line: &str, events: &str| {
             assert_eq!(bench.events(line), events, "{line}");
         };
         check("SET k v", "new k, set k");
-        check("SET k v EX 5", "set k, expire k");
+        check("SET k v EX 5", "overwritten k, set k, expire k");
         check("SET k v PXAT 1", "set k, expire k, expired k");
         check("SET k v PXAT 1", "set k, expire k, expired k");
         check("SET k v", "new k, set k");

@@ -31,6 +31,10 @@ classes! {
     MODULE = 9, 'd';
     /// Keys that were not there before.
     NEW = 10, 'n';
+    /// Keys whose value was replaced as a whole.
+    OVERWRITTEN = 14, 'o';
+    /// Those of them that have another type now.
+    TYPE_CHANGED = 15, 'c';
     /// Published on the channel of the key.
     BY_KEY = 11, 'K';
     /// Published on the channel of the event.
@@ -88,7 +92,7 @@ mod tests {
     #[test]
     fn letters_are_shown_as_redis_shows_them() {
         for (given, shown) in
-            [("", ""), ("KEA", "AKE"), ("Ex", "xE"), ("nKEA", "AnKE"), ("Kmn", "nKm"), ("xKEg$", "g$xKE")]
+            [("", ""), ("KEA", "AKE"), ("Ex", "xE"), ("nKEA", "AnKE"), ("Kmcon", "nocKm"), ("xKEg$", "g$xKE")]
         {
             assert_eq!(Classes::parse(given).unwrap().to_string(), shown, "{given}");
         }

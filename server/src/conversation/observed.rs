@@ -4,6 +4,7 @@
 use super::Conversation;
 use super::arguments::Commands;
 use crate::commands::block::BlockReader;
+use crate::commands::key_positions::can_find_keys;
 use crate::commands::lookup::{Entry, Lookup};
 use crate::commands::server::logged_commands::{Reason, request_bytes};
 use crate::commands::session::Clients;
@@ -59,6 +60,10 @@ impl Conversation {
 
     /// The same for a command that does not end what CLIENT CACHING has said.
     pub(super) fn remember(&mut self, entry: &Entry, args: Args<'_>) {
+        // What stands in for the keys of a script that names none is no key.
+        if !can_find_keys(entry.spec.keys, args) {
+            return;
+        }
         let may_write = entry.is_write() || entry.spec.runs_scripts && !entry.has(Flags::READONLY);
         if may_write && self.dispatcher.node.clients().other_nodes.any() {
             match entry.name {

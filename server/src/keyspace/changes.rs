@@ -16,6 +16,8 @@ pub enum How {
     Removed,
     /// It was removed because it was due.
     Expired,
+    /// It was a hash, and was removed because all its fields were due.
+    FieldsExpired,
     /// A read has looked for it in vain.
     Missed,
     /// All keys of the database are gone, or others.
@@ -79,6 +81,18 @@ pub fn note(database: DatabaseNo, key: &[u8], how: How) {
 pub fn note_edit(database: DatabaseNo, key: &[u8]) {
     if RECORDING.get() && !CHANGES.with_borrow(|all| all.last().is_some_and(|last| last.is_of(database, key))) {
         write(database, key, How::Changed);
+    }
+}
+
+/// How many notes there are.
+pub fn count() -> usize {
+    CHANGES.with_borrow(Vec::len)
+}
+
+/// [`note`] for something that belongs before the notes that were taken since [`count`] was `place`.
+pub fn insert(place: usize, database: DatabaseNo, key: &[u8], how: How) {
+    if RECORDING.get() {
+        CHANGES.with_borrow_mut(|changes| changes.insert(place, Change { database, key: key.to_vec(), how }));
     }
 }
 

@@ -77,7 +77,7 @@ impl Region {
         if let Some((_, at)) = found
             && self.items.heap.is_due(at, now)
         {
-            self.expire(key);
+            self.expire(key, now);
             found = None;
         }
         let seed = self.seed();
@@ -148,7 +148,7 @@ impl Region {
     pub fn reap(&mut self, key: &[u8], now: UnixMs) -> Reaped {
         let Some((_, at)) = self.items.find(self.hash(key), key) else { return Reaped::Nothing };
         if self.items.heap.is_due(at, now) {
-            self.expire(key);
+            self.expire(key, now);
             return Reaped::Item;
         }
         if !is_due(self.items.heap.field_deadline(at), now) {

@@ -280,8 +280,8 @@ impl Keyspace {
     }
 
     /// [`Keyspace::remove`] for an item that is due.
-    pub fn expire(&mut self, key: &[u8]) {
-        self.of_mut(key).expire(key);
+    pub fn expire(&mut self, key: &[u8], now: UnixMs) {
+        self.of_mut(key).expire(key, now);
     }
 
     /// Removes what is due at `now`: the item, or fields of a hash, at most [`Keyspace::REAPED_FIELDS_MAX`].

@@ -206,18 +206,18 @@ impl Region {
 
     /// Removes an item, due or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        self.remove_as(key, How::Removed)
+        self.remove_as(key, |_, _| How::Removed)
     }
 
-    /// [`Region::remove`] for an item that is due.
-    pub fn expire(&mut self, key: &[u8]) {
-        self.remove_as(key, How::Expired);
+    /// [`Region::remove`] for an item that is due at `now`.
+    pub fn expire(&mut self, key: &[u8], now: UnixMs) {
+        self.remove_as(key, |heap, at| if is_due(heap.deadline(at), now) { How::Expired } else { How::FieldsExpired });
     }
 
-    fn remove_as(&mut self, key: &[u8], how: How) -> bool {
+    fn remove_as(&mut self, key: &[u8], how: impl FnOnce(&Heap, Ref) -> How) -> bool {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
-        changes::note(self.database, key, how);
+        changes::note(self.database, key, how(&self.items.heap, at));
         self.watches.signal(key);
         self.preserve(hash, at);
         self.items.remove(hash, (place, at));

@@ -242,7 +242,8 @@ impl Applying {
                                 return Ok(false);
                             }
                             if effects.is_some() && state.events.len() > events {
-                                state.keep_events(events, mutations.tick, command.options, effects.as_mut());
+                                let time = (state.clock, mutations.tick);
+                                state.keep_events(events, time, command.options, effects.as_mut());
                             }
                             *ran += one;
                         }

@@ -6,7 +6,7 @@
 use super::state::PartitionState;
 
 use super::guarded::Role;
-use crate::clock::{Tick, tick_of};
+use crate::clock::{Tick, UnixMs, tick_of};
 use crate::commands::block::CommandOptions;
 use crate::commands::run::run_one;
 use crate::commands::scripting::effects::Effects;
@@ -26,7 +26,7 @@ impl PartitionState {
     pub(super) fn keep_events(
         &mut self,
         from: usize,
-        tick: Tick,
+        (now, tick): (UnixMs, Tick),
         options: CommandOptions,
         mut effects: Option<&mut Effects>,
     ) -> bool {
@@ -42,13 +42,14 @@ impl PartitionState {
         for (database, (bytes, ranges)) in entries {
             let (options, args) = (CommandOptions { database, ..options }, Args::new(&bytes, &ranges));
             let seed = effects.as_ref().map_or(0, |effects| effects.seed());
-            let mut context = self.context_at(self.clock, tick, options, seed);
+            let mut context = self.context(now, tick, options, seed);
             (context.events, context.hot_keys, context.sample) = (None, None, None);
             // If another type is stored at the stream's key, this fails, and changes nothing.
             run_one(&XADD, run, context, args, &mut ReplyBuffer::default(), REPLY_BYTES_MAX);
             if let Some(effects) = &mut effects {
                 effects.note(&XADD, options, args);
             }
+            self.events.push(stream.change(database));
         }
         true
     }
@@ -62,7 +63,8 @@ impl PartitionState {
                 return;
             }
             let from = std::mem::replace(&mut kept, self.events.len());
-            if !self.keep_events(from, tick_of(self.clock), CommandOptions::default(), None) {
+            let now = self.waiters.world.unix_ms().max(self.clock);
+            if !self.keep_events(from, (now, tick_of(now)), CommandOptions::default(), None) {
                 return;
             }
         }

@@ -129,7 +129,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     if result.is_empty() {
         context.keyspace.remove(destination);
     } else {
-        context.keyspace.set_string(destination, &result, Deadline::Clear, context.touch);
+        context.store_string(destination, &result, Deadline::Clear);
     }
     reply.integer(result.len() as i64);
     Ok(())

@@ -53,7 +53,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let is_free = |there: &mut Context<'_>| !there.exists_for_write(to) || replace;
     let copied = context.read(from).is_some() && context.in_database(database, is_free);
     if copied && same {
-        context.copy_item(from, to);
+        context.replace(to, |context| context.copy_item(from, to));
     } else if copied {
         context.copy_item_to(from, database, to);
     }

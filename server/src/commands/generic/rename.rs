@@ -49,7 +49,7 @@ fn rename(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         return Err(CommandError::NoSuchKey);
     }
     if from != to {
-        context.move_item(from, to);
+        context.replace(to, |context| context.move_item(from, to));
     }
     reply.ok();
     Ok(())

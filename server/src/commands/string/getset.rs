@@ -24,7 +24,7 @@ pub static GETSET: CommandSpec = CommandSpec {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let old = context.read_string(&args[1])?;
     reply.bulk_or_null(old);
-    context.keyspace.set_string(&args[1], &args[2], Deadline::Clear, context.touch);
+    context.store_string(&args[1], &args[2], Deadline::Clear);
     Ok(())
 }
 

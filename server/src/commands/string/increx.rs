@@ -246,7 +246,7 @@ fn add<N: Number>(
     let applied = new.minus(old)?;
     let expires = context.item_for_write(key, |item| item.deadline.is_some()).unwrap_or(false);
     let deadline = deadline.filter(|_| !(options.only_new_deadline && expires));
-    context.store_string(
+    context.update_string(
         key,
         &new.text(),
         match deadline {

@@ -67,7 +67,7 @@ fn check_pairs(args: Args<'_>, command: &'static str) -> Result<(), CommandError
 fn store(context: &mut Context<'_>, args: Args<'_>) {
     let mut words = args.iter().skip(1);
     while let (Some(key), Some(value)) = (words.next(), words.next()) {
-        context.keyspace.set_string(key, value, Deadline::Clear, context.touch);
+        context.replace(key, |context| context.keyspace.set_string(key, value, Deadline::Clear, context.touch));
     }
 }
 

@@ -187,6 +187,12 @@ fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
         field(out, "aof_last_write_status", if log.is_full { "err" } else { "ok" });
         field(out, "aof_current_size", saves.bytes + log.bytes);
         field(out, "aof_base_size", saves.bytes);
+    } else {
+        // Redis shows these without a log, too, and its dashboards read them.
+        field(out, "aof_rewrite_in_progress", 0);
+        field(out, "aof_rewrite_scheduled", 0);
+        field(out, "aof_last_bgrewrite_status", "ok");
+        field(out, "aof_last_write_status", "ok");
     }
     if let Some(loading) = saves.loading {
         let (total, loaded) = (loading.total_bytes.max(1) as f64, loading.loaded_bytes as f64);
