@@ -108,6 +108,9 @@ struct Operate {
     /// Seconds for which clients are watched before and after each step
     #[arg(long, default_value_t = 5)]
     quiet: u64,
+    /// Only the join and the drain
+    #[arg(long)]
+    moves: bool,
     /// Also write everything that was measured to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -552,6 +555,7 @@ fn operate(arguments: &Operate) -> Result<(), Box<dyn Error>> {
         clients: arguments.clients.max(1),
         rate: arguments.rate,
         quiet: Duration::from_secs(arguments.quiet),
+        moves_only: arguments.moves,
     })?;
     show(&report, arguments.json.as_deref())
 }

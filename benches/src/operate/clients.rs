@@ -1,7 +1,9 @@
 //! Clients as applications have them: they know several nodes, and repeat a command whose connection was closed at the next one.
+//!
+//! They are tasks of one thread. A thread for each would take as much processor time as a node.
 
-use cluster_tests::process::{Client, Value};
 use hdrhistogram::Histogram;
+use larder_client::{Address, Connection, Error, Options};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,8 +13,7 @@ use std::time::{Duration, Instant};
 
 /// A longer wait counts as this long.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
-/// The longest wait for a reply, and the pause after a node that cannot be reached.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after a node that cannot be reached.
 const PAUSE: Duration = Duration::from_millis(5);
 /// One command in so many writes.
 const WRITES: u64 = 10;
@@ -21,7 +22,7 @@ const SAMPLES: usize = 5;
 
 /// What the clients have met since the last time that somebody asked.
 pub(super) struct Seen {
-    /// From when each command was due until its reply.
+    /// From when each command was sent until its reply. One that had to wait for the reply before it counts from when it was due.
     pub latency_ns: Histogram<u64>,
     /// Commands that were answered with an error.
     pub failed: u64,
@@ -35,15 +36,17 @@ impl Seen {
     }
 }
 
-/// Running clients, each a thread with one command at a time.
+/// Running clients, each with one command at a time.
 pub(super) struct Clients {
     shared: Arc<Shared>,
-    threads: Vec<JoinHandle<()>>,
+    thread: Option<JoinHandle<()>>,
 }
 
 struct Shared {
     nodes: Mutex<Vec<SocketAddr>>,
     is_over: AtomicBool,
+    /// Commands that were due before this are not sent any more.
+    since: Mutex<Instant>,
     seen: Mutex<Seen>,
     keys: u64,
     value: Vec<u8>,
@@ -59,17 +62,37 @@ impl Clients {
     pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, (keys, value): (u64, Vec<u8>)) -> io::Result<Self> {
         let interval = Duration::from_secs(1) * count / rate.max(1);
         let (nodes, seen) = (Mutex::new(nodes), Mutex::new(Seen::new()?));
-        let shared = Arc::new(Shared { nodes, is_over: AtomicBool::new(false), seen, keys, value, interval });
-        let start = |number| {
-            let shared = Arc::clone(&shared);
-            std::thread::spawn(move || shared.work(number))
+        let shared = Arc::new(Shared {
+            nodes,
+            is_over: AtomicBool::new(false),
+            since: Mutex::new(Instant::now()),
+            seen,
+            keys,
+            value,
+            interval,
+        });
+        let (runtime, all) = (tokio::runtime::Builder::new_current_thread().enable_all().build()?, Arc::clone(&shared));
+        let work = move || {
+            runtime.block_on(async {
+                let first = Instant::now();
+                let start =
+                    |number: u32| tokio::spawn(Arc::clone(&all).work(number.into(), first + interval * number / count));
+                for client in (0..count).map(start).collect::<Vec<_>>() {
+                    let _ = client.await;
+                }
+            });
         };
-        Ok(Self { threads: (0..u64::from(count)).map(start).collect(), shared })
+        Ok(Self { thread: Some(std::thread::spawn(work)), shared })
     }
 
     /// From now on these nodes are used.
     pub fn use_nodes(&self, nodes: Vec<SocketAddr>) {
         *locked(&self.shared.nodes) = nodes;
+    }
+
+    /// Leaves out the commands that are overdue.
+    pub fn catch_up(&self) {
+        *locked(&self.shared.since) = Instant::now();
     }
 
     /// What was met since the last call.
@@ -81,26 +104,31 @@ impl Clients {
 impl Drop for Clients {
     fn drop(&mut self) {
         self.shared.is_over.store(true, Ordering::Relaxed);
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        self.thread.take().map(JoinHandle::join);
     }
 }
 
 impl Shared {
-    fn work(&self, number: u64) {
+    async fn work(self: Arc<Self>, number: u64, mut due: Instant) {
         let (mut random, mut turn, mut connection) = (number * 2 + 1, number as usize, None);
-        let mut due = Instant::now();
         while !self.is_over.load(Ordering::Relaxed) {
-            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            due = due.max(*locked(&self.since));
+            let mut since = due;
+            if due > Instant::now() {
+                // Timers are up to a millisecond late, which is no fault of the nodes.
+                tokio::time::sleep_until(due.into()).await;
+                since = Instant::now();
+            }
             // Any generator will do: keys need only vary.
             random = random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
             let key = format!("key:{}", (random >> 33) % self.keys);
             let is_write = (random >> 20).is_multiple_of(WRITES);
             let command: &[&[u8]] =
                 if is_write { &[b"SET", key.as_bytes(), &self.value] } else { &[b"GET", key.as_bytes()] };
-            let Some(reply) = self.ask(command, &mut connection, &mut turn) else { return };
+            let Some(reply) = self.ask(command, &mut connection, &mut turn).await else { return };
             let mut seen = locked(&self.seen);
-            seen.latency_ns.saturating_record(due.elapsed().as_nanos() as u64);
-            if let Value::Error(text) = reply {
+            seen.latency_ns.saturating_record(since.elapsed().as_nanos() as u64);
+            if let Err(text) = reply {
                 seen.failed += 1;
                 if seen.samples.len() < SAMPLES && !seen.samples.contains(&text) {
                     seen.samples.push(text);
@@ -112,18 +140,30 @@ impl Shared {
     }
 
     /// Asks one node after the other until one answers; `None` once nobody wants to know.
-    fn ask(&self, command: &[&[u8]], connection: &mut Option<(SocketAddr, Client)>, turn: &mut usize) -> Option<Value> {
+    async fn ask(
+        &self,
+        command: &[&[u8]],
+        connection: &mut Option<(SocketAddr, Connection)>,
+        turn: &mut usize,
+    ) -> Option<Result<(), String>> {
         while !self.is_over.load(Ordering::Relaxed) {
-            let nodes = locked(&self.nodes).clone();
-            if connection.as_ref().is_none_or(|(node, _)| !nodes.contains(node)) {
+            if connection.as_ref().is_none_or(|(node, _)| !locked(&self.nodes).contains(node)) {
                 *turn += 1;
-                let node = nodes[*turn % nodes.len()];
-                *connection = Client::connect(node, TIMEOUT).ok().map(|client| (node, client));
+                let node = {
+                    let nodes = locked(&self.nodes);
+                    nodes[*turn % nodes.len()]
+                };
+                let address = Address::new(node.ip().to_string(), node.port());
+                *connection = Connection::connect(&address, &Options::default()).await.ok().map(|made| (node, made));
             }
-            match connection.as_mut().map(|(_, client)| client.command(command)) {
-                Some(Ok(reply)) => return Some(reply),
-                Some(Err(_)) => *connection = None,
-                None => std::thread::sleep(PAUSE),
+            let Some((_, client)) = connection else {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            };
+            match client.call(command).await {
+                Ok(_) => return Some(Ok(())),
+                Err(Error::Reply(text)) => return Some(Err(text)),
+                Err(_) => *connection = None,
             }
         }
         None

@@ -30,6 +30,8 @@ pub struct Size {
     pub rate: u32,
     /// For how long clients are watched before and after.
     pub quiet: Duration,
+    /// Whether it ends after the join and the drain.
+    pub moves_only: bool,
 }
 
 /// One thing that an operator does.
@@ -75,6 +77,7 @@ impl Watch<'_> {
         let bytes = work()?;
         let seconds = begun.elapsed().as_secs_f64();
         let during = self.clients.take()?;
+        self.clients.catch_up();
         let after = quietly()?;
         let p99 = |seen: &Seen| seen.latency_ns.value_at_quantile(0.99) as f64 / 1e6;
         self.rows.push(Row {
@@ -122,6 +125,9 @@ pub fn operate(size: Size) -> io::Result<Report> {
         cluster[fourth].stop(STOP_LIMIT);
         Ok(bytes)
     })?;
+    if size.moves_only {
+        return Ok(Report { machine: Machine::here(), size, rows: watch.rows });
+    }
     watch.row("three nodes restart in turn", || {
         let mut bytes = 0;
         for node in 0..3 {

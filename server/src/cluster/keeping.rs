@@ -8,7 +8,7 @@ use crate::journal::{Journal, remove, segments};
 use crate::keyspace::Shape;
 use crate::layout::Layout;
 use crate::partition::view::View;
-use crate::partition::{Role, Unsaved};
+use crate::partition::{Purpose, Role, Unsaved};
 use crate::raft::Origin;
 use crate::saves::{Adoption, FILE_NAME, Kept, Position, SaveError, SaveFile, SaveWriter, Section};
 use bytes::BytesMut;
@@ -25,17 +25,21 @@ const PIECE_BYTES: usize = 64 * 1024;
 const BACKLOG_BYTES_MAX: usize = 1 << 30;
 /// While they take more than this, saving does not pause.
 const BACKLOG_BYTES_GENTLE: usize = 8 << 20;
+/// A pause is so many times as long as the step before it, unless the copy is to be sent to another node.
+const RESTS: u32 = 4;
 /// Pause before a busy copy is looked at again, and how long one is waited for.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 const BUSY_MAX: Duration = Duration::from_secs(600);
 const BUSY_AT_END_MAX: Duration = Duration::from_secs(2);
+/// How long a save that nobody waits for lets a copy be sent at its pace, before it has that hurried.
+const GENTLE_WAIT: Duration = Duration::from_secs(60);
 /// How often saving begins again because keys were joined or spread meanwhile.
 const ATTEMPTS: usize = 10;
 
 /// How items are saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
-    /// Clients are served meanwhile: a pause follows each step, as long as the step.
+    /// Clients are served meanwhile: a pause follows each step.
     Gentle,
     /// Somebody waits for it.
     Fast,
@@ -219,6 +223,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let (applied, mut view) = match self.partition(id).view_to_save(pace == Pace::Last) {
                 Ok(opened) => opened,
                 Err(why) if (why == Unsaved::Busy || self.is_beginning(id)) && begun_at.elapsed() < busy_max => {
+                    if pace != Pace::Gentle || begun_at.elapsed() > GENTLE_WAIT {
+                        self.partition(id).want_view(Purpose::Saving);
+                    }
                     std::thread::sleep(LOOK_PERIOD);
                     continue;
                 }
@@ -244,7 +251,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 if pace == Pace::Gentle
                     && self.partition(id).lock().keyspace.view_backlog_bytes() < BACKLOG_BYTES_GENTLE
                 {
-                    std::thread::sleep(step);
+                    std::thread::sleep(
+                        step * if self.partition(id).is_view_wanted(Purpose::Sending) { 1 } else { RESTS },
+                    );
                 }
             })?;
             return Ok(if is_whole { Saved::Written(layout) } else { Saved::Interrupted });

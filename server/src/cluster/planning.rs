@@ -10,8 +10,13 @@ use crate::setting;
 use crate::topology::{HostPort, NodeState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes a second at which a copy comes, if the node never got one before.
-const SPEED: u64 = 100 << 20;
+/// Bytes a second at which a copy is expected as long as none has come: at full speed, and if it takes what clients leave, of idle
+/// and of busy nodes (`benches -- operate`).
+const SPEED: u64 = 200 << 20;
+const SPEED_IF_IDLE: u64 = 50 << 20;
+const SPEED_IF_BUSY: u64 = 10 << 20;
+/// From this load on a node counts as busy.
+const BUSY_PERCENT: u64 = 5;
 
 /// What `change` would do. `drained` is the node that it names, if it names one.
 ///
@@ -78,8 +83,13 @@ pub fn plan(
         node.room_bytes = room_bytes;
     }
     nodes.retain(|_, node| node.copies != node.copies_then);
-    plan.has_room = nodes.values().all(PlannedNode::has_room);
+    let is_too_small =
+        newcomer.is_some() && nodes.is_empty() && !state.keys.is_bound() && state.hosts().len() >= state.replicas();
+    plan.has_room = !is_too_small && nodes.values().all(PlannedNode::has_room);
     plan.notes = notes(state, &then, figures, &nodes, newcomer.map(|(no, _)| no));
+    if is_too_small {
+        plan.notes.push("beside the others' memory, that of the new node is too small for a single copy".to_owned());
+    }
     plan.nodes = nodes.into_values().collect();
     Ok(plan)
 }
@@ -114,14 +124,21 @@ impl Coming {
     }
 }
 
-/// How long these bytes take. A node gets one copy at a time, at the speed of the last ones. The setting `move-rate` limits what each
+/// How long these bytes take. A node gets one copy at a time, at the speed of the present ones. The setting `move-rate` limits what each
 /// node sends.
 pub(super) fn seconds(state: &DirectoryState, figures: &AllFigures, coming: &BTreeMap<NodeNo, Coming>) -> u64 {
     let rate = state.shared_number(setting!("move-rate"));
-    let speed = |no| figures.get(no).map(|one| one.speed).filter(|speed| *speed > 0).unwrap_or(SPEED);
+    let moving = match figures.values().any(|one| one.busy_percent >= BUSY_PERCENT) {
+        _ if rate > 0 => SPEED,
+        true => SPEED_IF_BUSY,
+        false => SPEED_IF_IDLE,
+    };
     let arriving = coming.iter().map(|(no, coming)| {
         let paced = if rate > 0 { coming.seconds_at(rate) } else { 0 };
-        paced.max(coming.bytes().div_ceil(speed(no).max(1)))
+        paced.max(match figures.get(no).map_or(0, |one| one.speed) {
+            0 => (coming.moved * (SPEED / moving) + coming.missing).div_ceil(SPEED),
+            speed => coming.bytes().div_ceil(speed),
+        })
     });
     let arriving = arriving.max().unwrap_or(0);
     if rate == 0 {
@@ -188,9 +205,6 @@ fn notes(
     if state.keys.is_bound() && newcomer.is_some() && nodes.is_empty() {
         notes.push("keys are together, so a further node holds none: see larder keys spread".to_owned());
     }
-    if newcomer.is_some() && nodes.is_empty() && !state.keys.is_bound() && state.hosts().len() >= state.replicas() {
-        notes.push("beside the others' memory, that of the new node is too small for a single copy".to_owned());
-    }
     if state.partitions.iter().any(|record| record.planned.is_some()) {
         notes.push("copies are being moved already: ask again when that is done".to_owned());
     }
@@ -222,6 +236,28 @@ pub(super) mod tests {
         }
         state.apply(DirectoryCommand::SetTarget { expected: 0, targets }).unwrap();
         (state, figures)
+    }
+
+    #[test]
+    fn a_node_that_would_get_nothing_has_no_room() {
+        let (state, figures) = cluster(3);
+        let join =
+            |bytes| plan(&state, &figures, &Change::Join { memory_bytes: Some(bytes), zone: None }, None).unwrap();
+        assert!(join(1000).has_room);
+        assert!(!join(1).has_room && join(1).notes[0].contains("too small for a single copy"), "{}", join(1));
+    }
+
+    #[test]
+    fn copies_are_expected_later_where_clients_are_busy() {
+        let (state, mut figures) = cluster(4);
+        let coming = |is_missing| {
+            let mut coming = Coming::default();
+            coming.add(1000 << 20, is_missing);
+            BTreeMap::from([(NodeNo(1), coming)])
+        };
+        assert_eq!([false, true].map(|is_missing| seconds(&state, &figures, &coming(is_missing))), [20, 5]);
+        figures.get_mut(&NodeNo(2)).unwrap().busy_percent = 30;
+        assert_eq!([false, true].map(|is_missing| seconds(&state, &figures, &coming(is_missing))), [100, 5]);
     }
 
     fn drain(state: &DirectoryState, figures: &AllFigures, no: u32) -> Plan {

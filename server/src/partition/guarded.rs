@@ -99,7 +99,7 @@ pub struct Partition {
     /// Whether this node is loading what it had saved of it.
     loading: AtomicBool,
     /// Whether somebody who saves waits for the end of another view.
-    pub(super) view_wanted: AtomicBool,
+    pub(super) view_wanted: [AtomicBool; 2],
     /// All partitions of this node, in order.
     siblings: OnceLock<Weak<[Arc<Self>]>>,
     lock_use: LockUse,
@@ -200,7 +200,7 @@ impl Partition {
             copies: RwLock::new(None),
             grouped: AtomicBool::new(false),
             loading: AtomicBool::new(false),
-            view_wanted: AtomicBool::new(false),
+            view_wanted: Default::default(),
             siblings: OnceLock::new(),
             lock_use: LockUse::default(),
             crossings: Crossings::default(),

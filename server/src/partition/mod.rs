@@ -38,7 +38,7 @@ pub use long::{LongWork, Seen};
 pub use memory::allotment::{Quota, growing_databases};
 pub use memory::room::Room;
 pub use receipts::{Fate, Trace};
-pub use saving::Unsaved;
+pub use saving::{Purpose, Unsaved};
 pub use scripted::EarlyEntry;
 pub use share::{ANY_TERM, Refusal, Replies, Share, ShareOutcome, Slow};
 pub use state::PartitionState;

@@ -15,6 +15,13 @@ pub enum Unsaved {
     Busy,
 }
 
+/// What a view is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    Saving,
+    Sending,
+}
+
 impl Partition {
     /// Opens a view of this copy, and returns the last entry that it has; `None` if it logs nothing. `is_last` says that nothing
     /// changes here any more, so nobody will learn whether the last changes were committed.
@@ -28,7 +35,6 @@ impl Partition {
         if !is_here {
             return Err(Unsaved::NotHere);
         }
-        self.view_wanted.store(state.view_index.is_some(), Ordering::Relaxed);
         if state.keyspace.extent().is_between() || state.view_index.is_some() {
             return Err(Unsaved::Busy);
         }
@@ -46,9 +52,14 @@ impl Partition {
         Ok((applied, View::open(self, &mut state)))
     }
 
-    /// Whether somebody who saves this copy waits until it is sent: then that must not take longer than necessary.
-    pub fn is_view_wanted(&self) -> bool {
-        self.view_wanted.load(Ordering::Relaxed)
+    /// Says that somebody waits for the view that is open, since there is one at a time. That holds until the next one is opened.
+    pub fn want_view(&self, purpose: Purpose) {
+        self.view_wanted[purpose as usize].store(true, Ordering::Relaxed);
+    }
+
+    /// Whether somebody does: then whoever has it must not take longer than necessary.
+    pub fn is_view_wanted(&self, purpose: Purpose) -> bool {
+        self.view_wanted[purpose as usize].load(Ordering::Relaxed)
     }
 }
 
@@ -66,13 +77,14 @@ mod tests {
         let (applied, mut view) = solo.view_to_save(false).unwrap();
         assert_eq!(applied, None);
         assert_eq!(solo.view_to_save(false).err(), Some(Unsaved::Busy), "one view at a time");
-        assert!(solo.is_view_wanted());
+        solo.want_view(Purpose::Saving);
+        assert!(solo.is_view_wanted(Purpose::Saving) && !solo.is_view_wanted(Purpose::Sending));
         solo.lock().keyspace.set_string(b"k", b"new", Deadline::Clear, None);
         let mut piece = BytesMut::new();
         assert_eq!(view.read_at_once(1000, usize::MAX, &mut piece), Some(false));
         assert!(piece.ends_with(b"kold"));
         drop(view);
-        assert!(solo.view_to_save(true).is_ok() && !solo.is_view_wanted());
+        assert!(solo.view_to_save(true).is_ok() && !solo.is_view_wanted(Purpose::Saving));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use crate::keyspace::{Shape, reclaim};
 use crate::planted::{Bug, planted};
 use bytes::BytesMut;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// An open view of a partition's keyspace. Closed when dropped.
 pub struct View {
@@ -28,6 +29,7 @@ impl View {
         if !planted(Bug::SnapshotOfAnotherInstant) {
             state.keyspace.open_view();
         }
+        partition.view_wanted.iter().for_each(|wanted| wanted.store(false, Ordering::Relaxed));
         state.view_index = Some(state.applied.map_or(0, |id| id.index));
         let (clock, shape, early) = (state.clock, state.keyspace.shape(), state.early_entry());
         Self { partition: Arc::clone(partition), clock, shape, early, backlog_bytes: 0, opened: false }

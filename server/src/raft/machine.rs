@@ -10,7 +10,7 @@ use crate::commands::block::BlockError;
 use crate::keyspace::Keyspace;
 use crate::level::Level;
 use crate::partition::entry::{Applied, LeaderId, LogId, SnapshotMeta, StoredMembership};
-use crate::partition::{EarlyEntry, Partition, PartitionState, View};
+use crate::partition::{EarlyEntry, Partition, PartitionState, Purpose, View};
 use crate::planted::{Bug, planted};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
@@ -130,6 +130,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         let meta = Self::meta(&state);
         // To wait until a script's entry is committed could take for ever: the receiver may be the one who is needed for that.
         if state.view_index.is_some() || (state.has_uncommitted() && state.level < Level::EARLY_CHANGES) {
+            self.partition.want_view(Purpose::Sending);
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
         }
         let view = View::open(&self.partition, &mut state);

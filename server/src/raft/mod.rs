@@ -13,6 +13,7 @@ mod log;
 pub mod machine;
 mod network;
 mod pace;
+mod pieces;
 mod proposer;
 mod receiver;
 mod recorder;

@@ -10,12 +10,13 @@ use super::flights::Flights;
 use super::group::GroupHost;
 use super::log::entry_bytes;
 use super::machine::{Machine, SnapshotData};
+use super::pieces::{Pieces, Urgency};
 use super::types::{GroupTypes, Vote};
 use crate::ids::{CopyId, NodeNo, PartitionId};
 use crate::keyspace::Shape;
 use crate::partition::entry::{Entry, LeaderId, Mutations, Payload, SnapshotMeta};
 use crate::partition::guarded::ReportedMemory;
-use crate::partition::{EarlyEntry, Partition, View};
+use crate::partition::{EarlyEntry, Partition, Purpose, View};
 use crate::planted::{Bug, planted};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, select};
@@ -35,11 +36,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Approximate size of one piece of a snapshot: about a thousand small items, so that neither end is busy with it for longer than
-/// a millisecond. Pieces of copies that are urgent grow up to the second size, as long as they are read within `PIECE_READ_NS`.
-const PIECE_BYTES: usize = 64 * 1024;
-const PIECE_BYTES_MAX: usize = 1024 * 1024;
-const PIECE_READ_NS: u64 = 300_000;
 /// When this part of the log that is kept for a copy is full, the copy is sent as fast as it can be, and writers are slowed down.
 const LOG_SHARE_FREE: usize = 4;
 /// Items that change while a snapshot is sent are saved as they were (pre-images). If more bytes than this wait to be sent, the
@@ -313,13 +309,13 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
             }
         })
         .await?;
-        let (mut number, mut sent_bytes, mut piece_bytes) = (0u32, 0, PIECE_BYTES);
+        let (mut number, mut sent_bytes, mut pieces) = (0u32, 0, Pieces::new());
         let boot_ns = self.host.world.boot_ns;
         let (start_ns, log_rate) = (boot_ns(), self.host.pace.log_rate(self.partition.id()));
         loop {
             let begun_ns = boot_ns();
-            let mut piece = BytesMut::with_capacity(piece_bytes + 4096);
-            let more = view.read(piece_bytes, VIEW_BACKLOG_BYTES_MAX, &mut piece).await;
+            let mut piece = BytesMut::with_capacity(pieces.bytes() + 4096);
+            let more = view.read(pieces.bytes(), VIEW_BACKLOG_BYTES_MAX, &mut piece).await;
             let read_ns = boot_ns() - begun_ns;
             let Some(more) = more else {
                 return Err(unreachable("too much changed while the snapshot was sent; it starts again"));
@@ -343,16 +339,13 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
             let is_hurried = end == Kind::ItemsEnd
                 || view.backlog_bytes() > VIEW_BACKLOG_BYTES_MAX / 4
                 || log_grows
-                || self.partition.is_view_wanted();
-            let pause = match is_hurried {
-                true => Duration::ZERO,
-                false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, boot_ns())),
+                || self.partition.is_view_wanted(Purpose::Saving);
+            let now_ns = boot_ns();
+            let (urgency, pause) = match is_hurried {
+                true => (Urgency::Urgent, Duration::ZERO),
+                false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, now_ns)),
             };
-            piece_bytes = match pause.is_zero() {
-                true if read_ns < PIECE_READ_NS / 2 => (2 * piece_bytes).min(PIECE_BYTES_MAX),
-                true if read_ns < PIECE_READ_NS => piece_bytes,
-                _ => (piece_bytes / 2).max(PIECE_BYTES),
-            };
+            pieces.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
             if log_grows {
                 let share_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
@@ -363,7 +356,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
                 log_rate.release();
             }
             let goes_on_ns = boot_ns() + pause.as_nanos() as u64;
-            while boot_ns() < goes_on_ns && !self.partition.is_view_wanted() {
+            while boot_ns() < goes_on_ns && !self.partition.is_view_wanted(Purpose::Saving) {
                 let left = Duration::from_nanos(goes_on_ns.saturating_sub(boot_ns()));
                 RT::sleep(left.min(PAUSE_STEP)).await;
             }

@@ -4,11 +4,13 @@
 //! nobody.
 //!
 //! Unless an operator sets a rate, copies that are missing are sent as fast as can be. One that only moves rests between its pieces,
-//! for longer the longer the last piece took. So it takes what clients leave: where processors are busy, pieces take longer.
+//! for longer the longer the last piece took. So it takes what clients leave: where processors are busy, pieces take longer, and get
+//! smaller, too ([`pieces`](super::pieces)).
 //!
 //! While a copy is sent, the log is kept for it. Writers are slowed down if the log would grow too long before the copy is there:
 //! otherwise the log would be cut, and the copy would have to be sent again, for ever.
 
+use super::pieces::Urgency;
 use crate::ids::PartitionId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,13 +92,22 @@ impl Pace {
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64).min(WRITERS_REST_MAX))
     }
 
-    /// How long to wait after `bytes` of a partition were sent, which began at `begun_ns`.
-    pub(super) fn pause(&self, partition: PartitionId, bytes: usize, (begun_ns, now_ns): (u64, u64)) -> Duration {
+    /// How a partition is sent, and how long to wait after `bytes` of it, whose sending began at `begun_ns`.
+    pub(super) fn pause(
+        &self,
+        partition: PartitionId,
+        bytes: usize,
+        (begun_ns, now_ns): (u64, u64),
+    ) -> (Urgency, Duration) {
         let rate = self.rate.load(Ordering::Relaxed);
         let is_missing = !self.complete.lock().contains(&partition);
         if rate == 0 {
             let rest_ns = (RESTS * now_ns.saturating_sub(begun_ns)).min(REST_NS_MAX);
-            return Duration::from_nanos(if is_missing { 0 } else { rest_ns });
+            return if is_missing {
+                (Urgency::Urgent, Duration::ZERO)
+            } else {
+                (Urgency::Yielding, Duration::from_nanos(rest_ns))
+            };
         }
         let rate = if is_missing { rate.saturating_mul(MISSING_SHARE) } else { rate };
         let cost_ns = (bytes as u128 * 1_000_000_000 / u128::from(rate)) as u64;
@@ -105,7 +116,7 @@ impl Pace {
         // leave a debt.
         let latest_ns = now_ns + PAUSE_MAX.as_nanos() as u64;
         *spent_ns = ((*spent_ns).max(now_ns) + cost_ns).min(latest_ns);
-        Duration::from_nanos(*spent_ns - now_ns)
+        (Urgency::Rated, Duration::from_nanos(*spent_ns - now_ns))
     }
 }
 
@@ -120,7 +131,7 @@ mod tests {
         let pace = Pace::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         pace.set(1000, [moves].into());
-        let pause = |partition, bytes, now_ns| pace.pause(partition, bytes, (now_ns, now_ns)).as_millis();
+        let pause = |partition, bytes, now_ns| pace.pause(partition, bytes, (now_ns, now_ns)).1.as_millis();
         assert_eq!(pause(moves, 1000, 0), 1000);
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
         assert_eq!(pause(lacks, 1000, 0), 250);
@@ -146,7 +157,7 @@ mod tests {
         let pace = Pace::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         pace.set(0, [moves].into());
-        let pause = |partition, took_ms: u64| pace.pause(partition, 1000, (0, took_ms * 1_000_000)).as_millis();
+        let pause = |partition, took_ms: u64| pace.pause(partition, 1000, (0, took_ms * 1_000_000)).1.as_millis();
         assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
         assert_eq!(pause(lacks, 1000), 0);
     }

@@ -19,12 +19,14 @@ type Arrived = (Vote, Snapshot<LeaderId, u64, (), SnapshotData>);
 /// Receives snapshots for one copy, one transfer at a time.
 pub(super) struct Receiver {
     incoming: Option<Incoming>,
-    /// Bytes a second at which the last large snapshot came; 0 if there was none.
-    speed: u64,
+    /// Bytes a second at which the last large snapshot came, and the boot time of its end.
+    last: Option<(u64, u64)>,
 }
 
 /// Smaller snapshots say nothing about the speed of the network.
 const SPEED_BYTES_MIN: u64 = 4 * 1024 * 1024;
+/// Nor do those that came longer ago: the load may be another one now.
+const SPEED_AGE_MAX_NS: u64 = 10_000_000_000;
 
 /// A transfer is dropped after this long without a piece. By then its sender has given up, however long the piece is.
 const INCOMING_SILENCE_MAX_NS: u64 = 6 * PIECE_TIMEOUT.as_nanos() as u64;
@@ -51,11 +53,17 @@ impl Incoming {
     fn bytes(&self) -> u64 {
         self.keyspace.memory_bytes() as u64
     }
+
+    /// Bytes a second so far, once that says anything.
+    fn speed(&self) -> Option<u64> {
+        let (bytes, took_ns) = (self.bytes(), self.heard_ns.saturating_sub(self.begun_ns));
+        (bytes >= SPEED_BYTES_MIN).then(|| (u128::from(bytes) * 1_000_000_000 / u128::from(took_ns.max(1))) as u64)
+    }
 }
 
 impl Receiver {
     pub(super) fn new() -> Self {
-        Self { incoming: None, speed: 0 }
+        Self { incoming: None, last: None }
     }
 
     /// Begins a transfer; one that was going on is dropped. Returns false if this node is already receiving another snapshot.
@@ -140,10 +148,7 @@ impl Receiver {
             .incoming
             .take_if(|incoming| (incoming.transfer, incoming.from, incoming.next) == (transfer, from, pieces));
         let Some(incoming) = whole else { return Ok(None) };
-        let (bytes, took_ns) = (incoming.bytes(), incoming.heard_ns.saturating_sub(incoming.begun_ns));
-        if bytes >= SPEED_BYTES_MIN {
-            self.speed = (u128::from(bytes) * 1_000_000_000 / u128::from(took_ns.max(1))) as u64;
-        }
+        self.last = incoming.speed().map(|speed| (speed, incoming.heard_ns)).or(self.last);
         let keyspace = Box::new(incoming.keyspace.finish().map_err(|_| Malformed)?);
         let snapshot = SnapshotData::Staged(keyspace, incoming.clock, incoming.early);
         Ok(Some((incoming.vote, Snapshot { meta: incoming.meta, snapshot })))
@@ -155,9 +160,11 @@ impl Receiver {
         self.incoming.take_if(is_silent);
     }
 
-    /// Bytes in memory of the snapshot that is arriving, if one is, and the speed of the last one.
-    pub(super) fn arrivals(&self) -> (Option<u64>, u64) {
-        (self.incoming.as_ref().map(Incoming::bytes), self.speed)
+    /// Bytes in memory of the snapshot that is arriving, if one is, and its speed or that of one that has just come; 0 if that is not known.
+    pub(super) fn arrivals(&self, now_ns: u64) -> (Option<u64>, u64) {
+        let last = self.last.filter(|(_, ended_ns)| now_ns.saturating_sub(*ended_ns) < SPEED_AGE_MAX_NS);
+        let speed = self.incoming.as_ref().and_then(Incoming::speed).or(last.map(|(speed, _)| speed));
+        (self.incoming.as_ref().map(Incoming::bytes), speed.unwrap_or(0))
     }
 
     /// Boot time at which the last part of the current transfer came.

@@ -248,7 +248,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// See [`Receiver::arrivals`].
     pub fn arrivals(&self) -> (Option<u64>, u64) {
-        self.receiver.lock().arrivals()
+        self.receiver.lock().arrivals((self.host.world.boot_ns)())
     }
 
     pub fn log_bytes(&self) -> usize {

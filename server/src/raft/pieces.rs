@@ -1,0 +1,98 @@
+//! How much of a copy is sent at once.
+//!
+//! While a piece is read or stored, clients of that core wait. So pieces of a copy that only moves are small while others want the
+//! processors or the network. That shows in the time that a piece takes, compared with the quickest one of its size, which makes it
+//! independent of the distance between the nodes.
+
+/// About a thousand small items, so that neither end is busy with it for longer than a millisecond.
+const USUAL_BYTES: usize = 64 * 1024;
+/// Pieces of urgent copies grow up to this size, as long as they are read within `READ_NS`.
+const URGENT_BYTES_MAX: usize = 1024 * 1024;
+const READ_NS: u64 = 300_000;
+/// The sizes for a copy that takes what clients leave.
+const YIELDING_BYTES: [usize; 3] = [24 * 1024, 48 * 1024, 96 * 1024];
+/// After so many pieces in a row that were not held up, the next size is tried.
+const QUICK_IN_A_ROW: u32 = 8;
+
+/// How a copy is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// As fast as can be.
+    Urgent,
+    /// At the rate that an operator has set.
+    Rated,
+    /// With what clients leave.
+    Yielding,
+}
+
+/// The pieces of one transfer.
+#[derive(Debug)]
+pub(super) struct Pieces {
+    bytes: usize,
+    /// For each of [`YIELDING_BYTES`], the shortest time that a piece has taken.
+    quickest_ns: [u64; 3],
+    quick_in_a_row: u32,
+}
+
+impl Pieces {
+    pub fn new() -> Self {
+        Self { bytes: USUAL_BYTES, quickest_ns: [u64::MAX; 3], quick_in_a_row: 0 }
+    }
+
+    /// The size of the next piece.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Takes note of how long a piece took to be read, and until it was acknowledged.
+    pub fn sent(&mut self, urgency: Urgency, read_ns: u64, took_ns: u64) {
+        self.bytes = match urgency {
+            Urgency::Urgent if read_ns < READ_NS / 2 => (2 * self.bytes).min(URGENT_BYTES_MAX),
+            Urgency::Urgent if read_ns < READ_NS => self.bytes,
+            Urgency::Urgent | Urgency::Rated => (self.bytes / 2).max(USUAL_BYTES),
+            Urgency::Yielding => YIELDING_BYTES[self.next_step(read_ns, took_ns)],
+        };
+    }
+
+    fn next_step(&mut self, read_ns: u64, took_ns: u64) -> usize {
+        let Some(step) = YIELDING_BYTES.iter().position(|bytes| *bytes == self.bytes) else { return 0 };
+        let quickest_ns = &mut self.quickest_ns[step];
+        *quickest_ns = took_ns.min(*quickest_ns);
+        if took_ns > 3 * *quickest_ns || read_ns > READ_NS {
+            self.quick_in_a_row = 0;
+            return step.saturating_sub(1);
+        }
+        self.quick_in_a_row = (self.quick_in_a_row + 1) % QUICK_IN_A_ROW;
+        (step + usize::from(self.quick_in_a_row == 0)).min(YIELDING_BYTES.len() - 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The size in KiB after so many pieces, which take these times by turns.
+    fn after(pieces: &mut Pieces, urgency: Urgency, count: usize, took_us: &[u64]) -> usize {
+        took_us.iter().cycle().take(count).for_each(|took_us| pieces.sent(urgency, 50_000, took_us * 1000));
+        pieces.bytes() / 1024
+    }
+
+    #[test]
+    fn pieces_that_are_held_up_get_small_however_far_the_nodes_are() {
+        for distance_us in [100, 20_000] {
+            let mut pieces = Pieces::new();
+            assert_eq!(after(&mut pieces, Urgency::Yielding, 30, &[distance_us, 2 * distance_us]), 96);
+            assert_eq!(after(&mut pieces, Urgency::Yielding, 30, &[distance_us, distance_us, 4 * distance_us]), 24);
+            assert_eq!(after(&mut pieces, Urgency::Yielding, 30, &[distance_us]), 96);
+        }
+    }
+
+    #[test]
+    fn urgent_pieces_grow_while_they_are_read_quickly() {
+        let mut pieces = Pieces::new();
+        assert_eq!(after(&mut pieces, Urgency::Urgent, 10, &[100_000]), 1024);
+        pieces.sent(Urgency::Urgent, READ_NS, READ_NS);
+        assert_eq!(pieces.bytes(), 512 * 1024);
+        assert_eq!(after(&mut pieces, Urgency::Rated, 10, &[100]), 64);
+    }
+}
