@@ -2,7 +2,8 @@
 #![allow(clippy::print_stdout)]
 
 use cluster_tests::simulation::Fault::{
-    self, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, Join, Pause, PowerCut, Slow, Stop, Suspend, Transfer,
+    self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, Join, Pause, PowerCut, Slow, Stop,
+    SuddenPowerCut, Suspend, Transfer,
 };
 use cluster_tests::simulation::{Kind, runner};
 use larder::planted::Bug;
@@ -52,6 +53,10 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::AwayAtOnce, &[CutOff, Crash], 300),
     (Bug::PlanIsForgotten, &[Crash, CrashTwo, Join], 300),
     (Bug::LogCountsTooEarly, &[PowerCut], 300),
+    (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk], 300),
+    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff], 300),
+    (Bug::LateDiskIsMissed, &[SuddenPowerCut], 300),
+    (Bug::OlderDiskWins, &[BadDisk], 300),
     (Bug::MissedChangesAreIgnored, &[], 300),
     (Bug::LostLinkIsIgnored, &[], 300),
     (Bug::ExpiryInvalidatesNothing, &[], 300),

@@ -66,6 +66,23 @@ fn answered_writes_survive_power_cuts() {
     assert!(cuts > 30 && losses == 0, "{cuts} power cuts, {losses} losses");
 }
 
+/// Power is cut at any moment, also while copies are on their way; two nodes of three crash; a node comes back late; a disk is full.
+#[test]
+fn answered_writes_survive_any_crash() {
+    let faults = [Fault::SuddenPowerCut, Fault::CrashTwo, Fault::CutOff, Fault::FullDisk, Fault::Stop];
+    let option = " --faults sudden-power-cut,crash-two,cut-off,full-disk,stop";
+    let report = run(seeds("LARDER_POWER_SEEDS", 0..50), Kind::Short(&faults), option);
+    for fault in ["power cuts", "of them with a node that came back late", "full disks"] {
+        assert!(counted(&report, fault) > 3, "{fault}");
+    }
+}
+
+#[test]
+fn answered_writes_survive_a_bad_disk() {
+    let report = run(seeds("LARDER_POWER_SEEDS", 0..30), Kind::Short(&[Fault::BadDisk]), " --faults bad-disk");
+    assert!(counted(&report, "of them with torn, damaged, missing or old files") > 50);
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     for (seed, kind) in [(3, Kind::Short(&[])), (42, Kind::Short(&[])), (3, Kind::Long)] {

@@ -119,6 +119,14 @@ bugs! {
     PlanIsForgotten: "plan-is-forgotten",
     /// Changes count as logged before they are written.
     LogCountsTooEarly: "log-counts-too-early",
+    /// Copies whose items are not on their disks yet may be most of the voters.
+    UnsavedCopiesVote: "unsaved-copies-vote",
+    /// A partition begins anew from a living copy, although the disks of the dead ones have more.
+    DisksAreNotAsked: "disks-are-not-asked",
+    /// After a crash of all nodes, the others go on without a late one whose disk alone has answered writes.
+    LateDiskIsMissed: "late-disk-is-missed",
+    /// Any node that has saved a partition begins it, not the one that has saved the latest.
+    OlderDiskWins: "older-disk-wins",
     /// A node that may have missed changes does not tell clients that keep values.
     MissedChangesAreIgnored: "missed-changes-are-ignored",
     /// The same if a link was lost and made again at once.

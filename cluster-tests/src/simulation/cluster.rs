@@ -195,6 +195,10 @@ impl Cluster {
         self.has_disks.then(|| Arc::new(Disk::new()))
     }
 
+    pub fn disk(&self, index: usize) -> Option<Arc<Disk>> {
+        self.machines.lock()[index].disk.clone()
+    }
+
     /// Gives a machine that is off an empty disk.
     pub fn lose_disk(&self, index: usize) {
         self.machines.lock()[index].disk = self.new_disk();
@@ -485,6 +489,24 @@ impl Cluster {
             sleep(ms(20)).await;
         }
         false
+    }
+
+    /// Waits until all machines are on and every partition has a leader, or for some seconds.
+    pub async fn until_served(&self) {
+        const LOOKS: usize = 400;
+        for _ in 0..LOOKS {
+            let nodes = self.network.nodes();
+            let is_led = |index: usize| {
+                let leads = |node: &Arc<Node>| {
+                    matches!(node.member.routes.partitions()[index].role(), Role::Leader | Role::Solo)
+                };
+                nodes.iter().any(leads)
+            };
+            if self.off().is_empty() && (0..self.directory.truth().partitions.len()).all(is_led) {
+                return;
+            }
+            sleep(ms(20)).await;
+        }
     }
 
     /// Why the cluster has not settled yet.

@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{Weather, below, chance};
+use super::power;
 use super::runtime::{MachineClock, Pid, Sim, WORLD, current, ms, sleep, spawn_on};
 use larder::cluster::directory::DirectoryCommand;
 use larder::ids::{NodeNo, PartitionId};
@@ -51,9 +52,18 @@ pub enum Fault {
     Move,
     /// The disk of a node that is off is copied, and both machines are started.
     CopyDisk,
-    /// All nodes are killed at once. Their disks have logs in runs with such faults, which have to be asked for.
+    /// All nodes are killed at once, when the cluster is at rest.
     PowerCut,
+    /// The same at any moment. One node may come back so late that the others would go on without it.
+    SuddenPowerCut,
+    /// A power cut, after which the files of one node are torn, damaged, missing or old.
+    BadDisk,
+    /// The disk of a node takes nothing for a while.
+    FullDisk,
 }
+
+/// The kinds that have to be asked for. In runs with any of them, nodes save and log what they have.
+pub const DISK_FAULTS: [Fault; 4] = [Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
 
 /// The kinds that a seed may draw.
 pub const FAULTS: [Fault; 19] = [
@@ -102,6 +112,9 @@ impl Fault {
             Self::Move => "move",
             Self::CopyDisk => "copy-disk",
             Self::PowerCut => "power-cut",
+            Self::SuddenPowerCut => "sudden-power-cut",
+            Self::BadDisk => "bad-disk",
+            Self::FullDisk => "full-disk",
         }
     }
 }
@@ -294,15 +307,10 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
                 });
             }
         }
-        Fault::PowerCut => {
-            if !cluster.until_logged().await {
-                return;
-            }
-            counters.power_cut.add(1);
-            for (index, no) in cluster.running() {
-                crash(cluster, index, no, ms(below(1500)));
-            }
-        }
+        Fault::PowerCut => power::cut_at_rest(cluster).await,
+        Fault::SuddenPowerCut => power::cut_suddenly(cluster).await,
+        Fault::BadDisk => power::spoil_disk(cluster, index, no).await,
+        Fault::FullDisk => power::fill_disk(cluster, index, no),
         Fault::Storm => {
             counters.storm.add(1);
             tell(cluster, "a storm");

@@ -70,6 +70,8 @@ pub struct Evidence<'a> {
     pub skew_ms: u64,
     /// Whether memory was limited, so that items may have been evicted.
     pub evicts: bool,
+    /// Whether nodes logged all changes, so that no crash excuses the loss of one.
+    pub keeps_all: bool,
     pub counters: &'a Counters,
     /// The connection that read every key at the end.
     pub last_connection: u64,

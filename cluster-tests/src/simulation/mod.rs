@@ -27,6 +27,7 @@ mod lists;
 mod network;
 mod node;
 mod port;
+mod power;
 mod queues;
 mod run;
 pub mod runner;
@@ -35,7 +36,7 @@ mod statistics;
 mod streams;
 mod transactions;
 
-pub use faults::{FAULTS, Fault};
+pub use faults::{DISK_FAULTS, FAULTS, Fault};
 pub use judge::Violation;
 pub use run::{Kind, Run, simulate};
 pub use statistics::Counters;

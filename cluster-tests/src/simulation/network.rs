@@ -362,9 +362,12 @@ impl Network {
     fn retransmit(self: &Arc<Self>, (from, to): (NodeNo, NodeNo), service: u8, body: Bytes) {
         if forwarding::has_receipt(service, &body) && chance(RETRANSMITTED_PERMILLE) {
             let network = Arc::clone(self);
+            // No connection reaches a later process of the node.
+            let process = move |network: &Self| network.state.lock().processes.get(&to).copied();
+            let receiver = process(self);
             spawn_on(WORLD, async move {
                 sleep(ms(below(3000))).await;
-                if network.is_linked(from, to) {
+                if network.is_linked(from, to) && process(&network) == receiver {
                     network.counters.message_retransmitted.add(1);
                     drop(network.deliver(from, to, service, body));
                 }

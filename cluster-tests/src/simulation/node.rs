@@ -143,7 +143,7 @@ pub async fn start(
     };
     let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, settings));
     if let Some(disk) = disk {
-        disk::attach(&node.member, &state, disk.path(), identity.cluster.is_some());
+        disk::attach(&node.member, &state, &disk, identity.cluster.is_some());
     }
     network.attach(Arc::clone(&node));
     let numbers = identity.numbers;

@@ -4,7 +4,7 @@ use super::absences;
 use super::client::{self, KINDS, KeyKind, Load};
 use super::cluster::Cluster;
 use super::extras::{Extras, Stream};
-use super::faults::{self, FAULTS, Fault, Plan};
+use super::faults::{self, DISK_FAULTS, FAULTS, Fault, Plan};
 use super::judge::{Evidence, Judge, Violation};
 use super::network::{Network, Weather, below, chance};
 use super::node::NodeSettings;
@@ -92,7 +92,12 @@ impl Shape {
             pause_ms_max: 10 + below(60),
             kinds: used,
         };
-        let count = if focus.is_empty() { 2 + below(5) as u32 } else { 8 };
+        let count = match focus {
+            [] => 2 + below(5) as u32,
+            // Each takes seconds.
+            [Fault::BadDisk] => 3,
+            _ => 8,
+        };
         let plan = Plan { kinds, count, pause_ms_max: 900, machines_max: machines + 2, weather };
         let skewed = plan.kinds.iter().any(|kind| matches!(kind, Fault::ClockJump | Fault::ClockDrift)) || chance(200);
         Self { machines, partitions: 1 + below(3) as u16, limited, skewed, load, load_ms: 1_500, plan, long: false }
@@ -173,7 +178,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Optio
     let create = DirectoryCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = repair_after(seed, shape.long);
     judge.note(|| format!("repair-after is {repair_after}"));
-    let has_disks = shape.plan.kinds.contains(&Fault::PowerCut);
+    let has_disks = shape.plan.kinds.iter().any(|kind| DISK_FAULTS.contains(kind));
     let cluster = Cluster::new(Arc::clone(&network), create, node_settings, repair_after, has_disks);
     // The clients start while the nodes join, so they experience the joins.
     for _ in 0..shape.machines {
@@ -234,6 +239,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Optio
             (true, true) => 2 * SKEW_MS + 1300,
         },
         evicts: shape.limited,
+        keeps_all: has_disks && !shape.plan.kinds.contains(&Fault::LoseDisk),
         counters: &counters,
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,

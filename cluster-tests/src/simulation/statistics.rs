@@ -106,6 +106,9 @@ counters! {
     moved: "moves to other addresses",
     /// All nodes at once, with logs on their disks.
     power_cut: "power cuts",
+    late: "of them with a node that came back late",
+    disk_spoiled: "of them with torn, damaged, missing or old files",
+    disk_full: "full disks",
     /// Partitions begun anew without answered writes, because a majority of their copies was lost.
     loss: "partitions that may lack writes",
     /// Nodes that were away for so long that others got their copies.

@@ -3,6 +3,7 @@
 use crate::counting::{KEYS, check, count_up, start_all};
 use crate::process::copies_held;
 use cluster_tests::process::{Cluster, Value, wait_until};
+use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
 
@@ -88,6 +89,55 @@ fn copies_of_the_disks_have_all_that_was_answered_before() {
     }
 }
 
+/// The node that survives was frozen, so the two that crash have more on their disks than it has in its memory.
+#[test]
+fn what_two_nodes_alone_have_answered_survives_their_crash() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    until_logged(&cluster);
+    cluster[2].signal(Signal::STOP);
+    // More than the sockets of the frozen node take.
+    let (keys, value) = (600, vec![b'x'; 50_000]);
+    let mut client = cluster[0].connect().unwrap();
+    for key in 0..keys {
+        wait_until("the others take writes", LIMIT, || {
+            let reply = client.command(&[b"SET", format!("key:{key}").as_bytes(), &value]).unwrap();
+            if matches!(reply, Value::Error(_)) { Err(format!("{reply:?}")) } else { Ok(()) }
+        });
+    }
+    (0..2).for_each(|node| cluster[node].kill());
+    cluster[2].signal(Signal::CONT);
+    start_all(&mut cluster, &[0, 1]);
+    assert_eq!(cluster[2].connect().unwrap().words("DBSIZE").unwrap().integer(), keys);
+    let metrics = cluster[2].http("/metrics").unwrap().1;
+    assert!(metrics.contains("\nlarder_partition_losses_total 0\n"), "{metrics}");
+}
+
+/// Two nodes have answered a write. The log of one of them is gone, and the other one is late.
+#[test]
+fn a_late_node_is_waited_for_if_another_disk_lacks_its_log() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    until_logged(&cluster);
+    cluster[2].kill();
+    wait_until("the others take writes", LIMIT, || {
+        let reply = cluster[0].connect().unwrap().words("SET answered yes").unwrap();
+        if matches!(reply, Value::Error(_)) { Err(format!("{reply:?}")) } else { Ok(()) }
+    });
+    (0..2).for_each(|node| cluster[node].kill());
+    remove_log(&cluster, 0);
+    [0, 2].into_iter().for_each(|node| cluster[node].start_again());
+    wait_until("the others would have gone on", 2 * LIMIT, || {
+        let logs = cluster[0].log() + &cluster[2].log();
+        if logs.contains("a node is waited for, since its disk") { Ok(()) } else { Err(logs) }
+    });
+    start_all(&mut cluster, &[1]);
+    assert_eq!(cluster[2].connect().unwrap().words("GET answered").unwrap().text(), "yes");
+}
+
+fn remove_log(cluster: &Cluster, node: usize) {
+    let files = fs::read_dir(cluster[node].data_dir()).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.to_string_lossy().contains("changes.log")).for_each(|path| fs::remove_file(path).unwrap());
+}
+
 /// Copies that are still being filled never win over the disk of the node that they come from.
 #[test]
 fn a_node_that_is_killed_while_others_join_loses_nothing() {
@@ -132,6 +182,21 @@ fn a_lone_node_does_not_start_with_a_log_whose_items_are_gone() {
     fs::rename(&aside, &file).unwrap();
     start_all(&mut cluster, &[0]);
     assert_eq!(cluster[0].connect().unwrap().words("GET k").unwrap().text(), "12");
+}
+
+#[test]
+fn a_lone_node_says_that_its_log_is_gone() {
+    const WARNING: &str = "there is no changes.log.N";
+    let mut cluster = Cluster::start(1, FLAGS);
+    for line in ["SET k 1", "SAVE", "APPEND k 2"] {
+        cluster[0].connect().unwrap().words(line).unwrap();
+    }
+    cluster[0].kill();
+    assert!(!cluster[0].log().contains(WARNING), "{}", cluster[0].log());
+    remove_log(&cluster, 0);
+    start_all(&mut cluster, &[0]);
+    assert_eq!(cluster[0].connect().unwrap().words("GET k").unwrap().text(), "1");
+    assert!(cluster[0].log().contains(WARNING), "{}", cluster[0].log());
 }
 
 fn go_on_alone(mode: &str) {

@@ -6,11 +6,11 @@ use crate::cluster::keeping::Pace;
 use crate::commands::port::{LogFigures, NodePort, SaveFigures};
 use crate::commands::server::save::writes;
 use crate::config::SavePoints;
-use crate::journal::SyncMode;
+use crate::journal::{SyncMode, segments};
 use crate::saves::{FILE_NAME, SaveError, SaveFile};
 use crate::setting;
 use parking_lot::Mutex;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -177,13 +177,17 @@ impl Saver {
     /// Saves whenever a save point is reached, until the task is dropped.
     pub async fn run(node: Arc<Node>) {
         loop {
-            clock::beat(PERIOD).await;
+            let is_awaited = tokio::select! {
+                () = clock::beat(PERIOD) => false,
+                () = until_awaited(&node) => true,
+            };
             let (points, figures, now) = (points(&node), node.saver.figures(&node), clock::unix_ms());
             let seconds = |since_ms: UnixMs| now.saturating_sub(since_ms) / 1000;
             let may_try = !figures.has_failed || seconds(node.saver.0.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
-            let is_due = points.is_due(seconds(figures.last_ms), figures.changes) || log_is_due(&node, &figures);
+            let is_due =
+                points.is_due(seconds(figures.last_ms), figures.changes) || log_is_due(&node, &figures, is_awaited);
             if may_try && figures.since_ms.is_none() && is_due {
-                let _ = Self::begin(&node, Pace::Gentle);
+                let _ = Self::begin(&node, if is_awaited { Pace::Fast } else { Pace::Gentle });
             }
         }
     }
@@ -191,10 +195,17 @@ impl Saver {
 
 /// A node that saves nothing still loads what is there, as Redis does. That brings old values back at each start.
 pub(super) fn warn_of_old_items(node: &Node) {
-    let file = Path::new(&node.settings.get(setting!("data-dir"))).join(FILE_NAME);
-    if !Saver::is_on(node) && file.exists() {
-        let file = file.display();
-        tracing::warn!(%file, "nothing is saved, but items of earlier times are loaded after each stop of all nodes: delete the file");
+    let directory = PathBuf::from(node.settings.get(setting!("data-dir")));
+    let log = segments(&directory).unwrap_or_default().into_iter().map(|segment| segment.path);
+    let files = [directory.join(FILE_NAME)].into_iter().filter(|file| file.exists()).chain(log);
+    let files: Vec<String> = files.map(|file| file.display().to_string()).collect();
+    let saves_at_stop = node.settings.get(setting!("shutdown-on-sigterm")).split(' ').any(|word| word == "save");
+    if !Saver::is_on(node) && !saves_at_stop && !files.is_empty() {
+        let files = files.join(" ");
+        tracing::warn!(
+            files,
+            "nothing is saved, but items of earlier times are loaded after each stop of all nodes: delete these files"
+        );
     }
 }
 
@@ -205,8 +216,16 @@ pub(super) fn apply(node: &Node) {
     }
 }
 
+/// Resolves when a copy of this node may not vote until it is saved.
+async fn until_awaited(node: &Node) {
+    match node.cluster.copies().journal() {
+        Some(log) => log.until_save_is_asked_for().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// Whether the log of changes needs the items to be saved: because some are not in it, or because it has grown long.
-fn log_is_due(node: &Node, figures: &SaveFigures) -> bool {
+fn log_is_due(node: &Node, figures: &SaveFigures, is_awaited: bool) -> bool {
     let Some(log) = node.cluster.copies().journal() else { return false };
     node.cluster.mind_the_disk();
     let percent = node.settings.number(setting!("auto-aof-rewrite-percentage"));
@@ -215,7 +234,7 @@ fn log_is_due(node: &Node, figures: &SaveFigures) -> bool {
     let is_long = percent > 0 && log.bytes() > least.max(saved_bytes.saturating_mul(percent) / 100);
     // While items keep coming from other nodes, not all time goes into saving.
     let rested_ms = clock::unix_ms().saturating_sub(figures.last_ms);
-    is_long || log.has_gaps() && rested_ms >= figures.last_seconds.unwrap_or(0) * 4000
+    is_long || log.has_gaps() && (is_awaited || rested_ms >= figures.last_seconds.unwrap_or(0) * 4000)
 }
 
 fn points(node: &Node) -> SavePoints {

@@ -52,6 +52,7 @@ pub fn find(
         partitions: settings.partitions,
         seed: HashSeed(settings.hash_seed),
         before: journal.as_ref().map_or(u64::MAX, |journal| journal.first()),
+        expects_log: is_member && journal.is_some(),
         is_alone,
         world,
         progress: Arc::clone(progress),
@@ -85,6 +86,8 @@ pub struct Recovery {
     pub seed: HashSeed,
     /// The first file of the log that belongs to this start of the node.
     pub before: u64,
+    /// Whether the node logs, and has run before.
+    pub expects_log: bool,
     /// Whether no other node has the same items.
     pub is_alone: bool,
     pub world: World,
@@ -132,13 +135,14 @@ impl Recovery {
         }
         let log = self.log()?;
         if log.is_empty() {
+            self.note_missing_log(file.as_mut());
             return Ok(file);
         }
         let mut replay = Replay::new(self.world, self.seed, self.partitions);
         let beyond = self.look(&log, file.as_ref(), &mut replay)?;
         if beyond.partitions.is_empty() {
             if let Some(file) = &mut file {
-                file.mark_logged(|_| beyond.is_whole);
+                file.mark_logged(beyond.is_whole, beyond.is_damaged);
             }
             return Ok(file);
         }
@@ -185,7 +189,7 @@ impl Recovery {
             told();
             return Ok(Some(self.take(replay, beyond.is_whole)));
         }
-        let is_written = self.write(replay, beyond.is_whole)?;
+        let is_written = self.write(replay, &beyond)?;
         if beyond.is_damaged || !is_written || has_gap && self.is_alone {
             log.iter().try_for_each(Segment::put_aside)?;
         } else {
@@ -193,6 +197,18 @@ impl Recovery {
         }
         told();
         SaveFile::open(&path)
+    }
+
+    /// A node that logs has a file of the log from its start on. Whether it logged before this start is not known.
+    fn note_missing_log(&self, file: Option<&mut SaveFile>) {
+        let has_all = file.as_ref().is_some_and(|file| file.sections().iter().all(|section| section.position.is_final));
+        if self.expects_log && !has_all {
+            file.into_iter().for_each(|file| file.mark_logged(false, true));
+            tracing::warn!(
+                directory = %self.data_dir.display(),
+                "there is no changes.log.N, and the node has not saved at its end: what was written after its last save is not on this disk"
+            );
+        }
     }
 
     /// Loads the file, on all cores.
@@ -257,7 +273,7 @@ impl Recovery {
     }
 
     /// Returns whether the file has all copies. One may lack keys that were on their way to it, which other nodes have.
-    fn write(&self, replay: Replay, is_whole: bool) -> Result<bool, SaveError> {
+    fn write(&self, replay: Replay, beyond: &Beyond) -> Result<bool, SaveError> {
         // Under a name of its own, since the node may be saving what it has got from others.
         let path = self.data_dir.join(RECOVERED);
         let mut writer = SaveWriter::create_with(&path, self.cluster, 0)?;
@@ -282,8 +298,8 @@ impl Recovery {
                 applied,
                 saved_ms: self.world.unix_ms(),
                 is_final: false,
-                is_logged: is_whole && is_complete,
-                has_gap: !is_complete,
+                is_logged: beyond.is_whole && is_complete,
+                has_gap: !is_complete || beyond.is_damaged,
             };
             write_view(&mut writer, partition.id(), position, &mut view, |_| {})?;
         }

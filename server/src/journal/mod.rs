@@ -7,6 +7,7 @@
 //! All copies of a node share one log, so that one sync serves them all. It is a row of files: each save of the items begins a new
 //! one, and removes those whose changes it has. What a record means is up to `raft`.
 
+mod gaps;
 mod noting;
 mod reserve;
 mod segment;

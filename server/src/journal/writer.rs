@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// Called when records are as safe as the [`SyncMode`] says.
 pub type Done = Box<dyn FnOnce() + Send>;
@@ -78,7 +79,8 @@ pub struct Journal {
     /// How many files are being synced. Writing to one may take as long.
     pub(super) syncing: AtomicUsize,
     /// For partitions whose items are not all in the log: how often that has happened, and how much of it has been mended.
-    gaps: Mutex<BTreeMap<PartitionId, (u64, u64)>>,
+    pub(super) gaps: Mutex<BTreeMap<PartitionId, (u64, u64)>>,
+    pub(super) save_is_awaited: Notify,
 }
 
 pub(super) struct Queue {
@@ -173,6 +175,7 @@ impl Journal {
             written: AtomicU64::new(0),
             syncing: AtomicUsize::new(0),
             gaps: Mutex::default(),
+            save_is_awaited: Notify::new(),
         };
         journal.keep_room(&mut journal.tail.lock());
         Ok(journal)
@@ -281,26 +284,6 @@ impl Journal {
     /// The same for whoever asks often.
     pub fn fullness(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_full)
-    }
-
-    /// Takes note that a partition has items that are not in the log: they have to be saved.
-    pub fn note_gap(&self, partition: PartitionId) {
-        self.gaps.lock().entry(partition).or_default().0 += 1;
-    }
-
-    /// How often that has happened to a partition.
-    pub fn gaps_of(&self, partition: PartitionId) -> u64 {
-        self.gaps.lock().get(&partition).map_or(0, |gaps| gaps.0)
-    }
-
-    /// Takes note that the items of a partition are saved, with all that was missing when there were so many gaps.
-    pub fn mend(&self, partition: PartitionId, gaps: u64) {
-        self.gaps.lock().entry(partition).or_default().1 = gaps;
-    }
-
-    /// Whether items have to be saved so that the log is of use for them.
-    pub fn has_gaps(&self) -> bool {
-        self.gaps.lock().values().any(|(all, mended)| all > mended)
     }
 
     fn run(&self) {

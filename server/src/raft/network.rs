@@ -102,6 +102,8 @@ pub(super) enum Kind {
     Items = 9,
     /// Ends a snapshot that was asked for.
     ItemsEnd = 10,
+    /// Asks whether the disk of the copy lacks its items.
+    Unsaved = 11,
 }
 
 impl Kind {
@@ -117,6 +119,7 @@ impl Kind {
             Self::Recency,
             Self::Items,
             Self::ItemsEnd,
+            Self::Unsaved,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)

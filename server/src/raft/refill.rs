@@ -98,6 +98,10 @@ impl Refill {
         self.change(|state| state.replaced = replaced);
     }
 
+    pub fn is_replaced(&self) -> bool {
+        self.state.lock().replaced
+    }
+
     /// If it is time to ask another copy, the index of the entry that its items have to contain, and how often others were asked
     /// before. `heard_ns` is the boot time at which the last part came of a snapshot that is arriving.
     pub fn ask(&self, now_ns: u64, heard_ns: Option<u64>) -> Option<(u64, usize)> {

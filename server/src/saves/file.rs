@@ -47,7 +47,8 @@ pub struct Position {
     /// Whether a log on disk has everything that the copy was told to change, up to its end.
     #[serde(default)]
     pub is_logged: bool,
-    /// Whether the copy had come further by items from another node, which were not saved yet. Its log was of no use from there on.
+    /// Whether the copy had come further by items from another node, which were not saved yet, or its log is damaged or missing.
+    /// Either way the disk lacks some of what the copy has acknowledged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_gap: bool,
 }
@@ -317,12 +318,12 @@ impl SaveFile {
         self.index.sections.iter_mut().for_each(|section| section.position = Position::default());
     }
 
-    /// Takes note of the copies that a log on disk shows to be complete.
-    pub fn mark_logged(&mut self, is_logged: impl Fn(PartitionId) -> bool) {
-        self.index
-            .sections
-            .iter_mut()
-            .for_each(|one| one.position.is_logged = is_logged(one.partition) && !one.position.has_gap);
+    /// Takes note of what the log on disk says of the copies: whether it is complete, and whether a part of it is known to be missing.
+    pub fn mark_logged(&mut self, is_whole: bool, has_gap: bool) {
+        for Section { position, .. } in &mut self.index.sections {
+            position.has_gap |= has_gap && !position.is_final;
+            position.is_logged = is_whole && !position.has_gap;
+        }
     }
 
     /// Whether it is a backup that another cluster began with.

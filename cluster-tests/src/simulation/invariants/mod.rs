@@ -98,11 +98,11 @@ fn holder_of(key: &str, state: &DirectoryState) -> PartitionId {
 }
 
 /// Whether the promises cover a key. They do not once a majority of its partition's copies was lost at once and for good; the
-/// directory records such losses.
+/// directory records such losses. With logs on disks, they always do.
 fn is_covered(key: &str, evidence: &Evidence<'_>) -> bool {
     let partitions = [partition_of(key, evidence.directory), holder_of(key, evidence.directory)];
     let keeps = |id: &PartitionId| evidence.directory.partition(*id).is_some_and(|record| record.losses == 0);
-    partitions.iter().all(keeps)
+    evidence.keeps_all || partitions.iter().all(keeps)
 }
 
 /// The commands of each key that the promises cover.

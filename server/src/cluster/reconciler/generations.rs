@@ -34,7 +34,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     homes: &Homes,
 ) -> Result<bool, DirectoryError> {
     let record = &state.partitions[usize::from(partition)];
-    let saved = homes.has_all(state, partition, record);
+    let saved = homes.has_all(&**node, state, partition, record);
     // `None`: it has to be found out first whether its items were saved.
     let Some(saved) = saved else { return Ok(false) };
     if let Some(away) = homes.missed(&**node, state, partition, record) {
@@ -73,8 +73,8 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     }
     let (generation, mut survivor) = (record.generation + 1, furthest(&standings));
     let last = standings.iter().map(|(_, standing)| standing.last).max().unwrap_or_default();
-    if homes.is_further(state, partition, record, last) {
-        // The living copies were still being filled. The node that filled them is back, and has everything on its disk.
+    if homes.is_further(&**node, state, partition, record, last) {
+        // The living copies lagged, or were still being filled. A node that has started again has more on its disk.
         survivor = None;
         abandoned.extend(standings.iter().map(|(copy, _)| *copy));
     }
@@ -105,7 +105,8 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
         tracing::info!(
             partition,
             generation,
-            "no copy is left, and their nodes have saved all of it: begun anew with that"
+            survivor,
+            "most copies are gone, and nothing of them is lost: begun anew"
         );
     } else {
         tracing::warn!(partition, generation, survivor, loss_possible, "a majority of the copies is dead: begun anew");

@@ -1,4 +1,5 @@
-//! Chooses who begins a partition that has no copy left: the node that has saved the latest of its items, if any has.
+//! Chooses who begins a partition that has no copy left: the node that has saved the latest of its items, if any has. Where changes are
+//! logged, such a node also goes before living copies that have less.
 //!
 //! An older state must not win over a newer one, so every node is asked that should hold a copy, unless it has been away for long. Where
 //! changes are logged, it is waited for beyond that if it may have writes that the disks of the others lack.
@@ -8,6 +9,7 @@ use super::super::orders::{Order, OrderKind, OrderReply};
 use super::{ReconcilerNode, current_copy, is_here};
 use crate::ids::{CopyId, NodeNo, PartitionId};
 use crate::level::Level;
+use crate::planted::{Bug, planted};
 use crate::saves::Position;
 use crate::topology::NodeState;
 use futures::future::{Either, join_all, select};
@@ -44,20 +46,30 @@ fn is_gone(state: &DirectoryState, record: &PartitionRecord) -> bool {
     !record.voters.is_empty() && record.voters.iter().all(|copy| state.is_dead(record, *copy))
 }
 
-/// Whether all that is left of a partition is on disks, or on nodes that have been away for long, and these disks are to have
-/// every answered write.
+/// Whether answered writes of a partition may be on disks alone, and these disks are to have every answered write: a majority of its
+/// copies is dead, or all that are not have been away for long.
 fn is_on_disks<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> bool {
-    let is_out = |copy: &CopyId| state.is_dead(record, *copy) || node.away().is_long(node, copy.node);
-    node.logs_changes()
-        && !record.voters.is_empty()
-        && state.has_lost_quorum(record, &record.voters)
-        && record.voters.iter().all(is_out)
+    let is_dead = |copy: &CopyId| state.is_dead(record, *copy);
+    let most_are_dead = |voters: &Vec<CopyId>| voters.iter().filter(|copy| is_dead(copy)).count() > voters.len() / 2;
+    let is_out = |copy: &CopyId| is_dead(copy) || node.away().is_long(node, copy.node);
+    let none_is_left = state.has_lost_quorum(record, &record.voters) && record.voters.iter().all(is_out);
+    let may_lack = most_are_dead(&record.voters) || record.planned.as_ref().is_some_and(most_are_dead);
+    node.logs_changes() && !record.voters.is_empty() && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
 }
 
-/// Whether a majority of the voters is among `copies`, and of those that are to become the voters.
-fn has_majority(copies: &BTreeSet<(PartitionId, NodeNo, u32)>, partition: u16, record: &PartitionRecord) -> bool {
-    let is_among = |copy: &&CopyId| copies.contains(&(PartitionId(partition), copy.node, record.generation));
-    let has_most = |voters: &Vec<CopyId>| voters.iter().filter(is_among).count() > voters.len() / 2;
+/// Whether a majority of the voters, and of those that are to become the voters, can say all that it has acknowledged: by its memory, or
+/// by its disk if that is among `disks`.
+fn has_majority<N: ReconcilerNode>(
+    node: &N,
+    state: &DirectoryState,
+    (partition, record): (u16, &PartitionRecord),
+    disks: &BTreeSet<(PartitionId, NodeNo, u32)>,
+) -> bool {
+    let has_all = |copy: &&CopyId| match state.is_dead(record, **copy) {
+        true => disks.contains(&(PartitionId(partition), copy.node, record.generation)),
+        false => is_here(node, copy.node),
+    };
+    let has_most = |voters: &Vec<CopyId>| voters.iter().filter(has_all).count() > voters.len() / 2;
     has_most(&record.voters) && record.planned.as_ref().is_none_or(has_most)
 }
 
@@ -110,26 +122,35 @@ impl Homes {
             }
             for (partition, position) in positions.into_iter().filter(is_earlier) {
                 let latest = homes.latest.entry(partition).or_insert((position, no));
-                *latest = (*latest).max((position, no));
+                if !planted(Bug::OlderDiskWins) {
+                    *latest = (*latest).max((position, no));
+                }
             }
         }
         Ok(homes)
     }
 
-    /// Whether a partition that has lost all copies was saved whole: because all its nodes were stopped in order, or because a majority
-    /// had logged all that it acknowledged. `None` if that cannot be said yet.
-    pub(super) fn has_all(&self, state: &DirectoryState, partition: u16, record: &PartitionRecord) -> Option<bool> {
-        if state.level < Level::SAVED_ITEMS || !is_gone(state, record) {
+    /// Whether a partition that has lost its majority has lost no answered write: because all its nodes were stopped in order, or because
+    /// a majority lives or had logged all that it acknowledged. `None` if that cannot be said yet.
+    pub(super) fn has_all<N: ReconcilerNode>(
+        &self,
+        node: &N,
+        state: &DirectoryState,
+        partition: u16,
+        record: &PartitionRecord,
+    ) -> Option<bool> {
+        if state.level < Level::SAVED_ITEMS || !(is_gone(state, record) || is_on_disks(node, state, record)) {
             return Some(false);
         }
         let key = |copy: CopyId| (PartitionId(partition), copy.node, record.generation);
         self.is_complete.then(|| {
-            record.copies().all(|copy| self.ends.contains(&key(copy))) || has_majority(&self.logs, partition, record)
+            record.copies().all(|copy| self.ends.contains(&key(copy)))
+                || has_majority(node, state, (partition, record), &self.logs)
         })
     }
 
     /// A node that is away, and whose disk may have answered writes of a partition that no other has. A copy that has just got its
-    /// items from another node votes before it has saved them, so a majority of the voters is not always a majority of the disks.
+    /// items from another node may vote before it has saved them, so a majority of the voters is not always a majority of the disks.
     pub(super) fn missed<N: ReconcilerNode>(
         &self,
         node: &N,
@@ -142,9 +163,10 @@ impl Homes {
         };
         let may_lack = state.level >= Level::SAVED_ITEMS
             && is_on_disks(node, state, record)
-            && !(self.is_complete && has_majority(&self.unbroken, partition, record));
-        let mut voters = record.voters.iter().map(|copy| copy.node);
-        voters.find(|no| may_lack && is_member(no) && !is_here(node, *no))
+            && !planted(Bug::LateDiskIsMissed)
+            && !(self.is_complete && has_majority(node, state, (partition, record), &self.unbroken));
+        let mut nodes = record.copies().map(|copy| copy.node);
+        nodes.find(|no| may_lack && is_member(no) && !is_here(node, *no))
     }
 
     /// Whether all nodes have answered that need to.
@@ -153,14 +175,16 @@ impl Homes {
     }
 
     /// Whether a node has saved more of a partition that has lost its voters than a copy has whose last entry is this one.
-    pub(super) fn is_further(
+    pub(super) fn is_further<N: ReconcilerNode>(
         &self,
+        node: &N,
         state: &DirectoryState,
         partition: u16,
         record: &PartitionRecord,
         last: (u64, u64, u64),
     ) -> bool {
-        let latest = self.latest.get(&PartitionId(partition)).filter(|_| is_gone(state, record));
+        let is_asked = is_gone(state, record) || is_on_disks(node, state, record);
+        let latest = self.latest.get(&PartitionId(partition)).filter(|_| is_asked);
         latest.is_some_and(|(position, _)| (position.generation, position.applied) > (record.generation, last))
     }
 

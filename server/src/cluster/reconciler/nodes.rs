@@ -1,7 +1,7 @@
 //! Nodes that join, leave, or replace each other.
 
-use super::super::directory::{DirectoryCommand, DirectoryError, DirectoryState, NodeRecord};
-use super::{ReconcilerNode, is_here};
+use super::super::directory::{DirectoryCommand, DirectoryError, DirectoryState, NodeRecord, PartitionRecord};
+use super::{ReconcilerNode, desired, is_here};
 use crate::level::Level;
 use crate::topology::NodeState;
 use std::sync::Arc;
@@ -47,7 +47,9 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
                     }
                     node.directory().balance(Some(no)).await?;
                 }
-                if !state.holds_copies(no) {
+                // After a crash of all nodes it has no copies either, but its disk may be the second one that has the items.
+                let is_complete = |one: &PartitionRecord| one.voters.len() >= desired(&**node, state, one).len();
+                if !state.holds_copies(no) && state.partitions.iter().all(is_complete) {
                     node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Left }).await?;
                     tracing::info!(node = no.0, "node is drained");
                 }

@@ -455,8 +455,9 @@ async fn a_copy_that_could_decide_nothing_is_waited_for_half_a_minute() {
 /// The same where changes are logged. The others had just got their items from the node that stays off.
 #[tokio::test]
 async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
-    let whole = Position { generation: 1, applied: (1, 1, 70), ..Position::default() };
-    let (broken, earlier) = (Position { has_gap: true, ..whole }, Position { generation: 0, ..whole });
+    let whole = Position { generation: 1, applied: (1, 1, 70), is_logged: true, ..Position::default() };
+    let (broken, earlier) =
+        (Position { has_gap: true, is_logged: false, ..whole }, Position { generation: 0, ..whole });
     for (second, waits) in [(Some(whole), false), (Some(broken), true), (Some(earlier), true), (None, true)] {
         let mut state = running(3, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
@@ -485,6 +486,37 @@ async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
         assert_eq!(generation().await, if waits { 1 } else { 2 }, "{second:?}");
         leader.directory.0.lock().nodes.get_mut(&NodeNo(3)).unwrap().state = NodeState::Down;
         assert_eq!(generation().await, 2, "it was removed; {second:?}");
+        assert_eq!(leader.state().partitions[0].losses, u32::from(waits), "{second:?}");
+    }
+}
+
+/// Two nodes of three have crashed. What they alone had acknowledged is on their disks.
+#[tokio::test]
+async fn a_disk_goes_before_a_living_copy_that_has_less() {
+    for (logs_changes, on_disk, survivors, losses) in
+        [(true, 70, &[][..], 0), (true, 60, &[copy(3, 1)], 0), (false, 70, &[copy(3, 1)], 1)]
+    {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: Level::NEWEST });
+        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        apply(register(1, 2));
+        apply(register(2, 2));
+        let mut leader = leader(state, []);
+        Arc::get_mut(&mut leader).unwrap().logs_changes = logs_changes;
+        leader.standings.lock().insert(NodeNo(3), Standing { last: (1, 1, 60), ..Standing::default() });
+        for (no, index) in [(1, 50), (2, on_disk)] {
+            let position = Position { generation: 1, applied: (1, 1, index), is_logged: true, ..Position::default() };
+            leader.saved.lock().insert(NodeNo(no), Some(vec![(PartitionId(0), position)]));
+        }
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        let record = leader.state().partitions[0].clone();
+        assert_eq!((record.generation, &record.voters[..], record.losses), (2, survivors, losses), "{on_disk}");
+        if survivors.is_empty() {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+            assert_eq!(leader.state().partitions[0].voters, [copy(2, 2)]);
+        }
     }
 }
 

@@ -121,7 +121,11 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
         // Do not wait for voters that stay: one of them may be unreachable, and a majority is enough.
         self.until_caught_up(&added, timeout).await?;
-        if self.reshapes.load(Ordering::Acquire) != turn {
+        let is_replaced = || self.reshapes.load(Ordering::Acquire) != turn;
+        if voters != *target {
+            self.until_on_disks((target, &added), timeout, is_replaced).await?;
+        }
+        if is_replaced() {
             return Err(MembershipError::Other("another change was ordered meanwhile".into()));
         }
         // A sole voter has its lease because no other copy can be elected. So the lease must end before that changes. It goes on while

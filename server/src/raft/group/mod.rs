@@ -8,6 +8,7 @@
 //! ```
 
 mod cut;
+mod disks;
 mod members;
 mod recency;
 mod refill;
@@ -476,6 +477,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 answer.put_vote(&response.map_err(|_| None)?.vote);
             }
             Kind::Recency => self.receive_accesses(body)?,
+            Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
             Kind::Items => self.give_items(from, body).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
