@@ -18,6 +18,41 @@ fn texts(client: &mut Client, command: &str) -> Vec<String> {
     client.words(command).unwrap().elements().iter().map(Value::text).collect()
 }
 
+/// After a full stop each partition is on one node, and only a few are copied at a time.
+#[test]
+fn all_keys_are_served_by_every_node_before_they_are_copied() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    let (keys, value) = (600, vec![b'x'; 20_000]);
+    let mut client = cluster[0].connect().unwrap();
+    for key in 0..keys {
+        assert_eq!(client.command(&[b"SET", format!("key:{key}").as_bytes(), &value]).unwrap().text(), "OK");
+    }
+    // The first copy would take minutes.
+    ok(&mut client, "CONFIG SET move-rate 1kb");
+    ok(&mut client, "SAVE");
+    (0..3).for_each(|node| cluster[node].kill());
+    (0..3).for_each(|node| cluster[node].start_again());
+    for node in 0..3 {
+        wait_until("all keys are served", LIMIT, || {
+            let reply = cluster[node].connect().and_then(|mut client| client.words("DBSIZE"));
+            if matches!(reply, Ok(Value::Integer(count)) if count == keys) { Ok(()) } else { Err(format!("{reply:?}")) }
+        });
+    }
+}
+
+#[test]
+fn signals_stop_a_node_as_its_settings_say() {
+    let flags = ["--save", "", "--shutdown-on-sigterm", "save", "now", "--shutdown-on-sigint", "nosave"];
+    let mut cluster = Cluster::start(1, &flags);
+    for (signal, value) in [(Signal::TERM, "saved"), (Signal::INT, "dropped")] {
+        ok(&mut cluster[0].connect().unwrap(), &format!("SET key {value}"));
+        cluster[0].signal(signal);
+        cluster[0].wait_exit(LIMIT);
+        start_all(&mut cluster, &[0]);
+        assert_eq!(cluster[0].connect().unwrap().words("GET key").unwrap().text(), "saved");
+    }
+}
+
 #[test]
 fn a_lone_node_keeps_everything_it_had() {
     let mut cluster = Cluster::start(1, FLAGS);

@@ -7,6 +7,7 @@ mod certificates;
 mod cli;
 mod descriptors;
 mod dev;
+mod ending;
 mod farewell;
 mod huge_pages;
 mod key_sizes;

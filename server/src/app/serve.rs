@@ -1,4 +1,4 @@
-//! `larder serve`: runs one node, from reading its settings to its stop.
+//! `larder serve`: runs one node, from reading its settings until it serves. `ending` sees to its stop.
 //!
 //! ```text
 //! main thread: settings, logs, sockets -> signals -> graceful stop
@@ -14,10 +14,10 @@ use super::saving::{self, Saver};
 use super::secret;
 use super::sending::Sending;
 use super::signals::StopSignals;
-use super::stop::{self, Stage, StopSwitch};
+use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, failed, farewell, huge_pages, key_sizes, misconfigured, overview, sampler, system, unlock,
+    Outcome, descriptors, ending, failed, huge_pages, key_sizes, misconfigured, overview, sampler, system, unlock,
 };
 use crate::clock;
 use crate::cluster::Waiting;
@@ -26,7 +26,7 @@ use crate::cluster::identity::DataDir;
 use crate::cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
 use crate::cluster::routes::Forward;
 use crate::commands::access;
-use crate::commands::port::{NodeFacts, NodePort, SaveOrder, ShutdownMode};
+use crate::commands::port::{NodeFacts, NodePort, SaveOrder};
 use crate::commands::pubsub::key_events;
 use crate::commands::scripting::sharing;
 use crate::commands::server::acl;
@@ -59,18 +59,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 /// Environment variable, set when the process restarts itself to join another cluster (CLUSTER MEET): a member's peer address.
-const REJOIN: &str = "LARDER_REJOIN";
+pub(super) const REJOIN: &str = "LARDER_REJOIN";
 /// Environment variable, set by `larder dev`: the node stops when its parent process ends.
 pub(super) const STOP_WITH_PARENT: &str = "LARDER_STOP_WITH_PARENT";
 /// How often a node looks whether a save has ended.
 const SAVING_PERIOD: Duration = Duration::from_millis(50);
-/// How long connections may take to finish their current batch.
-pub(super) const CONNECTIONS_GRACE: Duration = Duration::from_secs(5);
 /// Placement weight of a node without a memory limit: the same as with 1 GiB, so that all nodes without limits are equal.
 const WEIGHT_BYTES: u64 = 1 << 30;
 
 /// The settings of the ports that a node listens on.
-const PORTS: [SettingName; 4] =
+pub(super) const PORTS: [SettingName; 4] =
     [setting!("port"), setting!("cluster-port"), setting!("peer-port"), setting!("http-port")];
 
 /// Runs a node until it is stopped.
@@ -201,7 +199,7 @@ async fn serve(
         start_cluster(&settings, join, links, &advertised, data_dir, bound.peer, &cores, Arc::clone(&waiting.waiting));
     let started = tokio::select! {
         started = waiting.until(starting, &cores, &listeners) => started.map_err(failed)?,
-        () = signals.stop() => None,
+        _ = signals.stop(&settings) => None,
     };
     // The node was told to stop, and has nothing to hand over.
     let Some(cluster) = started else {
@@ -263,7 +261,7 @@ async fn serve(
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
     core.spawn(cluster.member().messages.serve(&port));
     cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher))));
-    let (rejoin, mut rejoined) = watch::channel(None);
+    let (rejoin, rejoined) = watch::channel(None);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
     if node.settings.get(setting!("keys")) == "together" {
         core.spawn(join_keys(Arc::clone(&node), Arc::clone(&dispatcher)));
@@ -278,89 +276,7 @@ async fn serve(
     core.spawn(unlock::watch(Arc::clone(&node)));
     tracing::info!(node = %cluster.no(), client = %node.advertised.client, "ready to accept connections");
     system::notify_ready("serving");
-
-    let mut stage = stop.subscribe();
-    let last = loop {
-        let mode = tokio::select! {
-            () = signals.stop() => ShutdownMode::default(),
-            mode = stop::asked(&mut stage) => mode,
-            other = other_cluster(&mut rejoined) => {
-                server.stop(CONNECTIONS_GRACE).await;
-                end_cluster(&cores, cluster).await;
-                return Err(failed(start_anew(&node, &other)));
-            }
-        };
-        stop.ask(mode);
-        system::notify_stopping();
-        tokio::select! {
-            () = signals.insistence() => return at_once(),
-            _ = prepare(&cores, &node, &stop, mode) => {}
-        }
-        if stop.mode().is_some_and(|latest| latest != mode) {
-            // SHUTDOWN was sent again with other options, which replace the first ones.
-            continue;
-        }
-        tokio::select! {
-            () = signals.insistence() => return at_once(),
-            may_end = may_end(&node, mode) => if !may_end {
-                stop.call_off();
-            }
-        }
-        if stop.close() {
-            break mode;
-        }
-        tracing::info!("the shutdown was called off");
-        stop.resume();
-    };
-    // It would take the closed connections for a reason to begin anew.
-    let _ = node.follow(None, b"");
-    tokio::select! {
-        () = signals.insistence() => return at_once(),
-        _ = server.stop(CONNECTIONS_GRACE) => {}
-    }
-    end_cluster(&cores, cluster).await;
-    if saves_at_end(&node, last) {
-        match Saver::finish(&node).await {
-            Err(error) if has_log(&node) => {
-                tracing::warn!(error, "the items are not saved: they are in the log of changes")
-            }
-            saved => saved.map_err(failed)?,
-        }
-    } else if let Some(log) = node.cluster.copies().journal().cloned() {
-        // What was logged is synced when the next file begins.
-        let _ = tokio::task::spawn_blocking(move || log.begin_file()).await;
-    }
-    tracing::info!("bye");
-    Ok(())
-}
-
-/// Whether the items can be saved. If not, a node that has them alone goes on, as Redis does.
-async fn may_end(node: &Node, mode: ShutdownMode) -> bool {
-    if mode.force || !saves_at_end(node, mode) || !node.cluster.is_alone() || has_log(node) {
-        return true;
-    }
-    // Items take less on the disk than in memory.
-    match Saver::can_save(node, node.memory().dataset / 2).await {
-        Ok(()) => true,
-        Err(error) => {
-            tracing::error!(%error, "the node goes on, since its items cannot be saved; SHUTDOWN NOSAVE ends it without them");
-            false
-        }
-    }
-}
-
-/// Whether the log of changes has what the next start needs beyond the items that were saved before.
-fn has_log(node: &Node) -> bool {
-    node.cluster.copies().journal().is_some_and(|log| !log.has_gaps())
-}
-
-/// Whether the node saves its items when it stops.
-fn saves_at_end(node: &Node, mode: ShutdownMode) -> bool {
-    mode.save.unwrap_or_else(|| Saver::is_on(node))
-}
-
-fn at_once() -> Outcome {
-    Err(failed("interrupted once more: stopping at once, without saving"))
+    ending::run(&node, &server, &cores, signals, rejoined).await
 }
 
 /// Joins the keys as soon as that is possible, unless an operator spreads them: what the setting `keys = "together"` asks for.
@@ -368,81 +284,6 @@ async fn join_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
     while !node.key_plan().stay_spread && dispatcher.arrange_keys(true).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-}
-
-async fn other_cluster(rejoined: &mut watch::Receiver<Option<HostPort>>) -> HostPort {
-    loop {
-        if let Some(other) = rejoined.borrow_and_update().clone() {
-            return other;
-        }
-        if rejoined.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-}
-
-/// Waits for the stop permit, hands leaderships over, and gives clients and load balancers time to notice. FORCE skips all of this;
-/// NOW skips the waits. Returns early when the stop is called off.
-async fn prepare(cores: &Cores, node: &Arc<Node>, stop: &StopSwitch, mode: ShutdownMode) {
-    let how = match (mode.force, mode.now) {
-        (true, _) => "at once, whatever becomes of partitions",
-        (false, true) => "without waiting for the others",
-        (false, false) => "once the others can do without this node",
-    };
-    tracing::info!(how, "stopping");
-    if mode.force {
-        return;
-    }
-    let live = node.settings.live();
-    // SHUTDOWN NOSAVE is what ends a script that cannot be killed. No leadership is handed over while that runs.
-    let busy = Duration::from_millis(node.settings.number(setting!("busy-reply-threshold")));
-    let ends_script = mode.save == Some(false) && node.clients.scripts.running.any_exceeds(busy);
-    let (grace, delay) =
-        if mode.now || ends_script { (0, 0) } else { (live.shutdown_grace_seconds(), live.shutdown_delay_seconds()) };
-    let delay = Duration::from_secs(delay);
-    let noticed = async {
-        if !mode.now {
-            tokio::join!(farewell::send_away(node, delay), tokio::time::sleep(delay));
-        }
-    };
-    let cluster = Arc::clone(&node.cluster);
-    let saves = saves_at_end(node, mode);
-    let mut preparing =
-        cores.handle(0).spawn(async move { cluster.prepare_stop(Duration::from_secs(grace), saves).await });
-    let mut stage = stop.subscribe();
-    let called_off = async move {
-        // A request with another mode ends the wait, too.
-        let _ = stage.wait_for(|stage| *stage != Stage::Asked(mode)).await;
-    };
-    tokio::select! {
-        _ = async { tokio::join!(&mut preparing, noticed) } => {}
-        _ = called_off => {
-            preparing.abort();
-            let _ = preparing.await;
-        }
-    }
-}
-
-async fn end_cluster(cores: &Cores, cluster: Arc<ClusterNode>) {
-    let _ = cores.handle(0).spawn(async move { cluster.stop().await }).await;
-}
-
-/// Replaces this process by a new start of the program, which joins the cluster at `other`. Returns only if that fails.
-fn start_anew(node: &Node, other: &HostPort) -> String {
-    use std::os::unix::process::CommandExt;
-    tracing::info!(%other, "starting anew to join another cluster");
-    let program = match std::env::current_exe() {
-        Ok(program) => program,
-        Err(error) => return format!("cannot start anew: {error}"),
-    };
-    let mut command = std::process::Command::new(program);
-    command.args(std::env::args_os().skip(1)).env(REJOIN, other.to_string());
-    // Keeps the ports that the system picked, and so the data directory that is named after one of them.
-    let settings = &node.settings;
-    for name in PORTS.into_iter().filter(|name| settings.was_picked(*name)) {
-        command.arg(format!("--{name}={}", settings.get(name)));
-    }
-    format!("cannot start anew: {}", command.exec())
 }
 
 fn facts(settings: &Settings, bound: &Bound) -> std::io::Result<NodeFacts> {

@@ -1,5 +1,8 @@
 //! The signals that stop a node.
 
+use crate::commands::port::ShutdownMode;
+use crate::config::Settings;
+use crate::setting;
 use std::io;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -21,13 +24,15 @@ impl StopSignals {
         Ok(Self { terminate, interrupt, begun: None })
     }
 
-    /// Waits until the node is told to stop.
-    pub async fn stop(&mut self) {
+    /// Waits until the node is told to stop. Returns how the settings want that done.
+    pub async fn stop(&mut self, settings: &Settings) -> ShutdownMode {
         self.begun = None;
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
+        let options = settings.get(tokio::select! {
+            _ = self.terminate.recv() => setting!("shutdown-on-sigterm"),
+            _ = self.interrupt.recv() => setting!("shutdown-on-sigint"),
+        });
+        let has = |option| options.split(' ').any(|word| word == option);
+        ShutdownMode { now: has("now"), force: has("force"), save: (has("save") || has("nosave")).then(|| has("save")) }
     }
 
     /// Waits until somebody who sees the node stopping sends SIGINT once more: it is to end at once, whatever it has not saved. Another

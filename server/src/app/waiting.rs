@@ -8,7 +8,7 @@ use super::addresses::{Advertised, Unreachable};
 use super::alive::ensure_not_serving;
 use super::asking::Access;
 use super::certificates::CertificateFiles;
-use super::serve::CONNECTIONS_GRACE;
+use super::ending::CONNECTIONS_GRACE;
 use super::stop::{self, StopSwitch};
 use super::system;
 use crate::cluster::Waiting;

@@ -540,6 +540,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
                     out.put_u16_le(id.0);
                     out.put_u32_le(term);
                 }
+                // An empty copy that waits for its turn must not make this node forget who has the partition alone.
+                Role::Follower(None) if term == 0 => {}
                 Role::Follower(leader) => {
                     self.routes.hear_leader(id, term, leader);
                 }

@@ -15,10 +15,10 @@ const ASK_MIN: Duration = Duration::from_secs(1);
 
 impl ClusterNode {
     /// Waits for permission to stop, then hands leaderships over, for at most `grace` in all. Logs what it waits for. `saves` says
-    /// that this node saves its items before it ends.
-    pub async fn prepare_stop(&self, grace: Duration, saves: bool) {
+    /// that this node saves its items before it ends. Returns whether all other nodes stop, too.
+    pub async fn prepare_stop(&self, grace: Duration, saves: bool) -> bool {
         if self.stopping.swap(true, Ordering::AcqRel) {
-            return;
+            return false;
         }
         // If the caller drops this future while it waits for permission, it may call again later.
         let mut waiting = Waiting(Some(&self.stopping));
@@ -32,7 +32,7 @@ impl ClusterNode {
                 .any(|node| node.no != self.no() && !matches!(node.state, NodeState::Down | NodeState::Left));
             let left = state.nodes.get(&self.no()).is_none_or(|node| node.state == NodeState::Left);
             if alone || left || self.addresses.removal_reason().is_some() {
-                return;
+                return false;
             }
             // A node that has just come back may be linked before the directory knows that its copies are lost.
             let is_here = |node: &NodeRecord| {
@@ -67,7 +67,7 @@ impl ClusterNode {
             if self.everybody_stops(saves).await {
                 tracing::info!("the whole cluster is being stopped: nobody is waited for");
                 waiting.0 = None;
-                return;
+                return true;
             }
             if Instant::now() >= deadline {
                 tracing::warn!("stopping without permission: the grace period is over");
@@ -94,6 +94,12 @@ impl ClusterNode {
                 let _ = self.directory.transfer_leadership(heir).await;
             }
         }
+        false
+    }
+
+    /// The node goes on after all.
+    pub fn call_off_stop(&self) {
+        self.stopping.store(false, Ordering::Release);
     }
 
     async fn until_everybody_stops(&self, saves: bool) {

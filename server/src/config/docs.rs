@@ -20,6 +20,8 @@ any node.
 The file may also be a `redis.conf`, as it is (`larder serve /etc/redis/redis.conf`). The log names its settings that have no
 effect here. A setting that would promise what Larder does not do, such as `replicaof 10.0.0.1 6379`, stops the start with the reason.
 
+The flag `--persist none|snapshot|log` is short for values of `save` and `appendonly`: see [keeping data](operations.md#keeping-data).
+
 Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG also accept Redis's other names, such as
 `hash-max-ziplist-entries`, `dir` (`data-dir`) and `shutdown-timeout` (`shutdown-grace`).
 
@@ -61,7 +63,7 @@ fn page() -> String {
          effect:\n\n",
     );
     let names: Vec<String> =
-        redis(|change| change != Change::Fact).filter(has_no_effect).map(|one| format!("`{}`", one.name)).collect();
+        SETTINGS.iter().filter(|one| one.has_no_effect()).map(|one| format!("`{}`", one.name)).collect();
     let _ = writeln!(page, "{}.", names.join(", "));
     page.push_str("\nThese have one value, because another one would promise something that Larder does not do:\n\n");
     page.push_str("| Setting | Value | Reason |\n|-|-|-|\n");
@@ -70,11 +72,6 @@ fn page() -> String {
     }
     page.push_str(ENVIRONMENT);
     page
-}
-
-/// REPLICAOF uses some, which the pages on operations describe.
-fn has_no_effect(setting: &&Setting) -> bool {
-    setting.doc.contains("no effect")
 }
 
 fn escape(text: &str) -> String {
@@ -100,6 +97,7 @@ fn values(setting: &Setting) -> String {
         },
         Kind::YesNo => "`yes`, `no`".into(),
         Kind::OneOf(words) => words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", "),
+        Kind::StopOptions => "`default`, or some of `save`, `nosave`, `now`, `force`".into(),
         Kind::Text => "text".into(),
         Kind::Words => "list".into(),
         Kind::Port => "port; 0: any".into(),

@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches};
 use std::ffi::{OsStr, OsString};
 
 /// A flag that stands for `save` and `appendonly`.
-const PERSIST: &str = "persist";
+pub(super) const PERSIST: &str = "persist";
 
 /// One flag for each setting. Those of Redis that mean nothing here are not in the help text.
 pub fn serve_flags() -> impl Iterator<Item = Arg> {
@@ -55,7 +55,8 @@ pub fn with_joined_values(line: impl IntoIterator<Item = OsString>) -> Vec<OsStr
     joined
 }
 
-/// The settings that were given as flags.
+/// The settings that were given as flags. `--persist snapshot` is among them unless `--save` is: it needs some times, but leaves the file
+/// its own.
 ///
 /// # Errors
 /// If `--persist` says something else than another flag.
@@ -75,6 +76,7 @@ pub fn explicit(matches: &ArgMatches) -> Result<Vec<(String, String)>, String> {
     let is_off = |value: &str| matches!(value.trim().to_ascii_lowercase().as_str(), "" | "\"\"" | "no");
     for (name, value) in meant {
         match given.iter().find(|(other, _)| other == name) {
+            None if *value == points => given.push((PERSIST.to_owned(), mode.clone())),
             None => given.push(((*name).to_owned(), (*value).to_owned())),
             Some((_, other)) if is_off(other) == is_off(value) => {}
             Some((_, other)) => {
@@ -99,7 +101,7 @@ mod tests {
         };
         for (flags, expected) in [
             (&["--persist", "none"][..], Ok("save=, appendonly=no")),
-            (&["--persist", "snapshot"], Ok("save=3600 1 300 100 60 10000, appendonly=no")),
+            (&["--persist", "snapshot"], Ok("persist=snapshot, appendonly=no")),
             (&["--persist", "snapshot", "--save", "5 1"], Ok("save=5 1, appendonly=no")),
             (&["--persist", "log", "--save", ""], Ok("save=, appendonly=yes")),
             (

@@ -5,7 +5,7 @@
 //! Where it would promise something that Larder does not have, it may only be "set" to the value that it has anyway; any other
 //! value is refused with the reason.
 
-use super::setting::{Change, Kind, Setting, also, line, row, secret};
+use super::setting::{Change, Kind, NO_EFFECT, Setting, also, line, row, secret};
 use Kind::{Bytes, Capped, Integer, OneOf, Text, YesNo};
 
 const INT: i64 = i32::MAX as i64;
@@ -15,12 +15,12 @@ const PORT: Kind = Integer(0, 65_535);
 
 /// Accepts any value that Redis accepts, and has no effect.
 const fn ignored(name: &'static str, kind: Kind, default: &'static str) -> Setting {
-    row(name, kind, default, Change::Runtime, "Of Redis; has no effect")
+    row(name, kind, default, Change::Runtime, NO_EFFECT)
 }
 
 /// The same for a setting that Redis accepts only at start.
 const fn ignored_at_start(name: &'static str, kind: Kind, default: &'static str) -> Setting {
-    row(name, kind, default, Change::Start, "Of Redis; has no effect")
+    row(name, kind, default, Change::Start, NO_EFFECT)
 }
 
 /// Always has this value, because of `why`.
@@ -31,13 +31,13 @@ const fn fact(name: &'static str, kind: Kind, default: &'static str, why: &'stat
 const NO_TLS: &str = "TLS needs none of this: see tls-cert-file, tls-key-file and tls-ca-cert-file";
 const ADVERTISED: &str = "advertise-client and advertise-cluster, given at start, say where others reach the node";
 const TAKES_OVER: &str = "another copy of a partition always takes over, within seconds";
-const NO_PRIMARY: &str = "nodes follow no primary: each partition is copied to several nodes of the cluster";
+const NO_PRIMARY: &str = "nodes copy each other's data once they have joined a cluster (join). To take over the data of a running \
+                          server, send the command REPLICAOF, or use larder import --follow";
 const STANDARD_ERROR: &str = "logs go to standard error";
 const FOREGROUND: &str = "the program stays in the foreground; systemd learns of its start without this";
 const NO_SOCKET: &str = "clients come by TCP only";
 const LOCKED: &str = "there is no such command";
 const ANY_CORE: &str = "threads run where the system puts them";
-const STOPS: &str = "a node that stops hands over what it leads, and saves its items if the setting save has any point";
 
 /// All of them, by subject.
 pub(super) const SETTINGS: &[Setting] = &[
@@ -134,7 +134,12 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored("repl-timeout", Integer(1, INT), "60"),
     ignored("propagation-error-behavior", OneOf(&["ignore", "panic", "panic-on-replicas"]), "ignore"),
     // Redis Cluster.
-    fact("cluster-enabled", YesNo, "no", "it is yes on the cluster port, and no on the client port"),
+    fact(
+        "cluster-enabled",
+        YesNo,
+        "no",
+        "leave it out: nodes form a cluster by the setting join, and clients that know Redis Cluster use the cluster port",
+    ),
     ignored_at_start("cluster-config-file", Text, "nodes.conf"),
     fact("cluster-node-timeout", Integer(0, LONG), "15000", TAKES_OVER),
     also("cluster-slave-no-failover", fact("cluster-replica-no-failover", YesNo, "no", TAKES_OVER)),
@@ -240,8 +245,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     line(ignored("proc-title-template", Text, "{title} {listen-addr} {server-mode}")),
     fact("oom-score-adj", OneOf(&["no", "yes", "relative", "absolute"]), "no", "the system's own score stays"),
     line(fact("oom-score-adj-values", Text, "0 200 800", "the system's own score stays")),
-    fact("shutdown-on-sigint", OneOf(&["default", "save", "nosave", "now", "force"]), "default", STOPS),
-    fact("shutdown-on-sigterm", OneOf(&["default", "save", "nosave", "now", "force"]), "default", STOPS),
 ];
 
 const REPLICAS: &str = "a write is acknowledged once a majority of its copies has it; replicas, given at start, says how \

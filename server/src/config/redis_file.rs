@@ -27,6 +27,8 @@ const HARMLESS: &[&str] = &[
     "cluster-require-full-coverage",
     "cluster-slot-stats-enabled",
     "daemonize",
+    "enable-debug-command",
+    "enable-module-command",
     "enable-protected-configs",
     "latency-tracking",
     "latency-tracking-info-percentiles",
@@ -39,8 +41,6 @@ const HARMLESS: &[&str] = &[
     "pidfile",
     "repl-mptcp",
     "server_cpulist",
-    "shutdown-on-sigint",
-    "shutdown-on-sigterm",
     "slowlog-entry-max-argc",
     "slowlog-entry-max-string-len",
     "supervised",
@@ -186,11 +186,13 @@ impl Directives {
     }
 }
 
-/// Whether a setting is left out, whatever its value is. It is listed if that is not the default.
+/// Whether a setting is left out, whatever its value is. It is listed if that is not the default, and so is one whose value is only kept.
 pub(super) fn means_nothing(setting: &Setting, text: &str, left_out: &mut Vec<String>) -> bool {
     let is_harmless = HARMLESS.contains(&setting.name);
     let is_same = value::parse(setting, text).is_ok_and(|value| value == setting.default);
-    left_out.extend((is_harmless && !is_same).then(|| setting.name.to_owned()));
+    if (is_harmless || setting.has_no_effect()) && !is_same && !left_out.iter().any(|name| name == setting.name) {
+        left_out.push(setting.name.to_owned());
+    }
     is_harmless
 }
 
@@ -344,7 +346,7 @@ mod tests {
         assert_eq!((get(setting!("port")), get(setting!("maxmemory"))), ("7001".into(), (2u64 << 30).to_string()));
         assert_eq!((get(setting!("requirepass")), get(setting!("save"))), ("a \"b\" A".into(), "900 1 300 10".into()));
         assert_eq!((get(setting!("bind")), get(setting!("appendonly"))), ("127.0.0.1 -::1".into(), "yes".into()));
-        assert_eq!(settings.left_out(), ["daemonize"]);
+        assert_eq!(settings.left_out(), ["daemonize", "proc-title-template", "hz"]);
         assert_eq!(load("save 60 1\nsave \"\"\nsave 5 5\n").unwrap().get(setting!("save")), "5 5");
         // As Debian starts it.
         let flags = [("supervised", "systemd"), ("daemonize", "no")].map(|(name, text)| (name.into(), text.into()));
@@ -368,7 +370,9 @@ mod tests {
     #[test]
     fn what_would_break_a_promise_is_named() {
         for (line, reason) in [
-            ("replicaof 10.0.0.1 6379", "replicaof: only '' is possible"),
+            ("replicaof 10.0.0.1 6379", "send the command REPLICAOF"),
+            ("cluster-enabled yes", "cluster-enabled: only 'no' is possible: leave it out"),
+            ("shutdown-on-sigterm save nosave", "SAVE and NOSAVE can't be used simultaneously"),
             ("maxmemroy 1gb", "unknown setting 'maxmemroy'"),
             ("loadmodule x.so", "redis.conf, line 2: modules cannot be loaded"),
             ("user a on", "line 2: users belong in a file of their own"),
@@ -411,6 +415,17 @@ mod tests {
         let flags = [("cluster-enabled".to_owned(), "no".to_owned())];
         assert_eq!(Settings::load(Some(&path), &flags).unwrap().get(setting!("save")), "5 5");
         Settings::load(Some(&path), &[]).unwrap_err();
+    }
+
+    #[test]
+    fn a_mode_of_keeping_data_leaves_the_file_its_times() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("redis.conf");
+        for (text, points) in [("save 900 1\n", "900 1"), ("save \"\"\n", "3600 1 300 100 60 10000")] {
+            std::fs::write(&path, text).unwrap();
+            let flags = [("persist".to_owned(), "snapshot".to_owned())];
+            assert_eq!(Settings::load(Some(&path), &flags).unwrap().get(setting!("save")), points);
+        }
     }
 
     /// Who has written for Redis does not expect a full server to delete anything unless told so.

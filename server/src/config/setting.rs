@@ -17,6 +17,8 @@ pub enum Kind {
     YesNo,
     /// One of these words.
     OneOf(&'static [&'static str]),
+    /// Options of SHUTDOWN, or `default`.
+    StopOptions,
     /// Any text.
     Text,
     /// Words: separated by spaces in CONFIG, an array in the file, a flag that may be repeated.
@@ -53,6 +55,9 @@ pub enum Change {
     /// Never: it tells clients a fixed property of Larder, and `doc` gives the reason.
     Fact,
 }
+
+/// What is said of a setting whose value is only kept.
+pub(super) const NO_EFFECT: &str = "Of Redis; has no effect";
 
 /// Checks a value; the error is the reason why it is refused.
 type Check = fn(&Live, &str) -> Result<(), String>;
@@ -99,6 +104,11 @@ impl Setting {
     /// Whether Redis takes several values for it, without quotes around them.
     pub fn takes_several(&self) -> bool {
         self.is_list() || self.is_line
+    }
+
+    /// Whether it is one of Redis's settings whose value is only kept.
+    pub fn has_no_effect(&self) -> bool {
+        self.doc == NO_EFFECT
     }
 
     /// Whether its value is a list of words.

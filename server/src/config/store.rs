@@ -1,10 +1,11 @@
 //! The current values of the settings.
 
 use super::file::{self, ConfigFileError};
+use super::flags::PERSIST;
 use super::key_events::Classes;
 use super::live::Live;
 use super::redis_file::{Directive, means_nothing};
-use super::setting::{Change, Setting};
+use super::setting::Change;
 use super::table::{POLICIES, SETTINGS, SettingName, find};
 use super::value;
 use crate::setting;
@@ -73,8 +74,14 @@ impl Settings {
             }
         }
         for (name, text) in flags {
-            let is_fact = |setting: &Setting| setting.change == Change::Fact;
-            if find(name).is_some_and(|(_, one)| is_fact(one) && means_nothing(one, text, &mut settings.left_out)) {
+            let (name, text) = match find("save") {
+                Some((_, save)) if name == PERSIST && settings.text(setting!("save")).is_none() => {
+                    (save.name, save.default)
+                }
+                _ if name == PERSIST => continue,
+                _ => (name.as_str(), text.as_str()),
+            };
+            if find(name).is_some_and(|(_, setting)| means_nothing(setting, text, &mut settings.left_out)) {
                 continue;
             }
             settings.put(name, text).map_err(|error| ConfigFileError::Value { place: None, error })?;
@@ -416,7 +423,7 @@ mod tests {
         assert_eq!(settings.get(setting!("hz")), "500", "as in Redis");
         for (name, value, reason) in [
             ("save", "60", "Invalid save parameters"),
-            ("replicaof", "10.0.0.1 6379", "nodes follow no primary"),
+            ("replicaof", "10.0.0.1 6379", "send the command REPLICAOF"),
             ("cluster-announce-ip", "10.0.0.1", "advertise-client"),
         ] {
             let error = settings.set(&pairs(&[("hz", "10"), (name, value)])).unwrap_err().to_string();

@@ -20,6 +20,7 @@ pub(super) fn parse(setting: &Setting, text: &str) -> Result<String, String> {
             Some(word) => Ok(word.to_string()),
             None => Err(format!("argument(s) must be one of the following: {}", words.join(", "))),
         },
+        Kind::StopOptions => stop_options(text),
         Kind::Bytes(min, max) => {
             let bytes = parse_bytes(text).ok_or("argument must be a memory value")?;
             if !(min..=max).contains(&bytes) {
@@ -67,6 +68,20 @@ pub(super) fn parse(setting: &Setting, text: &str) -> Result<String, String> {
         },
         Kind::OutputLimits => output_limits(text).map(|limits| format_output_limits(&limits)),
     }
+}
+
+fn stop_options(text: &str) -> Result<String, String> {
+    const WORDS: [&str; 5] = ["default", "save", "nosave", "now", "force"];
+    let text = text.to_ascii_lowercase();
+    let given: Vec<&str> = text.split_whitespace().collect();
+    if given.is_empty() || given.iter().any(|word| !WORDS.contains(word)) {
+        return Err(format!("argument(s) must be one of the following: {}", WORDS.join(", ")));
+    }
+    if given.contains(&"save") && given.contains(&"nosave") {
+        return Err("shutdown options SAVE and NOSAVE can't be used simultaneously".into());
+    }
+    let options: Vec<&str> = WORDS[1..].iter().copied().filter(|word| given.contains(word)).collect();
+    Ok(if options.is_empty() { WORDS[0].into() } else { options.join(" ") })
 }
 
 fn integer(text: &str, min: i64, max: i64) -> Result<String, String> {

@@ -1,7 +1,7 @@
 //! The cluster, its copies and its stops.
 
 use crate::config::setting::Change::{Runtime, Shared, Start};
-use crate::config::setting::{Kind, Setting, also, setting};
+use crate::config::setting::{Kind, Setting, also, line, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
     setting("join", Kind::Words, "", Start, "HOST:PEERPORT", "A node of the cluster to join; may be repeated"),
@@ -74,6 +74,22 @@ pub(super) const SETTINGS: &[Setting] = &[
             "How long a stop waits for leaderships to be handed over",
         ),
     ),
+    line(setting(
+        "shutdown-on-sigterm",
+        Kind::StopOptions,
+        "default",
+        Runtime,
+        "OPTIONS",
+        "SIGTERM stops the node as SHUTDOWN does with these options",
+    )),
+    line(setting(
+        "shutdown-on-sigint",
+        Kind::StopOptions,
+        "default",
+        Runtime,
+        "OPTIONS",
+        "The same for SIGINT (Ctrl-C)",
+    )),
     setting(
         "shutdown-delay",
         Kind::Integer(0, 86_400),

@@ -1,0 +1,191 @@
+//! The end of a node: it waits until it is told to stop, hands over what it leads, closes its connections and saves its items.
+
+use super::node::Node;
+use super::saving::Saver;
+use super::serve::{PORTS, REJOIN};
+use super::signals::StopSignals;
+use super::stop::{self, Stage};
+use super::{Outcome, failed, farewell, system};
+use crate::commands::port::{NodePort, ShutdownMode};
+use crate::net::{Cores, Server};
+use crate::setting;
+use crate::topology::HostPort;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How long connections may take to finish their current batch.
+pub(super) const CONNECTIONS_GRACE: Duration = Duration::from_secs(5);
+/// The same if all nodes stop. What waits for another node then waits in vain, and keeps this one from saving.
+const CONNECTIONS_GRACE_OF_ALL: Duration = Duration::from_millis(500);
+
+/// Returns when the process is to end. `rejoined` names a member of another cluster if the node is to start anew and join that.
+pub(super) async fn run(
+    node: &Arc<Node>,
+    server: &Server,
+    cores: &Cores,
+    mut signals: StopSignals,
+    mut rejoined: watch::Receiver<Option<HostPort>>,
+) -> Outcome {
+    let stop = &node.stop;
+    let mut stage = stop.subscribe();
+    let (last, all_stop) = loop {
+        let mode = tokio::select! {
+            mode = signals.stop(&node.settings) => mode,
+            mode = stop::asked(&mut stage) => mode,
+            other = other_cluster(&mut rejoined) => {
+                server.stop(CONNECTIONS_GRACE).await;
+                end_cluster(cores, node).await;
+                return Err(failed(start_anew(node, &other)));
+            }
+        };
+        stop.ask(mode);
+        system::notify_stopping();
+        let all_stop = tokio::select! {
+            () = signals.insistence() => return at_once(),
+            all_stop = prepare(cores, node, mode) => all_stop,
+        };
+        if stop.mode().is_some_and(|latest| latest != mode) {
+            // SHUTDOWN was sent again with other options, which replace the first ones.
+            continue;
+        }
+        tokio::select! {
+            () = signals.insistence() => return at_once(),
+            may_end = may_end(node, mode, all_stop) => if !may_end {
+                node.cluster.call_off_stop();
+                stop.call_off();
+            }
+        }
+        if stop.close() {
+            break (mode, all_stop);
+        }
+        tracing::info!("the shutdown was called off");
+        stop.resume();
+    };
+    // It would take the closed connections for a reason to begin anew.
+    let _ = node.follow(None, b"");
+    tokio::select! {
+        () = signals.insistence() => return at_once(),
+        _ = server.stop(if all_stop { CONNECTIONS_GRACE_OF_ALL } else { CONNECTIONS_GRACE }) => {}
+    }
+    end_cluster(cores, node).await;
+    if saves_at_end(node, last) {
+        match Saver::finish(node).await {
+            Err(error) if has_log(node) => {
+                tracing::warn!(error, "the items are not saved: they are in the log of changes")
+            }
+            saved => saved.map_err(failed)?,
+        }
+    } else if let Some(log) = node.cluster.copies().journal().cloned() {
+        // What was logged is synced when the next file begins.
+        let _ = tokio::task::spawn_blocking(move || log.begin_file()).await;
+    }
+    tracing::info!("bye");
+    Ok(())
+}
+
+/// Whether the items can be saved. If not, the node goes on, as Redis does, unless others do that.
+async fn may_end(node: &Node, mode: ShutdownMode, all_stop: bool) -> bool {
+    if mode.force || !saves_at_end(node, mode) || !(all_stop || node.cluster.is_alone()) || has_log(node) {
+        return true;
+    }
+    // Items take less on the disk than in memory.
+    match Saver::can_save(node, node.memory().dataset / 2).await {
+        Ok(()) => true,
+        Err(error) => {
+            tracing::error!(%error, "the node goes on, since its items cannot be saved; SHUTDOWN NOSAVE ends it without them");
+            false
+        }
+    }
+}
+
+/// Whether the log of changes has what the next start needs beyond the items that were saved before.
+fn has_log(node: &Node) -> bool {
+    node.cluster.copies().journal().is_some_and(|log| !log.has_gaps())
+}
+
+/// Whether the node saves its items when it stops.
+fn saves_at_end(node: &Node, mode: ShutdownMode) -> bool {
+    mode.save.unwrap_or_else(|| Saver::is_on(node))
+}
+
+fn at_once() -> Outcome {
+    Err(failed("interrupted once more: stopping at once, without saving"))
+}
+
+async fn other_cluster(rejoined: &mut watch::Receiver<Option<HostPort>>) -> HostPort {
+    loop {
+        if let Some(other) = rejoined.borrow_and_update().clone() {
+            return other;
+        }
+        if rejoined.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Waits for the stop permit, hands leaderships over, and gives clients and load balancers time to notice. FORCE skips all of this;
+/// NOW skips the waits. Returns whether all other nodes stop, too; early when the stop is called off.
+async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> bool {
+    let how = match (mode.force, mode.now) {
+        (true, _) => "at once, whatever becomes of partitions",
+        (false, true) => "without waiting for the others",
+        (false, false) => "once the others can do without this node",
+    };
+    tracing::info!(how, "stopping");
+    if mode.force {
+        return false;
+    }
+    let live = node.settings.live();
+    // SHUTDOWN NOSAVE is what ends a script that cannot be killed. No leadership is handed over while that runs.
+    let busy = Duration::from_millis(node.settings.number(setting!("busy-reply-threshold")));
+    let ends_script = mode.save == Some(false) && node.clients.scripts.running.any_exceeds(busy);
+    let (grace, delay) =
+        if mode.now || ends_script { (0, 0) } else { (live.shutdown_grace_seconds(), live.shutdown_delay_seconds()) };
+    let delay = Duration::from_secs(delay);
+    let noticed = async {
+        if !mode.now {
+            tokio::join!(farewell::send_away(node, delay), tokio::time::sleep(delay));
+        }
+    };
+    let cluster = Arc::clone(&node.cluster);
+    let saves = saves_at_end(node, mode);
+    let mut preparing =
+        cores.handle(0).spawn(async move { cluster.prepare_stop(Duration::from_secs(grace), saves).await });
+    let mut stage = node.stop.subscribe();
+    let called_off = async move {
+        // A request with another mode ends the wait, too.
+        let _ = stage.wait_for(|stage| *stage != Stage::Asked(mode)).await;
+    };
+    tokio::select! {
+        (all_stop, ()) = async { tokio::join!(&mut preparing, noticed) } => all_stop.unwrap_or(false),
+        _ = called_off => {
+            preparing.abort();
+            let _ = preparing.await;
+            false
+        }
+    }
+}
+
+async fn end_cluster(cores: &Cores, node: &Node) {
+    let cluster = Arc::clone(&node.cluster);
+    let _ = cores.handle(0).spawn(async move { cluster.stop().await }).await;
+}
+
+/// Replaces this process by a new start of the program, which joins the cluster at `other`. Returns only if that fails.
+fn start_anew(node: &Node, other: &HostPort) -> String {
+    use std::os::unix::process::CommandExt;
+    tracing::info!(%other, "starting anew to join another cluster");
+    let program = match std::env::current_exe() {
+        Ok(program) => program,
+        Err(error) => return format!("cannot start anew: {error}"),
+    };
+    let mut command = std::process::Command::new(program);
+    command.args(std::env::args_os().skip(1)).env(REJOIN, other.to_string());
+    // Keeps the ports that the system picked, and so the data directory that is named after one of them.
+    let settings = &node.settings;
+    for name in PORTS.into_iter().filter(|name| settings.was_picked(*name)) {
+        command.arg(format!("--{name}={}", settings.get(name)));
+    }
+    format!("cannot start anew: {}", command.exec())
+}
