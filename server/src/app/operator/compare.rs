@@ -1,7 +1,9 @@
-//! Compares what two servers hold: how many keys, and the values of some.
+//! Compares what a node holds with where it came from: how many keys, and the values of some.
 
-use super::super::takeover::Server;
+use super::super::takeover::{Sample, Sampled, Server};
 use super::super::{Failure, failed};
+use crate::clock;
+use crate::commands::generic::is_same_value;
 use larder_client::{Connection, Value};
 use std::collections::BTreeSet;
 
@@ -11,6 +13,8 @@ const SAMPLE: usize = 500;
 const ELEMENTS_MAX: i64 = 1000;
 /// Between two questions for the time that a key has left, some passes.
 const DEADLINE_MS: i64 = 5000;
+/// A value differs if it does so many times in a row.
+const LOOKS: usize = 4;
 /// So many keys that differ are named.
 const NAMED_MAX: usize = 10;
 
@@ -30,7 +34,8 @@ pub(super) struct Count {
     number: u64,
     pub here: u64,
     there: u64,
-    expiring: u64,
+    /// How many of them have no deadline, here and there.
+    lasting: (u64, u64),
 }
 
 /// What was found.
@@ -43,7 +48,33 @@ pub(super) struct Compared {
     pub different: Vec<String>,
 }
 
+impl Count {
+    fn words(&self) -> String {
+        let Self { number, here, there, lasting } = self;
+        let words = format!("database {number} has {there} keys there and {here} here");
+        if (*here, *there) == *lasting {
+            words
+        } else {
+            format!("{words}; without a deadline {} and {}", lasting.1, lasting.0)
+        }
+    }
+}
+
 impl Compared {
+    fn note(&mut self, database: u64, key: &[u8], is_same: bool) {
+        self.values += 1;
+        if !is_same {
+            let place = if database == 0 { String::new() } else { format!(" in database {database}") };
+            self.different.push(format!("{}{place}", key.escape_ascii()));
+        }
+    }
+
+    /// Differences that are no fault if keys have just expired.
+    pub fn doubts(&self) -> impl Iterator<Item = String> {
+        let counts = self.counts.iter().filter(|one| one.lasting.0 == one.lasting.1 && one.here != one.there);
+        counts.map(|one| format!("{}. Servers count keys that have expired until they remove them", one.words()))
+    }
+
     /// The values that differ, in words.
     pub fn differences(&self) -> Option<String> {
         let named = self.different.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
@@ -52,11 +83,8 @@ impl Compared {
 
     /// What is wrong, in words.
     pub fn reasons(&self) -> Vec<String> {
-        let is_wrong = |one: &&Count| one.here.abs_diff(one.there) > one.expiring;
-        let counts = self.counts.iter().filter(is_wrong);
-        let mut reasons: Vec<String> = counts
-            .map(|one| format!("database {} has {} keys there and {} here", one.number, one.there, one.here))
-            .collect();
+        let counts = self.counts.iter().filter(|one| one.lasting.0 != one.lasting.1);
+        let mut reasons: Vec<String> = counts.map(Count::words).collect();
         reasons.extend(self.differences());
         if !reasons.is_empty() {
             reasons.push("was anything written meanwhile, on either side, or evicted here?".into());
@@ -99,18 +127,39 @@ pub(super) async fn run(source: &Server, target: &Server, only: Option<u64>) -> 
     for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {
         let find = |all: &[Database]| all.iter().find(|one| one.number == number).copied().unwrap_or_default();
         let (their, our) = (find(&theirs), find(&ours));
-        let expiring = their.expiring.max(our.expiring);
-        compared.counts.push(Count { number, here: our.keys, there: their.keys, expiring });
+        let lasting = (our.keys.saturating_sub(our.expiring), their.keys.saturating_sub(their.expiring));
+        compared.counts.push(Count { number, here: our.keys, there: their.keys, lasting });
         let select: [&[u8]; 2] = [b"SELECT", &number.to_string().into_bytes()];
         there.call(&select).await.map_err(failed)?;
         here.call(&select).await.map_err(failed)?;
         for key in sample(&mut there).await? {
-            let (before, found) = (value(&mut there, &key).await?, value(&mut here, &key).await?);
-            if before == found {
-                compared.values += usize::from(found.is_some());
-            } else if value(&mut there, &key).await? == before {
-                // It has not expired, or changed, between the two.
-                compared.different.push(key.escape_ascii().to_string());
+            let mut is_same = false;
+            // It may expire between two looks, or some of its fields.
+            for _ in 0..LOOKS {
+                is_same = is_same || value(&mut there, &key).await? == value(&mut here, &key).await?;
+            }
+            compared.note(number, &key, is_same);
+        }
+    }
+    Ok(compared)
+}
+
+/// Compares a node with some items of the file that it has got.
+pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Compared> {
+    let mut here = target.connect_plainly().await.map_err(unreachable)?;
+    let mut compared = Compared::default();
+    for (number, items) in sample.into_databases() {
+        here.call(&[b"SELECT", number.to_string().as_bytes()]).await.map_err(failed)?;
+        for Sampled { key, deadline_ms, payload } in items {
+            let found = here.call(&[b"DUMP", &key]).await.map_err(failed)?;
+            let its_deadline_ms = here.call(&[b"PEXPIRETIME", &key]).await.map_err(failed)?.as_i64();
+            // The clocks may differ.
+            let soon_ms = clock::unix_ms() + DEADLINE_MS as u64;
+            let is_same = is_same_value(&payload, found.as_bytes().map(AsRef::as_ref), soon_ms);
+            let has_deadline =
+                its_deadline_ms == Some(deadline_ms.map_or(-1, |ms| ms as i64)) || found.as_bytes().is_none();
+            if deadline_ms.is_none_or(|deadline_ms| deadline_ms > soon_ms) {
+                compared.note(number, &key, is_same && has_deadline);
             }
         }
     }
@@ -175,6 +224,15 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
             *score = same_number(std::mem::take(score));
         }
     }
+    if kind == "stream" {
+        let groups = connection.call(&[b"XINFO", b"GROUPS", key]).await.ok();
+        for group in groups.as_ref().and_then(Value::as_slice).unwrap_or_default() {
+            // Versions differ in what follows name, consumers, pending entries and last id.
+            // An entry that XNACK has released has a consumer here, so these are not counted.
+            let parts = group.as_slice().unwrap_or_default().iter().take(8).enumerate();
+            parts.filter(|(at, _)| *at != 3).for_each(|(_, part)| flatten(part, &mut elements));
+        }
+    }
     if is_unordered {
         elements.sort_unstable();
     }
@@ -184,7 +242,8 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
 /// A number in one notation, whatever server has written it.
 fn same_number(text: Vec<u8>) -> Vec<u8> {
     let number = std::str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok());
-    number.map_or(text, |number| number.to_string().into_bytes())
+    // Adding 0 takes the sign from -0.
+    number.map_or(text, |number| (number + 0.0).to_string().into_bytes())
 }
 
 /// The texts of a reply, one after the other.
@@ -201,9 +260,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keys_with_deadlines_excuse_no_others() {
+        let said = |here, there, lasting| {
+            let compared = Compared { counts: vec![Count { number: 2, here, there, lasting }], ..Compared::default() };
+            (compared.reasons().first().cloned(), compared.doubts().count())
+        };
+        assert_eq!(said(10, 10, (4, 4)), (None, 0));
+        assert_eq!(said(9, 10, (4, 4)), (None, 1));
+        let words = "database 2 has 10 keys there and 9 here; without a deadline 4 and 3";
+        assert_eq!(said(9, 10, (3, 4)), (Some(words.to_owned()), 0));
+    }
+
+    #[test]
     fn a_score_is_the_same_number_in_each_notation() {
         let same = |a: &str, b: &str| same_number(a.into()) == same_number(b.into());
-        assert!(same("0.1", "0.10000000000000001") && same("1e3", "1000") && same("inf", "inf"));
+        assert!(same("0.1", "0.10000000000000001") && same("1e3", "1000") && same("inf", "inf") && same("-0", "0"));
         assert!(!same("0.1", "0.10000000000000002") && !same("one", "two"));
     }
 }

@@ -15,7 +15,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let mut source = Source::connect(remote.server(), "--password").await?;
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { Reads::Valkey } else { Reads::Redis };
-    let told = |count, total| progress.show_often(&format!("{count} of about {total} keys"));
+    let told = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
     let Written { keys, has_timed_fields } = write_file(&mut source, Path::new(path), reads, false, told).await?;
     progress.end();
     if has_timed_fields {

@@ -2,7 +2,7 @@
 
 use super::super::takeover::{Follower, Phase, Server, Status, Target};
 use super::super::{Outcome, failed, say};
-use super::import::complain;
+use super::import::{complain, show_loaded};
 use super::{Progress, Remote, compare};
 use serde_json::json;
 use std::pin::pin;
@@ -50,6 +50,7 @@ pub(super) async fn run(remote: &Remote, source: Server, mut target: Target, pro
     } else {
         say(format_args!("keys: {keys}; values compared: {}", compared.values));
     }
+    compared.doubts().for_each(complain);
     let mut wrong = compared.reasons();
     if refused > 0 {
         wrong.push(format!("writes that could not be repeated: {refused}"));
@@ -116,11 +117,11 @@ fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress)
     match (status.phase(), status.trouble()) {
         (Phase::Waiting, None) => progress.show(&format!("{name} prepares its items")),
         (Phase::Waiting, Some(trouble)) => progress.show(&format!("{name} is not ready: {trouble}")),
-        (Phase::Receiving(read, total), _) => {
-            let of = total.map(|total| format!(" of {}", total >> 20)).unwrap_or_default();
-            progress.show_often(&format!("{}{of} MiB received", read >> 20));
+        (Phase::Receiving(read, Some(total)), _) => {
+            progress.show_bar("receiving", (read, total), format_args!("{} MiB", read >> 20));
         }
-        (Phase::Storing(percent, stored), _) => progress.show_often(&format!("{percent} %, {stored} keys stored")),
+        (Phase::Receiving(read, None), _) => progress.show_often(&format!("receiving, {} MiB", read >> 20)),
+        (Phase::Storing(loaded), _) => show_loaded(progress, loaded),
         (Phase::Following, Some(trouble)) => progress.show(&format!("following; the connection is lost: {trouble}")),
         (Phase::Following, None) if is_in_step => {
             progress.show("following, in step. Ctrl-C when no client writes any more");

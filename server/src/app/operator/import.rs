@@ -1,6 +1,6 @@
 //! `larder import`: takes over the items of an RDB file, or of a running server.
 
-use super::super::takeover::{Figures, Server, Target};
+use super::super::takeover::{Figures, Loaded, Sample, Server, Target};
 use super::super::{Outcome, failed, misconfigured, say};
 use super::compare::Compared;
 use super::remote_keys::Source;
@@ -52,16 +52,25 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
             let has_port = from.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
             let hint = if has_port { format!(". A running server is redis://{from}") } else { String::new() };
             let file = File::open(from).map_err(|error| failed(format!("{from}: {error}{hint}")))?;
-            let told = |percent, stored| progress.show_often(&format!("{percent} %, {stored} keys"));
-            let loaded = target.load(from, file, told).await;
+            target.sample = Some(Sample::default());
+            progress.show_often("checking the file");
+            let loaded = target.load(from, file, |loaded| show_loaded(&progress, loaded)).await;
             progress.end();
             loaded?;
+            match compare::with_sample(target.sample.take().unwrap_or_default(), &remote.server()).await {
+                Ok(found) => compared = Some(found),
+                Err((_, why)) => complain(format!("values cannot be compared: {why}")),
+            }
         }
     }
     progress.end();
     let after = keys(&mut target).await;
     let missing = before.zip(after).map(|(before, (here, _))| missing(before, here, (target.replace, &target.figures)));
     report(&target.figures, missing, compared.as_ref(), remote.json)
+}
+
+pub(super) fn show_loaded(progress: &Progress, Loaded { bytes, total_bytes, keys }: Loaded) {
+    progress.show_bar("storing", (bytes, total_bytes), format_args!("{keys} keys"));
 }
 
 /// How many keys a node has, and how many of them expire. `None` if it does not say: the user need not have the right to ask.
@@ -96,7 +105,7 @@ fn report(figures: &Figures, missing: Option<u64>, compared: Option<&Compared>, 
     }
     // No failure: the source may be in use.
     if let Some(differences) = compared.and_then(Compared::differences) {
-        complain(format!("{differences}. Was anything written meanwhile, or here before?"));
+        complain(format!("{differences}. Was anything written meanwhile, or here before, or evicted?"));
     }
     let mut reasons = Vec::new();
     if existed > 0 {
@@ -130,6 +139,7 @@ async fn from_server(source: &mut Source, only: Option<u64>, target: &mut Target
         source.select(only).await?;
     }
     let total: u64 = databases.iter().map(|(_, keys)| keys).sum();
+    let mut read = 0;
     for code in source.libraries().await {
         target.add_library(&code).await?;
     }
@@ -140,6 +150,7 @@ async fn from_server(source: &mut Source, only: Option<u64>, target: &mut Target
         while more {
             let items;
             (items, more) = source.next().await?;
+            let items_read = items.len() as u64;
             for item in items {
                 if !seen.insert(SipHasher13::new().hash(&item.key)) {
                     target.again.insert(item.key.clone());
@@ -147,7 +158,8 @@ async fn from_server(source: &mut Source, only: Option<u64>, target: &mut Target
                 let (key, deadline_ms, value) = (item.key, item.deadline_ms, FileValue::Payload(item.payload));
                 target.store(FileItem { key, value, deadline_ms, ..FileItem::default() }).await?;
             }
-            progress.show_often(&format!("{} of about {total} keys", target.figures.stored));
+            read += items_read;
+            progress.show_bar("copying", (read, total), format_args!("{} keys", target.figures.stored));
         }
     }
     target.send().await

@@ -1,7 +1,18 @@
 //! What changes on a terminal while a command runs.
 
+use crate::commands::cluster::larder::time;
 use std::cell::{Cell, RefCell};
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+/// Characters of a bar. With them a line fits into 80 columns.
+const BAR_WIDTH: u64 = 20;
+/// How often a bar is drawn: on a terminal, and in a log.
+const BAR_PERIOD: Duration = Duration::from_millis(100);
+const BAR_PERIOD_IN_LOG: Duration = Duration::from_secs(10);
+/// Before that, too little is known of the speed.
+const ESTIMATE_AFTER: Duration = Duration::from_secs(2);
 
 /// Whether text can be written over. A terminal that is called dumb shows control characters as they are.
 fn can_overwrite(out: &impl IsTerminal) -> bool {
@@ -38,11 +49,31 @@ pub(super) struct Progress {
     silent: bool,
     terminal: bool,
     last: RefCell<String>,
+    bar: Cell<Option<Bar>>,
+}
+
+/// Work whose end is known.
+#[derive(Clone, Copy)]
+struct Bar {
+    title: &'static str,
+    begun: Instant,
+    drawn: Instant,
+}
+
+/// The bar, and how long the rest takes at the speed so far.
+fn bar_line(title: &str, (done, total): (u64, u64), what: impl Display, took: Duration) -> String {
+    let (done, total) = (done.min(total), total.max(1));
+    let filled = "#".repeat((done * BAR_WIDTH / total) as usize);
+    let line = format!("{title} [{filled:-<width$}] {:>3} %, {what}", done * 100 / total, width = BAR_WIDTH as usize);
+    if took < ESTIMATE_AFTER || done == 0 || done == total {
+        return line;
+    }
+    format!("{line}, {} left", time((took.as_secs_f64() * (total - done) as f64 / done as f64).ceil() as u64))
 }
 
 impl Progress {
     pub fn new(silent: bool) -> Self {
-        Self { silent, terminal: can_overwrite(&io::stderr()), last: Default::default() }
+        Self { silent, terminal: can_overwrite(&io::stderr()), last: Default::default(), bar: Cell::new(None) }
     }
 
     pub fn show(&self, text: &str) {
@@ -52,7 +83,8 @@ impl Progress {
         self.last.replace(text.to_string());
         let mut out = io::stderr().lock();
         let _ = match self.terminal {
-            true => write!(out, "\r\x1b[K{text}").and_then(|()| out.flush()),
+            // Without wrapping, so that a narrow terminal has one line to write over, too.
+            true => write!(out, "\r\x1b[K\x1b[?7l{text}\x1b[?7h").and_then(|()| out.flush()),
             false => writeln!(out, "{text}"),
         };
     }
@@ -64,9 +96,35 @@ impl Progress {
         }
     }
 
-    pub fn end(&self) {
-        if self.terminal && !self.last.borrow().is_empty() {
-            let _ = writeln!(io::stderr());
+    /// Shows how much of some work is `done`, of how much. It begins with the first call that has this `title`.
+    pub fn show_bar(&self, title: &'static str, done: (u64, u64), what: impl Display) {
+        let now = Instant::now();
+        let bar = self.bar.get().filter(|bar| bar.title == title).unwrap_or(Bar { title, begun: now, drawn: now });
+        let is_due = now - bar.drawn >= if self.terminal { BAR_PERIOD } else { BAR_PERIOD_IN_LOG };
+        self.bar.set(Some(Bar { drawn: if is_due { now } else { bar.drawn }, ..bar }));
+        if is_due {
+            self.show(&bar_line(title, done, what, now - bar.begun));
         }
+    }
+
+    /// Ends the line. A bar is taken away: what is said next tells how the work has ended.
+    pub fn end(&self) {
+        if self.terminal && !self.last.take().is_empty() {
+            let _ = write!(io::stderr(), "{}", if self.bar.take().is_some() { "\r\x1b[K" } else { "\n" });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bar_says_how_long_the_rest_takes() {
+        let line = |done, seconds| bar_line("storing", (done, 1000), "7 keys", Duration::from_secs(seconds));
+        assert_eq!(line(250, 1), "storing [#####---------------]  25 %, 7 keys");
+        assert_eq!(line(250, 10), "storing [#####---------------]  25 %, 7 keys, 30 seconds left");
+        assert_eq!(line(0, 10), "storing [--------------------]   0 %, 7 keys");
+        assert_eq!(line(1200, 10), "storing [####################] 100 %, 7 keys");
     }
 }

@@ -3,7 +3,7 @@
 use super::super::{Failure, Outcome, failed};
 use super::feed::Feed;
 use super::link::{Link, LinkError};
-use super::{Server, Target};
+use super::{Loaded, Server, Target};
 use crate::rdb::file::{FileError, FileReader, Record};
 use parking_lot::Mutex;
 use std::convert::Infallible;
@@ -57,8 +57,7 @@ pub enum Phase {
     Waiting,
     /// So many bytes have come, of so many if that is known.
     Receiving(u64, Option<u64>),
-    /// So many percent of the items are stored, and so many keys.
-    Storing(u64, u64),
+    Storing(Loaded),
     Following,
 }
 
@@ -155,7 +154,7 @@ impl Follower {
         let mut target = target.map_err(|error| (Failure::Unreachable, error.to_string()))?;
         // Keys that the server does not have must not stay.
         target.empty().await?;
-        let told = |percent, stored| self.status.set_phase(Phase::Storing(percent, stored));
+        let told = |loaded| self.status.set_phase(Phase::Storing(loaded));
         target.load(&name, file, told).await?;
         let uncopied = target.figures.failed + target.figures.libraries_failed;
         self.status.uncopied.store(uncopied, Ordering::Relaxed);
@@ -202,8 +201,11 @@ impl Follower {
                 }
                 Err(LinkError::Denied(reason)) => return Err(failed(format!("{name}: {reason}"))),
                 Err(LinkError::Lost(error)) => {
-                    let advice = if self.source.tls.is_none() { ". Perhaps it wants TLS" } else { "" };
-                    return Err((Failure::Unreachable, format!("{name}: {error}{advice}")));
+                    let error = error.to_string();
+                    let may_want_tls = self.source.tls.is_none() && !error.contains("Connection refused");
+                    let advice = if may_want_tls { ". Perhaps it wants TLS" } else { "" };
+                    let whose = if error.contains(&name.to_string()) { String::new() } else { format!("{name}: ") };
+                    return Err((Failure::Unreachable, format!("{whose}{error}{advice}")));
                 }
             }
             tokio::time::sleep(PAUSE).await;

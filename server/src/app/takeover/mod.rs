@@ -11,12 +11,14 @@ mod feed;
 mod follower;
 mod link;
 mod residence;
+mod sample;
 mod spool;
 mod target;
 mod writes;
 
 pub use follower::{Follower, Phase, Status};
-pub use target::{Figures, Target};
+pub use sample::{Sample, Sampled};
+pub use target::{Figures, Loaded, Target};
 
 use larder_client::{Address, Connection, Error, Options, ProtocolVersion, Tls};
 use link::{Link, LinkError, Place};

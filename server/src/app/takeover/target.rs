@@ -4,6 +4,7 @@ use super::super::{Failure, Outcome, failed};
 use super::Server;
 use super::follower::Stopped;
 use super::residence::Residence;
+use super::sample::Sample;
 use super::writes::{is_about_producers, translated};
 use crate::clock;
 use crate::rdb::file::{FileItem, FileReader, FileValue, Record};
@@ -42,11 +43,17 @@ pub struct Figures {
     pub failed: u64,
 }
 
-impl Figures {
-    /// Counts an item that this RESTORE has stored.
-    fn add(&mut self, command: &[Vec<u8>]) {
-        self.stored += 1;
-        self.expiring += u64::from(command[2] != b"0");
+/// How far a file is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Loaded {
+    pub bytes: u64,
+    pub total_bytes: u64,
+    pub keys: u64,
+}
+
+impl Loaded {
+    pub fn percent(&self) -> u64 {
+        self.bytes * 100 / self.total_bytes.max(1)
     }
 }
 
@@ -65,6 +72,8 @@ pub struct Target {
     /// Keys that may have been stored, although nobody could say so.
     unsure: HashSet<Vec<u8>>,
     pub figures: Figures,
+    /// Some of the items that were stored, if somebody wants to compare them.
+    pub sample: Option<Sample>,
     /// The names of its commands in capitals, once they are needed. None if it does not tell.
     commands: Option<HashSet<Vec<u8>>>,
     /// Is told what cannot be stored.
@@ -95,6 +104,7 @@ impl Target {
             again: HashSet::new(),
             unsure: HashSet::new(),
             figures: Figures::default(),
+            sample: None,
             commands: None,
             complain,
         })
@@ -217,8 +227,8 @@ impl Target {
         let was_unsure = self.unsure.remove(key);
         match stored {
             Ok(()) if self.again.remove(key) => {}
-            Ok(()) => self.figures.add(command),
-            Err(reason) if reason.starts_with("BUSYKEY") && was_unsure => self.figures.add(command),
+            Ok(()) => self.count(command),
+            Err(reason) if reason.starts_with("BUSYKEY") && was_unsure => self.count(command),
             Err(reason) if reason.starts_with("BUSYKEY") => {
                 self.figures.existed += u64::from(!self.again.remove(key));
             }
@@ -231,6 +241,16 @@ impl Target {
         Ok(())
     }
 
+    /// Counts an item that this RESTORE has stored.
+    fn count(&mut self, command: &[Vec<u8>]) {
+        let deadline_ms = std::str::from_utf8(&command[2]).ok().and_then(|text| text.parse().ok()).filter(|ms| *ms > 0);
+        self.figures.stored += 1;
+        self.figures.expiring += u64::from(deadline_ms.is_some());
+        if let Some(sample) = &mut self.sample {
+            sample.offer(self.database, &command[1], deadline_ms, &command[3]);
+        }
+    }
+
     fn refuse(&mut self, key: &[u8], reason: &str) {
         self.figures.failed += 1;
         if self.figures.failed <= NAMED_MAX {
@@ -238,10 +258,11 @@ impl Target {
         }
     }
 
-    /// Stores what is in an RDB file, which came from `name`. `told` hears how many percent are done, and how many keys are stored.
-    pub async fn load(&mut self, name: &str, file: File, told: impl Fn(u64, u64)) -> Outcome {
+    /// Stores what is in an RDB file, which came from `name`. `told` hears how far that is.
+    pub async fn load(&mut self, name: &str, file: File, told: impl Fn(Loaded)) -> Outcome {
         let explained = |error: &dyn std::fmt::Display| failed(format!("{name}: {error}"));
-        let total = file.metadata().map_or(0, |metadata| metadata.len()).max(1);
+        let total_bytes = file.metadata().map_or(0, |metadata| metadata.len());
+        (&file).rewind().map_err(|_| explained(&"it is read twice, so it has to be a file and no pipe"))?;
         // Nothing is taken from a file that cannot be read to its end.
         for (number, record) in FileReader::new(&file).map_err(|error| explained(&error))?.enumerate() {
             record.map_err(|error| failed(format!("{name}: {error}. Nothing was imported")))?;
@@ -265,7 +286,7 @@ impl Target {
                 }
             }
             if self.batch.is_empty() {
-                told(reader.bytes_read() * 100 / total, self.figures.stored);
+                told(Loaded { bytes: reader.bytes_read(), total_bytes, keys: self.figures.stored });
             }
         }
         self.send().await

@@ -15,6 +15,7 @@ pub mod migrate;
 pub mod move_;
 pub mod object;
 mod payload;
+mod payload_compare;
 mod payload_hashes;
 #[cfg(test)]
 mod payload_tests;
@@ -32,6 +33,7 @@ pub mod type_;
 pub mod wait;
 
 pub use memory_usage::MEMORY_USAGE;
+pub use payload_compare::is_same_value;
 
 /// The family's commands, and those of Redis's `server` group that work on data. Ids 64 to 127 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[

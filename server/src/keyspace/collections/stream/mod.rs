@@ -58,6 +58,11 @@ pub struct LargeStream {
 }
 
 impl LargeStream {
+    /// For reading one that is not stored.
+    pub fn view(&self) -> StreamRef<'_> {
+        StreamRef(self)
+    }
+
     /// The number of entries.
     pub(in crate::keyspace) fn len(&self) -> usize {
         self.length
