@@ -73,6 +73,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full"
           description: "Its log of changes cannot be written. A node that is alone refuses writes until there is room."
 
+      - alert: LarderSourceNotInStep
+        expr: larder_source_in_step == 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} follows {{ $labels.source }}, and lacks some of its data"
+          description: "Do not switch clients over yet. `larder status` says what is missing."
+
       - alert: LarderClientsNearLimit
         expr: larder_connected_clients > 0.9 * larder_maxclients
         for: 5m

@@ -36,9 +36,15 @@ fn a_browser_shows_the_cluster_and_nothing_that_users_store() {
     for command in ["CLIENT SETNAME somebody", "SET precious jewel", "GET precious", "SELECT 3", "SET other 1"] {
         client.words(command).unwrap();
     }
+    until_counted(&mut client, 2);
     let address = format!("http://{}:{}/", cluster[0].address().ip(), cluster[0].ports().http);
     let Some(document) = look_at(&address) else { return };
     let shown = body(&document);
+    let (_, ring) = shown.split_once("<svg id=\"ring\"").unwrap();
+    let (ring, _) = ring.split_once("</svg>").unwrap();
+    assert!(ring.matches("<g ").count() == 3 && ring.contains("<path class=\"leads\""), "{ring}");
+    let (_, slots) = shown.split_once("<table id=\"slots\"").unwrap();
+    assert!(slots.contains(&format!(">{}</th>", larder_protocol::slot_of(b"precious"))), "{slots}");
     for node in 0..3 {
         assert!(shown.contains(&format!("<b>{}</b>", cluster[node].address())), "node {node}: {shown}");
     }

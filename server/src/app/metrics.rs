@@ -7,7 +7,7 @@ use crate::clock;
 use crate::cluster::moves::moves;
 use crate::cluster::scaling::advise;
 use crate::commands::cluster::larder::top;
-use crate::commands::port::{DatabaseMemory, NodePort};
+use crate::commands::port::{DatabaseMemory, FollowState, Followed, NodePort};
 use crate::commands::{Family, Handler, table};
 use crate::partition::{Contention, Role};
 use crate::telemetry::{KeyReport, PrefixFigures};
@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 
 /// Most prefixes that have series of their own.
 const PREFIXES_SHOWN: usize = 50;
+const SLOTS_SHOWN: usize = 10;
 
 /// The page as written so far.
 #[derive(Default)]
@@ -58,7 +59,10 @@ pub(super) fn render(node: &Node) -> String {
     commands(&mut page, node);
     durations(&mut page, node);
     data(&mut page, node);
-    prefixes(&mut page, node);
+    let keys = node.stats.key_use.report(clock::boot_ns());
+    slots(&mut page, &keys);
+    prefixes(&mut page, node, keys);
+    following(&mut page, node);
     cores(&mut page, node);
     cluster(&mut page, node);
     page.0
@@ -215,13 +219,42 @@ fn data(page: &mut Page, node: &Node) {
     }
 }
 
+/// The slots that take most memory.
+fn slots(page: &mut Page, report: &KeyReport) {
+    let shown = || report.slots.iter().take(SLOTS_SHOWN).map(|one| (one.slot.to_string(), one));
+    let help = "Memory of a slot's keys in all databases, as counted some time ago. Only the ten biggest slots that the node leads.";
+    page.about("slot_bytes", "gauge", help);
+    shown().for_each(|(slot, one)| page.sample("slot_bytes", &[("slot", &slot)], one.bytes));
+    page.about("slot_keys", "gauge", "Keys in these slots.");
+    shown().for_each(|(slot, one)| page.sample("slot_keys", &[("slot", &slot)], one.keys));
+}
+
+/// REPLICAOF, on the node that was told so.
+fn following(page: &mut Page, node: &Node) {
+    let followed = node.followed().map(|one| (format!("{}:{}", one.host, one.port), one));
+    let mut gauge = |name: &str, help: &str, value: fn(&Followed) -> u64| {
+        page.about(name, "gauge", help);
+        followed.iter().for_each(|(source, one)| page.sample(name, &[("source", source)], value(one)));
+    };
+    gauge(
+        "source_in_step",
+        "1 if the server that REPLICAOF names was copied whole and its writes are repeated, 0 while not. Missing without REPLICAOF.",
+        |one| (one.state == FollowState::Connected && one.trouble.is_none()).into(),
+    );
+    gauge(
+        "source_behind_bytes",
+        "Writes of that server that have arrived and are not repeated yet.",
+        Followed::behind_bytes,
+    );
+}
+
 /// One of the figures about a prefix.
 type Figure = fn(&PrefixFigures) -> u64;
 
 /// Keys by prefix. There is a bounded number of series, those of the prefixes that take most memory. Without names there are none.
-fn prefixes(page: &mut Page, node: &Node) {
+fn prefixes(page: &mut Page, node: &Node, report: KeyReport) {
     let is_shown = overview::names_keys(&node.settings);
-    let mut report = if is_shown { node.stats.key_use.report(clock::boot_ns()) } else { KeyReport::default() };
+    let mut report = if is_shown { report } else { KeyReport::default() };
     report.shorten(0, PREFIXES_SHOWN);
     // In Prometheus an empty label is none, so keys that begin with the delimiter are among those without a prefix.
     let mut without = (Vec::new(), report.without);
@@ -306,7 +339,7 @@ fn cluster(page: &mut Page, node: &Node) {
     let help = "Nodes out of reach for longer than repair-after, whose copies are rebuilt on others.";
     page.gauge("cluster_nodes_away", help, away);
     let figures = node.cluster.all_figures();
-    let left = moves(&state, &figures).1.unwrap_or_default();
+    let left = moves(&state, &figures, |_| true).1.unwrap_or_default();
     page.gauge("copies_moving", "Copies that nodes are still to get from others.", left.copies);
     page.gauge("copies_moving_bytes", "What is still to come of them, in memory.", left.bytes_left);
     if let Some(scaling) = advise(&state, &figures) {

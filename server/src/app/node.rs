@@ -10,6 +10,8 @@ use super::sending::Sending;
 use super::stop::{self, StopSwitch};
 use super::{keyspace_figures, metrics, overview, slot_sizes, system};
 use crate::clock;
+use crate::cluster::directory::PartitionRecord;
+use crate::cluster::figures::partition_bytes;
 use crate::cluster::keeping::Pace;
 use crate::cluster::moves::moves;
 use crate::cluster::node::ClusterNode;
@@ -19,13 +21,13 @@ use crate::cluster::scaling::advise;
 use crate::commands::cluster::larder::{Change, Plan, top};
 use crate::commands::observers::Observers;
 use crate::commands::port::{
-    ClusterStatus, DatabaseMemory, Followed, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort,
-    SaveFigures, SaveOrder, ShutdownMode, SlotKeys, SlotSize, Unset, resolve_node,
+    ClusterStatus, DatabaseMemory, Followed, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, News, NodeFacts,
+    NodePort, SaveFigures, SaveOrder, ShutdownMode, SlotKeys, SlotSize, Unset, resolve_node,
 };
 use crate::commands::session::{Client, Clients, PortKind};
 use crate::config::key_events::Classes;
 use crate::config::{DatabaseLimit, Settings, database_limits};
-use crate::ids::{DatabaseNo, NodeNo};
+use crate::ids::{CopyId, DatabaseNo, NodeNo, PartitionId};
 use crate::keyspace::collections::limits::Limits;
 use crate::keyspace::{EvictionPolicy, LfuParameters};
 use crate::layout::{KeyOrder, KeyPlan, Layout};
@@ -186,8 +188,20 @@ impl Node {
         if self.cluster.room().is_disk_full() {
             return Some("its disk is full, and it refuses writes until there is room".to_owned());
         }
+        let copies = self.cluster.copies();
+        if let Some(reason) = copies.kept().and_then(|kept| kept.failure()) {
+            return Some(format!("partitions wait for what it has saved, which cannot be loaded now: {reason}"));
+        }
+        if copies.journal().is_some_and(|log| log.is_full()) {
+            return Some("its disk is full, so its copies acknowledge no writes until there is room".to_owned());
+        }
         let has_failed = self.saver.figures(self).has_failed;
         has_failed.then(|| "its items could not be saved the last time; its log says why".to_owned())
+    }
+
+    /// Brings what other nodes show of this one up to date.
+    pub(super) fn tell_news(&self) {
+        self.cluster.member().set_news(News { follows: self.replica.followed(), trouble: self.disk_trouble() });
     }
 }
 
@@ -399,9 +413,21 @@ impl NodePort for Node {
     }
 
     fn status(&self) -> BoxFuture<'static, ClusterStatus> {
+        self.tell_news();
         let state = self.cluster.state();
         let figures = self.cluster.all_figures();
-        let ((moves, moving), scaling) = (moves(&state, &figures), advise(&state, &figures));
+        let topology = self.topology();
+        let is_reached = |no| topology.node(no).is_some_and(|node| node.connected);
+        let ((moves, moving), scaling) = (moves(&state, &figures, is_reached), advise(&state, &figures));
+        let loads = figures.iter().map(|(no, figures)| (no.0, figures.load())).collect();
+        let ids = (0..state.partitions.len() as u16).map(PartitionId);
+        let partition_bytes = ids.map(|id| partition_bytes(&figures, id)).collect();
+        let lacks_majority = |record: &PartitionRecord| {
+            let works = |copy: &&CopyId| is_reached(copy.node) && !state.is_dead(record, **copy);
+            record.voters.iter().filter(works).count() <= record.voters.len() / 2
+        };
+        let stalled = (0..).zip(&state.partitions).filter(|(_, record)| lacks_majority(record));
+        let stalled = stalled.map(|(id, record)| (id, record.copies().map(|copy| copy.node.0).collect())).collect();
         let members = state.nodes.keys();
         let repairs = members.filter_map(|no| Some((no.0, outlook(self.cluster.member(), &state, *no)?))).collect();
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
@@ -422,6 +448,9 @@ impl NodePort for Node {
                 stay_spread,
                 gathering,
                 databases,
+                loads,
+                partition_bytes,
+                stalled,
             }
         }
         .boxed()
@@ -555,8 +584,8 @@ impl Probe for Node {
     }
 
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
-        let node = self.me.upgrade().filter(|_| overview::names_keys(&self.settings))?;
-        Some(async move { top::of_all_nodes(&*node).await }.boxed())
+        let (node, names_keys) = (self.me.upgrade()?, overview::names_keys(&self.settings));
+        Some(async move { top::of_all_nodes(&*node, names_keys).await }.boxed())
     }
 
     fn ready(&self) -> Result<(), String> {

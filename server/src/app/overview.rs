@@ -27,6 +27,7 @@ pub(super) async fn render(node: Arc<dyn NodePort>) -> String {
         "now_ms": now_ns / 1_000_000,
         "uptime_seconds": now_ns.saturating_sub(node.facts().started_boot_ns) / 1_000_000_000,
         "warnings": status.warnings(),
+        "notes": status.notes(),
         "cluster": status,
         "databases": databases(&node.keyspace()),
         "memory": memory(&*node),

@@ -83,7 +83,12 @@ impl Replica {
         let offset = |offset: &std::sync::atomic::AtomicU64| offset.load(Ordering::Relaxed);
         let (received, repeated) = (offset(&status.received), offset(&status.repeated));
         let trouble = trouble.or_else(|| status.missing());
-        Some(Followed { host: host.clone(), port: *port, state, trouble, received, repeated })
+        let copied_percent = match status.phase() {
+            Phase::Waiting | Phase::Receiving(..) => 0,
+            Phase::Storing(loaded) => loaded.percent(),
+            Phase::Following => 100,
+        };
+        Some(Followed { host: host.clone(), port: *port, state, copied_percent, trouble, received, repeated })
     }
 }
 

@@ -52,6 +52,7 @@ pub(super) async fn run(node: Arc<Node>) {
         let figures = Figures::of(&*node);
         huge_pages = huge_pages::settle(huge_pages, figures.memory.used, node.cluster.room().limit_bytes() as u64);
         *node.clients.scripts.figures.write() = figures;
+        node.tell_news();
         clock::beat(PERIOD).await;
     }
 }

@@ -6,6 +6,7 @@ use super::directory::DirectoryState;
 use super::member::Member;
 use super::node::ClusterNode;
 use crate::clock;
+use crate::commands::port::{Load, News};
 use crate::ids::{NodeNo, PartitionId};
 use crate::level::Level;
 use crate::partition::Role;
@@ -41,8 +42,18 @@ pub struct Figures {
     pub held: BTreeMap<u16, u64>,
     /// Bytes that have come of the copies that it is getting.
     pub arriving: BTreeMap<u16, u64>,
-    /// Bytes a second at which it got its last copies; 0 if it never got a large one.
+    /// Bytes a second at which it is getting copies; 0 if it has got no large one lately.
     pub speed: u64,
+    #[serde(default)]
+    pub news: News,
+}
+
+impl Figures {
+    /// What operators are shown of them.
+    pub fn load(&self) -> Load {
+        let Self { used_bytes, room_bytes, busy_percent, .. } = *self;
+        Load { used_bytes, room_bytes, busy_percent, news: self.news.clone() }
+    }
 }
 
 /// The figures of all nodes that answer.
@@ -59,6 +70,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             },
             evicts: self.room.limit_bytes() > 0 && self.room.may_be_freed(),
             busy_percent: self.busy_average.load(Ordering::Relaxed) / 100,
+            news: self.news.lock().clone(),
             ..Figures::default()
         };
         for partition in self.routes.partitions().iter().filter(|one| one.role() != Role::Absent) {
@@ -76,6 +88,11 @@ impl<RT: AsyncRuntime> Member<RT> {
             figures.unused_seconds = unused.max().map(|time| time.as_secs());
         }
         figures
+    }
+
+    /// Says what other nodes are to show of this one.
+    pub fn set_news(&self, news: News) {
+        *self.news.lock() = news;
     }
 
     /// The latest figures of all nodes that answer.
@@ -124,6 +141,6 @@ fn processor_ns() -> u64 {
 }
 
 /// The size of a partition, as the node with most of it says.
-pub(super) fn partition_bytes(all: &AllFigures, partition: PartitionId) -> u64 {
+pub fn partition_bytes(all: &AllFigures, partition: PartitionId) -> u64 {
     all.values().filter_map(|figures| figures.held.get(&partition.0).copied()).max().unwrap_or(0)
 }

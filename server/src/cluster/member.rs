@@ -25,6 +25,7 @@ use super::reconciler::Away;
 use super::routes::{Forwarder, Routes};
 use super::skew::Skew;
 use super::{moves, reconciler, renewal, service, skew};
+use crate::commands::port::News;
 use crate::ids::{CopyId, Incarnation, NodeNo, PartitionId};
 use crate::keyspace::HashSeed;
 use crate::partition::{Partition, Role, Room};
@@ -82,6 +83,7 @@ pub struct Member<RT: AsyncRuntime = BeatRuntime> {
     pub(super) machine_bytes: u64,
     /// The part of its processors that the node uses, in hundredths of a percent.
     pub(super) busy_average: AtomicU64,
+    pub(super) news: Mutex<News>,
     /// What the other nodes have reported of themselves.
     pub(super) others: Mutex<AllFigures>,
 }
@@ -123,6 +125,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             reach: Mutex::default(),
             machine_bytes,
             busy_average: AtomicU64::new(0),
+            news: Mutex::default(),
             others: Mutex::default(),
         }))
     }

@@ -33,8 +33,12 @@ fn is_complete(state: &DirectoryState, record: &PartitionRecord, lives: &dyn Fn(
     living.count() >= state.replicas().min(state.hosts().len())
 }
 
-/// The copies that are being moved, and how much of them is still to come.
-pub fn moves(state: &DirectoryState, figures: &AllFigures) -> (Vec<Move>, Option<Moving>) {
+/// The copies that are being moved, and how much of them is still to come. `is_reached` says whether a node can get any now.
+pub fn moves(
+    state: &DirectoryState,
+    figures: &AllFigures,
+    is_reached: impl Fn(NodeNo) -> bool,
+) -> (Vec<Move>, Option<Moving>) {
     let mut moves = Vec::new();
     let mut coming: BTreeMap<NodeNo, Coming> = BTreeMap::new();
     let copies = state.replicas().min(state.hosts().len());
@@ -64,7 +68,7 @@ pub fn moves(state: &DirectoryState, figures: &AllFigures) -> (Vec<Move>, Option
     let moving = (!coming.is_empty()).then(|| Moving {
         copies: moves.iter().filter(|one| one.to.is_some()).count(),
         bytes_left: coming.values().map(Coming::bytes).sum(),
-        seconds_left: seconds(state, figures, &coming),
+        seconds_left: coming.keys().all(|no| is_reached(*no)).then(|| seconds(state, figures, &coming)),
     });
     (moves, moving)
 }

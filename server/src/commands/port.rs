@@ -57,11 +57,13 @@ pub struct NodeFacts {
 }
 
 /// A server whose writes the cluster repeats, by way of this node (REPLICAOF).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Followed {
     pub host: String,
     pub port: u16,
     pub state: FollowState,
+    /// How many percent of its items are stored, while they are being copied.
+    pub copied_percent: u64,
     /// What went wrong last, unless it has been overcome.
     pub trouble: Option<String>,
     /// Up to which offset of that server's history writes were received, and repeated.
@@ -69,7 +71,15 @@ pub struct Followed {
     pub repeated: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+impl Followed {
+    /// Bytes of writes that have arrived and are not repeated yet.
+    pub fn behind_bytes(&self) -> u64 {
+        self.received.saturating_sub(self.repeated)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum FollowState {
     /// It cannot be reached, or is not ready.
     Connecting,
@@ -239,6 +249,35 @@ pub struct ClusterStatus {
     pub gathering: bool,
     /// The databases with a limit or a policy of their own.
     pub databases: Vec<DatabaseMemory>,
+    /// What the nodes that answer have said of themselves lately, by their numbers.
+    pub loads: BTreeMap<u32, Load>,
+    /// The memory of each partition, as far as it is known.
+    pub partition_bytes: Vec<u64>,
+    /// Partitions most of whose copies are dead or out of reach, and the nodes of their copies.
+    pub stalled: BTreeMap<u16, Vec<u32>>,
+}
+
+/// What a node uses of its machine, and what else it is busy with.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Load {
+    pub used_bytes: u64,
+    /// Its limit, or the memory of its machine if it has none. 0 if that is not known.
+    pub room_bytes: u64,
+    /// The part of its processors that it has used in the last half minute.
+    pub busy_percent: u64,
+    #[serde(flatten)]
+    pub news: News,
+}
+
+/// What a node lets all others show to operators.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct News {
+    /// The server that the cluster follows by way of this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<Followed>,
+    /// What is wrong with its disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
 }
 
 /// What becomes of the copies of a node that is out of reach.
@@ -322,8 +361,8 @@ pub struct Moving {
     /// Copies that are still to come.
     pub copies: usize,
     pub bytes_left: u64,
-    /// About how long that takes.
-    pub seconds_left: u64,
+    /// About how long that takes; `None` while a copy waits for a node that is out of reach.
+    pub seconds_left: Option<u64>,
 }
 
 /// Keys of a slot on this node.

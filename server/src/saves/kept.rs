@@ -25,6 +25,8 @@ pub struct Kept {
     /// Whether a damaged file was given a second name.
     is_copied: AtomicBool,
     progress: Progress,
+    /// Why the files cannot be read for now.
+    failure: Mutex<Option<String>>,
 }
 
 /// Brings the file up to date, and opens it.
@@ -120,6 +122,7 @@ impl Kept {
             Err(error) if error.may_pass() => {
                 tracing::error!(%error, "the items that were saved here cannot be read: partitions that need them wait");
                 unopened.failed_ms = Some(clock::unix_ms());
+                *self.failure.lock() = Some(error.to_string());
                 return Err(error);
             }
             Err(error) => {
@@ -136,6 +139,7 @@ impl Kept {
     fn settle(&self, unopened: &mut Option<Unopened>, found: Found) {
         *unopened = None;
         *self.later.lock() = None;
+        *self.failure.lock() = None;
         *self.found.lock() = found;
         self.is_unopened.store(false, Ordering::Release);
     }
@@ -273,6 +277,11 @@ impl Kept {
     /// Whether a partition is about to begin with what was loaded, and nobody else has that.
     pub fn is_lent(&self, partition: PartitionId) -> bool {
         self.found.lock().copies().is_some_and(|copies| copies.is_lent(partition))
+    }
+
+    /// Why nothing can be loaded for now, if somebody has tried.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
     }
 
     /// How far loading has come, if any is under way.

@@ -11,7 +11,7 @@ mod warning_limiter;
 
 pub use durations::Durations;
 pub use http::{Probe, serve_http};
-pub use keys::{BigKey, HotKey, Item, KeyName, KeyReport, KeyUse, PrefixFigures, Sampling, Sizes};
+pub use keys::{BigKey, BigSlot, HotKey, Item, KeyName, KeyReport, KeyUse, PrefixFigures, Sampling, Sizes};
 pub use logs::{init_logs, set_level};
 pub use several_slots::{Example, SeveralSlots, SeveralSlotsReport};
 pub use stats::{CommandCounters, Rates, Stats};

@@ -15,7 +15,7 @@ pub(super) use remote_keys::Source;
 use self::screen::{Progress, Screen};
 use super::takeover::Server;
 use super::{Failure, Outcome, failed, misconfigured, say};
-use crate::commands::cluster::larder::{NodeStatus, Plan, Status, copies, size, time};
+use crate::commands::cluster::larder::{NodeStatus, Plan, Status, copies, size, when};
 use clap::ArgMatches;
 use larder_client::{Address, Connection, Error, Options, Tls, Url};
 use serde_json::json;
@@ -175,7 +175,7 @@ async fn status(remote: &mut Remote) -> Outcome {
     }
     let unserved = status.partitions.iter().any(|partition| !partition.served);
     let unreachable = status.nodes.iter().any(|node| !node.connected && node.state != "left");
-    if unserved || unreachable || !status.ready || status.trouble.is_some() {
+    if unserved || unreachable || !status.ready || status.trouble.is_some() || !status.troubles().is_empty() {
         return Err((Failure::Unwell, String::new()));
     }
     Ok(())
@@ -254,10 +254,10 @@ async fn until_together(remote: &mut Remote) -> Outcome {
         }
         progress.show(&match status.moving {
             Some(moving) if moving.copies > 0 => format!(
-                "moving all keys to the same nodes: {} copies to come, {}, in about {}",
+                "moving all keys to the same nodes: {} copies to come, {}, {}",
                 moving.copies,
                 size(moving.bytes_left),
-                time(moving.seconds_left)
+                when(moving.seconds_left)
             ),
             _ => "moving all keys to the same nodes".to_owned(),
         });
@@ -343,7 +343,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
                 }
                 let now = now.unwrap_or(&node);
                 let rest = status.moving.filter(|moving| moving.bytes_left > 0).map_or_else(String::new, |moving| {
-                    format!(", {} to move in about {}", size(moving.bytes_left), time(moving.seconds_left))
+                    format!(", {} to move {}", size(moving.bytes_left), when(moving.seconds_left))
                 });
                 progress.show(&format!("{} left, {} led{rest}", copies(now.copies), now.leads));
             }

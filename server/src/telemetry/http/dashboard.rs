@@ -13,9 +13,11 @@ pub(super) struct Dashboard {
 const HTML: &str = include_str!("dashboard/page.html");
 const STYLE: &str = include_str!("dashboard/page.css");
 /// In this order.
-const SCRIPTS: [&str; 4] = [
+const SCRIPTS: [&str; 6] = [
     include_str!("dashboard/figures.js"),
     include_str!("dashboard/drawing.js"),
+    include_str!("dashboard/ring.js"),
+    include_str!("dashboard/cluster.js"),
     include_str!("dashboard/keys.js"),
     include_str!("dashboard/page.js"),
 ];

@@ -18,7 +18,7 @@ pub trait Probe: Send + Sync + 'static {
     /// What the dashboard shows, as JSON.
     fn overview(&self) -> BoxFuture<'static, String>;
 
-    /// The keys that matter, as JSON; `None` if the port names no keys.
+    /// The slots that matter, and the keys if the port names any, as JSON. `None` while the node has no place in a cluster.
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
         None
     }
@@ -114,7 +114,7 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
         "/status.json" => Answer::new(200, JSON, probe.overview().await).with(header::CACHE_CONTROL, "no-store"),
         "/keys.json" => match probe.keys() {
             Some(keys) => Answer::new(200, JSON, keys.await).with(header::CACHE_CONTROL, "no-store"),
-            None => Answer::text(403, "this port names no keys: see http-keys\n"),
+            None => Answer::text(503, "this node has no place in a cluster yet\n"),
         },
         _ => Answer::text(404, "try /status, /metrics, /healthz or /readyz\n"),
     }
@@ -161,7 +161,7 @@ mod tests {
             assert_eq!(status(path, &[(header::AUTHORIZATION, "Bearer open")]), 401);
             assert_eq!(status(path, &[(header::AUTHORIZATION, "Bearer open sesame")]), 200);
         }
-        assert_eq!(get("/keys.json", &[], &Unready).status, 403);
+        assert_eq!(get("/keys.json", &[], &Unready).status, 503);
         assert_eq!(status("/other", &[]), 401);
         let challenge = |path| Response::from(get(path, &[], &Guarded)).headers()[header::WWW_AUTHENTICATE].clone();
         assert_eq!(challenge("/metrics"), "Basic realm=\"larder\", Bearer");

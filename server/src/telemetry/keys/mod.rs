@@ -9,7 +9,7 @@ mod report;
 mod sampling;
 mod sizes;
 
-pub use report::{BigKey, HotKey, KeyName, KeyReport, PrefixFigures};
+pub use report::{BigKey, BigSlot, HotKey, KeyName, KeyReport, PrefixFigures};
 pub use sampling::Sampling;
 pub use sizes::{Item, Sizes};
 
@@ -167,10 +167,12 @@ impl KeyUse {
                 ..PrefixFigures::default()
             });
         }
-        for (sizes, found_ns) in self.sizes.lock().values() {
+        for (partition, (sizes, found_ns)) in self.sizes.lock().iter() {
+            report.counted.push(*partition);
             let age = now_ns.saturating_sub(*found_ns) / 1_000_000_000;
             report.sizes_age_seconds = report.sizes_age_seconds.max(Some(age));
             report.big.extend(sizes.big.iter().cloned());
+            report.slots.extend(&sizes.slots);
             collect(&mut prefixes, &sizes.by_prefix, |size| PrefixFigures {
                 keys: size.keys,
                 bytes: size.bytes,

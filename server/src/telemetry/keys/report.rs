@@ -1,12 +1,15 @@
 //! Which keys matter, of one node or of several together.
 
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::ops::AddAssign;
 
 /// Of a longer key only the beginning is known.
 const KEY_BYTES_MAX: usize = 256;
+/// So many of the biggest slots are known.
+pub(super) const SLOTS_KNOWN: usize = 16;
 
 /// A key and its database.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -53,6 +56,21 @@ pub struct BigKey {
     pub bytes: u64,
 }
 
+/// A slot whose keys take much memory, in all databases together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BigSlot {
+    pub slot: u16,
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+impl BigSlot {
+    /// The biggest has the lowest.
+    pub(super) fn rank(&self) -> (Reverse<u64>, u16) {
+        (Reverse(self.bytes), self.slot)
+    }
+}
+
 /// What is known of the keys with one prefix.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefixFigures {
@@ -82,6 +100,9 @@ pub struct KeyReport {
     pub hot: Vec<HotKey>,
     /// The biggest first.
     pub big: Vec<BigKey>,
+    /// The biggest first.
+    #[serde(default)]
+    pub slots: Vec<BigSlot>,
     /// The prefixes whose keys take most memory first.
     pub prefixes: Vec<(Vec<u8>, PrefixFigures)>,
     /// Of keys without a prefix.
@@ -90,6 +111,9 @@ pub struct KeyReport {
     pub rest: PrefixFigures,
     /// The age of the oldest figures about memory; `None` if there are none yet.
     pub sizes_age_seconds: Option<u64>,
+    /// The partitions that these figures are of, in order.
+    #[serde(default)]
+    pub counted: Vec<u16>,
 }
 
 impl KeyReport {
@@ -105,6 +129,9 @@ impl KeyReport {
             }
         });
         self.big = big.into_values().collect();
+        self.slots.extend(other.slots);
+        self.counted.extend(other.counted);
+        self.counted.sort_unstable();
         let prefixes = merge(self.prefixes.drain(..).chain(other.prefixes), |sum, more| *sum += more);
         self.prefixes = prefixes.into_iter().collect();
         self.without += other.without;
@@ -118,6 +145,9 @@ impl KeyReport {
         self.hot
             .sort_by(|one, other| other.per_second.total_cmp(&one.per_second).then_with(|| one.name.cmp(&other.name)));
         self.big.sort_by(|one, other| other.bytes.cmp(&one.bytes).then_with(|| one.name.cmp(&other.name)));
+        self.slots.sort_by_key(BigSlot::rank);
+        let mut known = HashSet::new();
+        self.slots.retain(|one| known.len() < SLOTS_KNOWN && known.insert(one.slot));
         let weight = |figures: &PrefixFigures| (figures.bytes, figures.hits + figures.misses, figures.evicted);
         self.prefixes.sort_by(|one, other| weight(&other.1).cmp(&weight(&one.1)).then_with(|| one.0.cmp(&other.0)));
     }

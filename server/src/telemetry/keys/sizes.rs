@@ -1,8 +1,10 @@
-//! What a walk through the items of a partition finds: the big ones, and how much there is of each prefix.
+//! What a walk through the items of a partition finds: the big ones, the big slots, and how much there is of each prefix.
 
 use super::KeyName;
 use super::by_prefix::{ByPrefix, Figures, prefix_of};
-use super::report::BigKey;
+use super::report::{BigKey, BigSlot, SLOTS_KNOWN};
+use larder_protocol::slot_of;
+use std::collections::HashMap;
 use std::ops::AddAssign;
 
 /// So many big keys of a partition are known.
@@ -50,27 +52,49 @@ pub struct Sizes {
     pub(super) big: Vec<BigKey>,
     /// Smaller ones need not be kept.
     least: u64,
+    /// All slots during the walk, and the biggest after it.
+    by_slot: HashMap<u16, Size>,
+    pub(super) slots: Vec<BigSlot>,
 }
 
 impl Sizes {
     pub(super) fn new(end: Vec<u8>) -> Self {
-        Self { end, by_prefix: ByPrefix::default(), big: Vec::new(), least: 0 }
+        Self {
+            end,
+            by_prefix: ByPrefix::default(),
+            big: Vec::new(),
+            least: 0,
+            by_slot: HashMap::new(),
+            slots: Vec::new(),
+        }
     }
 
     /// Adds an item.
     pub fn add(&mut self, item: &Item<'_>) {
-        self.by_prefix.add(prefix_of(item.key, &self.end), Size { keys: 1, bytes: item.bytes });
+        let size = Size { keys: 1, bytes: item.bytes };
+        self.by_prefix.add(prefix_of(item.key, &self.end), size);
+        *self.by_slot.entry(slot_of(item.key)).or_default() += size;
         if item.bytes > self.least {
             let name = KeyName::new(item.database, item.key);
             self.big.push(BigKey { name, kind: item.kind.into(), elements: item.elements, bytes: item.bytes });
             if self.big.len() == 2 * BIG_KEYS {
-                self.settle();
+                self.keep_biggest();
             }
         }
     }
 
     /// To be called when all items were added.
     pub(super) fn settle(&mut self) {
+        self.keep_biggest();
+        let slots = std::mem::take(&mut self.by_slot).into_iter();
+        let mut slots: Vec<BigSlot> = slots.map(|(slot, Size { keys, bytes })| BigSlot { slot, keys, bytes }).collect();
+        if slots.len() > SLOTS_KNOWN {
+            slots.select_nth_unstable_by_key(SLOTS_KNOWN, BigSlot::rank);
+        }
+        self.slots = slots[..slots.len().min(SLOTS_KNOWN)].to_vec();
+    }
+
+    fn keep_biggest(&mut self) {
         self.big.sort_by_key(|key| std::cmp::Reverse(key.bytes));
         self.big.truncate(BIG_KEYS);
         self.least = if self.big.len() == BIG_KEYS { self.big[BIG_KEYS - 1].bytes } else { 0 };
@@ -97,5 +121,23 @@ mod tests {
         assert_eq!(sizes.big.iter().map(|key| key.bytes).collect::<Vec<_>>(), sorted[..BIG_KEYS]);
         let [a, b] = [&b"a"[..], b"b"].map(|prefix| sizes.by_prefix.named[prefix]);
         assert_eq!((a.keys, b.keys, a.bytes + b.bytes), (5000, 5000, all.iter().sum()));
+    }
+
+    #[test]
+    fn keys_with_one_tag_make_their_slot_big() {
+        let mut sizes = Sizes::new(Vec::new());
+        for number in 0..3000 {
+            let key = if number % 3 == 0 { format!("{{cart}}{number}") } else { number.to_string() };
+            sizes.add(&Item { database: number % 2, key: key.as_bytes(), kind: "string", elements: 1, bytes: 10 });
+        }
+        sizes.settle();
+        sizes.slots.sort_by_key(BigSlot::rank);
+        let others =
+            (0..3000).filter(|number| number % 3 > 0 && slot_of(number.to_string().as_bytes()) == slot_of(b"cart"));
+        let keys = 1000 + others.count() as u64;
+        assert_eq!(
+            (sizes.slots[0], sizes.slots.len()),
+            (BigSlot { slot: slot_of(b"cart"), keys, bytes: 10 * keys }, SLOTS_KNOWN)
+        );
     }
 }

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::join;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
-pub use plan::{Change, Plan, PlannedNode, copies, size, time};
+pub use plan::{Change, Plan, PlannedNode, copies, size, time, when};
 pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
 
 /// Rows of this container: `since` is a version of Larder.

@@ -82,6 +82,12 @@ pub fn time(seconds: u64) -> String {
     }
 }
 
+/// When moves are over.
+pub fn when(seconds_left: Option<u64>) -> String {
+    seconds_left
+        .map_or("once all nodes that get some are within reach".to_owned(), |left| format!("in about {}", time(left)))
+}
+
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.copies == 0 {

@@ -1,14 +1,20 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
-use super::plan::{copies as counted, size, time};
+use super::plan::{copies as counted, size, time, when};
 use super::top::shown;
-use crate::commands::port::{ClusterStatus, DatabaseMemory, Move, Moving, Repair, Scaling, state_word};
+use crate::commands::port::{
+    ClusterStatus, DatabaseMemory, FollowState, Followed, Load, Move, Moving, Repair, Scaling, state_word,
+};
 use crate::ids::PartitionId;
 use crate::level::Level;
 use crate::telemetry::{Example, KeyName, SeveralSlotsReport};
 use crate::topology::Topology;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::fmt;
+
+/// So many moves have a line of their own.
+const MOVES_SHOWN: usize = 8;
 
 /// The cluster, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +126,12 @@ pub struct NodeStatus {
     pub leads: usize,
     /// Partitions of which it holds a copy.
     pub copies: usize,
+    /// Whether it is out of reach, and partitions wait for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaited: bool,
+    /// Missing if it does not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<Load>,
 }
 
 /// One partition.
@@ -135,6 +147,9 @@ pub struct PartitionStatus {
     pub copies: Vec<u32>,
     /// Whether it takes writes: its leader and most of its copies are reached.
     pub served: bool,
+    /// The memory that a copy takes; 0 if that is not known.
+    #[serde(default)]
+    pub bytes: u64,
 }
 
 impl Status {
@@ -146,7 +161,8 @@ impl Status {
             last_slot: PartitionId(partition + 1).first_slot(count) - 1,
             leader: owners.leader.map(|no| no.0),
             copies: owners.copies.iter().map(|no| no.0).collect(),
-            served: topology.is_served(owners),
+            served: topology.is_served(owners) && !cluster.stalled.contains_key(&partition),
+            bytes: cluster.partition_bytes.get(usize::from(partition)).copied().unwrap_or(0),
         });
         let nodes = topology.nodes.iter().map(|node| NodeStatus {
             no: node.no.0,
@@ -161,6 +177,8 @@ impl Status {
             repair: cluster.repairs.get(&node.no.0).copied(),
             leads: topology.owners.iter().filter(|owners| owners.leader == Some(node.no)).count(),
             copies: topology.owners.iter().filter(|owners| owners.copies.contains(&node.no)).count(),
+            awaited: !node.connected && cluster.stalled.values().any(|nodes| nodes.contains(&node.no.0)),
+            load: cluster.loads.get(&node.no.0).filter(|_| node.connected).cloned(),
         });
         Self {
             epoch: topology.epoch,
@@ -220,6 +238,36 @@ impl Status {
         })
     }
 
+    /// The servers that are followed, and the nodes that do it.
+    fn followed(&self) -> impl Iterator<Item = (&str, &Followed)> {
+        self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.news.follows.as_ref()?)))
+    }
+
+    /// What is wrong with the disks of other nodes, and with following a server.
+    pub fn troubles(&self) -> Vec<String> {
+        let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
+            Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.news.trouble.as_ref()?))
+        });
+        let sources = self.followed().filter_map(|(node, Followed { host, port, trouble, .. })| {
+            Some(format!("{node} follows {host}:{port} (REPLICAOF), and lacks some of its data: {}", trouble.as_ref()?))
+        });
+        disks.chain(sources).collect()
+    }
+
+    /// What is under way, beside moves, and goes well.
+    pub fn notes(&self) -> Vec<String> {
+        let note = |(node, followed): (&str, &Followed)| {
+            let state = match (followed.state, followed.behind_bytes()) {
+                (FollowState::Connecting, _) => "not connected".to_owned(),
+                (FollowState::Copying, _) => format!("{} % of its items are copied", followed.copied_percent),
+                (FollowState::Connected, 0) => "in step".to_owned(),
+                (FollowState::Connected, bytes) => format!("{} behind", size(bytes)),
+            };
+            format!("{node} follows {}:{} (REPLICAOF): {state}", followed.host, followed.port)
+        };
+        self.followed().filter(|(_, followed)| followed.trouble.is_none()).map(note).collect()
+    }
+
     /// What an operator should attend to.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -228,6 +276,9 @@ impl Status {
         for node in self.nodes.iter().filter(|node| !node.connected && node.state != "left") {
             let id = node.id.get(..8).unwrap_or(&node.id);
             let repair = match node.repair {
+                _ if node.awaited => format!(
+                    ". Partitions wait for it, since it may have their latest items: start it, or go on without them by `larder remove {id}`"
+                ),
                 None | Some(Repair::Never) => String::new(),
                 Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its copies".to_owned(),
                 Some(Repair::NoRoom) => ". The others have no room for its copies".to_owned(),
@@ -252,6 +303,7 @@ impl Status {
             warnings.push(format!("no writes: the leader or most copies cannot be reached of partition {partitions}"));
         }
         warnings.extend(self.upgrade());
+        warnings.extend(self.troubles());
         let me = self.nodes.iter().find(|node| node.id == self.me).map_or("", |node| &node.client);
         // Until all copies are where they belong, nobody knows who gets none.
         let is_placed = self.together && self.moves.is_empty();
@@ -334,18 +386,30 @@ impl fmt::Display for Status {
                 node.version, node.client, node.cluster, node.peer, node.leads, node.copies
             )?;
         }
-        for step in &self.moves {
-            let number = |no: Option<u32>| no.map_or("-".to_string(), |no| no.to_string());
-            let (partition, from, to) = (step.partition, number(step.from), number(step.to));
+        let mut moves: Vec<&Move> = self.moves.iter().collect();
+        // Those that are under way come first.
+        moves.sort_by_key(|step| {
+            Reverse(if step.arrived < step.bytes { 1 + 100 * step.arrived / step.bytes } else { 0 })
+        });
+        for step in moves.iter().take(MOVES_SHOWN) {
             let progress = match step.bytes {
                 0 => String::new(),
                 bytes => format!(": {} % of {}", 100 * step.arrived / bytes, size(bytes)),
             };
-            writeln!(f, "moving partition {partition} from node {from} to node {to}{progress}")?;
+            let way = match (step.from, step.to) {
+                (Some(from), Some(to)) => format!("from node {from} to node {to}"),
+                (Some(from), None) => format!("off node {from}"),
+                (None, to) => format!("to node {}, as a further copy", to.unwrap_or(0)),
+            };
+            writeln!(f, "moving partition {} {way}{progress}", step.partition)?;
+        }
+        if moves.len() > MOVES_SHOWN {
+            writeln!(f, "and {} more; --json has all", moves.len() - MOVES_SHOWN)?;
         }
         if let Some(Moving { copies, bytes_left, seconds_left }) = self.moving {
-            writeln!(f, "{} to come, {}, in about {}", counted(copies), size(bytes_left), time(seconds_left))?;
+            writeln!(f, "{} to come, {}, {}", counted(copies), size(bytes_left), when(seconds_left))?;
         }
+        self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
         if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {
             writeln!(f, "{} nodes would be better than {}: {}", scaling.wanted, scaling.nodes, scaling.reason)?;
         }
@@ -364,6 +428,7 @@ impl fmt::Display for Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::port::News;
     use crate::commands::port_stub::topology;
 
     #[test]
@@ -395,6 +460,54 @@ mod tests {
             format!("7 commands {needed}, such as RENAME with a\\nb and a long n... (11 bytes)")
         );
         assert_eq!(shown(report(1, Some((5, example))), |_| false), format!("1 command {needed}: RENAME"));
+    }
+
+    #[test]
+    fn what_waits_for_a_node_says_so() {
+        let mut topology = topology(2, &[1, 1]);
+        topology.nodes[1].connected = false;
+        let moves = vec![Move { partition: 0, from: None, to: Some(2), bytes: 2048, arrived: 512 }];
+        let moving = Some(Moving { copies: 1, bytes_left: 1536, seconds_left: None });
+        let cluster = ClusterStatus { moves, moving, stalled: [(0, vec![1, 2])].into(), ..ClusterStatus::default() };
+        let status = Status::new(&topology, cluster);
+        assert_eq!([0, 1].map(|at| status.nodes[at].awaited), [false, true]);
+        let shown = status.to_string();
+        for line in [
+            "moving partition 0 to node 2, as a further copy: 25 % of 2.0 KiB",
+            "1 copy to come, 1.5 KiB, once all nodes that get some are within reach",
+            "Partitions wait for it",
+        ] {
+            assert!(shown.contains(line), "{line}: {shown}");
+        }
+    }
+
+    #[test]
+    fn a_server_that_another_node_follows_is_shown() {
+        let shown = |state, repeated, trouble: Option<&str>| {
+            let (host, trouble) = ("old".to_owned(), trouble.map(str::to_owned));
+            let followed = Followed { host, port: 7, state, copied_percent: 40, trouble, received: 2048, repeated };
+            let loads = [(2, Load { news: News { follows: Some(followed), trouble: None }, ..Load::default() })].into();
+            let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
+            let note = status.notes().concat();
+            (
+                note.strip_prefix("127.0.0.1:6380 follows old:7 (REPLICAOF): ").unwrap_or(&note).to_owned(),
+                status.warnings().len(),
+            )
+        };
+        assert_eq!(shown(FollowState::Copying, 0, None), ("40 % of its items are copied".into(), 0));
+        assert_eq!(shown(FollowState::Connected, 1024, None), ("1.0 KiB behind".into(), 0));
+        assert_eq!(shown(FollowState::Connected, 2048, None), ("in step".into(), 0));
+        assert_eq!(shown(FollowState::Connecting, 0, Some("refused")), (String::new(), 1));
+    }
+
+    #[test]
+    fn the_full_disk_of_another_node_is_named() {
+        let news = News { follows: None, trouble: Some("its disk is full".into()) };
+        let loads = [(2, Load { news, ..Load::default() })].into();
+        let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
+        // As `larder status` gets it.
+        let status: Status = serde_json::from_str(&serde_json::to_string(&status).unwrap()).unwrap();
+        assert_eq!(status.warnings(), ["node 127.0.0.1:6380 needs attention: its disk is full"]);
     }
 
     #[test]

@@ -6,10 +6,10 @@ use crate::commands::connection::arguments::is;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
 use crate::commands::pubsub::exchange::{answer_with, ask};
 use crate::commands::server::slow_commands::{self, SlowCommand};
-use crate::commands::session::Session;
+use crate::commands::session::{PortKind, Session};
 use crate::commands::{CommandError, CommandSpec, Handler, tips};
 use crate::setting;
-use crate::telemetry::{KeyName, KeyReport, PrefixFigures};
+use crate::telemetry::{BigSlot, KeyName, KeyReport, PrefixFigures};
 use bytes::Bytes;
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use serde::Serialize;
@@ -20,7 +20,7 @@ pub(super) static TOP: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     since: "0.2.0",
     usage: "[JSON]",
-    summary: "Show the keys that are used most and those that take most memory, and keys, memory, lookups and evictions by prefix. On the client port, of all nodes.",
+    summary: "Show the keys that are used most and the keys and slots that take most memory, and keys, memory, lookups and evictions by prefix. On the client port, of all nodes.",
     complexity: "O(N), N nodes",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Connection(show),
@@ -42,14 +42,23 @@ pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     (request == REQUEST).then(|| serde_json::to_vec(&report()).unwrap_or_default().into())
 }
 
-/// The report of all nodes that answer, as the dashboard has it.
-pub async fn of_all_nodes(node: &dyn NodePort) -> String {
+/// The report of all nodes that answer, as the dashboard has it. Without `names_keys` it has only the slots.
+pub async fn of_all_nodes(node: &dyn NodePort, names_keys: bool) -> String {
     let others = node.ask_other_nodes(Bytes::from_static(REQUEST));
     let mut replies: Vec<Bytes> = answer(node, REQUEST).into_iter().collect();
     if let Some(others) = others {
         replies.extend(others.await);
     }
-    let page = Page { top: Top::new(sum(&replies)), slow: slow_commands::latest(node, SLOW_SHOWN).await };
+    let (report, partitions) = (sum(&replies), Some(node.topology().partitions()));
+    let page = if names_keys {
+        Page { top: Top::new(report, partitions), slow: slow_commands::latest(node, SLOW_SHOWN).await }
+    } else {
+        let KeyReport { slots, sizes_age_seconds, counted, .. } = report;
+        Page {
+            top: Top::new(KeyReport { slots, sizes_age_seconds, counted, ..KeyReport::default() }, partitions),
+            slow: Vec::new(),
+        }
+    };
     serde_json::to_string(&page).unwrap_or_default()
 }
 
@@ -74,11 +83,12 @@ fn show(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
         _ => return Err(CommandError::Syntax),
     };
     let sees = sight(context.session, context.node.settings().get(setting!("key-prefix-delimiter")));
+    let partitions = (context.session.port == PortKind::Client).then(|| context.node.topology().partitions());
     let replies = ask(context, Bytes::from_static(REQUEST));
     Ok(answer_with(replies, reply, move |replies, out| {
         let mut report = sum(&replies);
         sees(&mut report);
-        let top = Top::new(report);
+        let top = Top::new(report, partitions);
         match json {
             true => out.bulk(&serde_json::to_vec(&top).unwrap_or_default()),
             false => out.verbatim(top.to_string().as_bytes()),
@@ -111,9 +121,12 @@ fn sight(session: &Session, delimiter: String) -> impl Fn(&mut KeyReport) + Send
 struct Top {
     hot: Vec<Hot>,
     big: Vec<Big>,
+    slots: Vec<BigSlot>,
     prefixes: Vec<Prefix>,
     /// The age of the figures about memory and of the numbers of keys.
     sizes_age_seconds: Option<u64>,
+    /// Whether they have each partition once. Not while a node is out of reach, or has not counted what it has begun to lead.
+    sizes_complete: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -143,7 +156,8 @@ struct Prefix {
 }
 
 impl Top {
-    fn new(mut report: KeyReport) -> Self {
+    /// The report should be of so many `partitions`, if it is to be of all.
+    fn new(mut report: KeyReport, partitions: Option<u16>) -> Self {
         report.shorten(KEYS_SHOWN, PREFIXES_SHOWN);
         let hot = report.hot.iter().map(|key| Hot {
             key: shown(&key.name),
@@ -165,8 +179,10 @@ impl Top {
         Self {
             hot: hot.collect(),
             big: big.collect(),
+            slots: report.slots.into_iter().take(KEYS_SHOWN).collect(),
             prefixes: named.chain(unnamed).collect(),
             sizes_age_seconds: report.sizes_age_seconds,
+            sizes_complete: partitions.is_none_or(|count| report.counted.into_iter().eq(0..count)),
         }
     }
 }
@@ -179,12 +195,19 @@ impl fmt::Display for Top {
             writeln!(f, "{per_second:>14.2}  {}{}", visible(key), database(*no))?;
         }
         let age = match self.sizes_age_seconds {
+            Some(_) if !self.sizes_complete => {
+                "of some partitions only: the others are being counted, or out of reach".into()
+            }
             Some(seconds) => format!("as found in the last {} s", seconds + 1),
             None => "which are being looked for".into(),
         };
         writeln!(f, "\nBiggest, {age}\n{:>14}  {:>12}  {:<6}  KEY", "BYTES", "ELEMENTS", "TYPE")?;
         for Big { key, database: no, kind, elements, bytes } in &self.big {
             writeln!(f, "{bytes:>14}  {elements:>12}  {kind:<6}  {}{}", visible(key), database(*no))?;
+        }
+        writeln!(f, "\nBiggest slots\n{:>14}  {:>12}  SLOT", "BYTES", "KEYS")?;
+        for BigSlot { slot, keys, bytes } in &self.slots {
+            writeln!(f, "{bytes:>14}  {keys:>12}  {slot}")?;
         }
         writeln!(
             f,
@@ -248,7 +271,6 @@ mod tests {
     use super::*;
     use crate::commands::access;
     use crate::commands::port_stub::StubNode;
-    use crate::commands::session::PortKind;
     use crate::ids::UserNo;
     use crate::telemetry::Item;
     use std::sync::Arc;

@@ -77,32 +77,11 @@ function showPoint(rates) {
   }
 }
 
-/** So many partitions can be told apart. */
-const PARTITIONS_APART = 64;
-
-/** A strip with a bar for each partition. `kinds` says of each: leads, holds, moves or none; and stuck, if it takes no writes. */
-function strip(kinds) {
-  const svg = document.createElementNS('http://www.w3.org/2000/svg', 'svg');
-  svg.setAttribute('viewBox', `0 0 ${kinds.length} 2`);
-  svg.setAttribute('preserveAspectRatio', 'none');
-  svg.setAttribute('class', kinds.length > PARTITIONS_APART ? 'strip many' : 'strip');
-  svg.setAttribute('role', 'img');
-  const paths = new Map();
-  for (let from = 0; from < kinds.length; ) {
-    let to = from + 1;
-    while (kinds.length > PARTITIONS_APART && kinds[to] === kinds[from]) {
-      to += 1;
-    }
-    // Who leads has the full height, so that colours alone say nothing.
-    const top = kinds[from].startsWith('leads') ? 0 : 1;
-    paths.set(kinds[from], `${paths.get(kinds[from]) ?? ''}M${from} ${top}H${to}V2H${from}Z`);
-    from = to;
+/** Makes `bar` a gauge that is filled to this share, or nothing if there is none. */
+function gauge(bar, share) {
+  bar.className = Number.isFinite(share) ? 'gauge' : '';
+  if (Number.isFinite(share)) {
+    bar.firstElementChild ?? bar.append(element('span'));
+    bar.firstElementChild.style.width = `${Math.min(share, 1) * 100}%`;
   }
-  for (const [kind, shape] of paths) {
-    const path = document.createElementNS('http://www.w3.org/2000/svg', 'path');
-    path.setAttribute('class', kind);
-    path.setAttribute('d', shape);
-    svg.append(path);
-  }
-  return svg;
 }

@@ -1,4 +1,4 @@
-// The keys that matter. The node asks all others for them, so the page asks less often than for the rest.
+// The keys and slots that matter. The node asks all others for them, so the page asks less often than for the rest.
 
 const KEYS_PERIOD_MS = 5000;
 
@@ -8,7 +8,7 @@ let keysAskedAt = -Infinity;
 async function lookForKeys(named) {
   $('named').hidden = !named;
   $('unnamed').hidden = named;
-  if (named && performance.now() - keysAskedAt >= KEYS_PERIOD_MS) {
+  if (performance.now() - keysAskedAt >= KEYS_PERIOD_MS) {
     keysAskedAt = performance.now();
     const keys = await ask('keys.json').catch(() => null);
     if (keys !== null) {
@@ -17,7 +17,7 @@ async function lookForKeys(named) {
   }
 }
 
-function showKeys({ hot, big, prefixes, slow, sizes_age_seconds: found }) {
+function showKeys({ hot, big, slots, prefixes, slow, sizes_age_seconds: found, sizes_complete: isComplete }) {
   const visible = (key) => (key === '' ? '(the empty key)' : key);
   const name = ({ key, database }) => (database === 0 ? visible(key) : `${visible(key)} (database ${database})`);
   const perSecond = (value) => number(value, (value < 1 && 2) || (value < 10 && 1) || 0);
@@ -26,7 +26,12 @@ function showKeys({ hot, big, prefixes, slow, sizes_age_seconds: found }) {
 
   const holds = ({ type, elements }) => (type === 'string' ? 'a string' : `${number(elements)} in a ${type}`);
   table($('big'), big.map((key) => [name(key), holds(key), bytes(key.bytes)]));
-  write($('big-rest'), found === null ? 'They are being counted.' : `Counted ${age(found)} ago.`);
+  const partial = 'Some partitions are not counted yet, or out of reach.';
+  const counted = found === null ? 'They are being counted.' : (isComplete && `Counted ${age(found)} ago.`) || partial;
+  write($('big-rest'), counted);
+
+  table($('slots'), slots.map((one) => [one.slot, number(one.keys), bytes(one.bytes)]));
+  write($('slots-rest'), slots.length > 0 || found === null ? `${counted} CLUSTER SLOT-STATS counts any slot now.` : 'No keys.');
 
   table($('slow'), slow.map((one) => [one.command, duration(one.microseconds * 1000), `${age(one.age_seconds)} ago`]));
   write($('slow-rest'), slow.length > 0 ? 'The latest of those that took longer than slowlog-log-slower-than. SLOWLOG GET shows them whole.' : 'None.');
@@ -36,5 +41,5 @@ function showKeys({ hot, big, prefixes, slow, sizes_age_seconds: found }) {
     titles[kind] ?? prefix, number(keys), bytes(size), percent(hits / (hits + misses)), number(evicted),
   ];
   table($('prefixes'), prefixes.map(row));
-  write($('prefixes-rest'), prefixes.length > 0 ? 'Hit ratio and evictions are those since the start, estimated from samples.' : 'No keys.');
+  write($('prefixes-rest'), prefixes.length > 0 ? `${counted} Hit ratio and evictions are those since the start, from samples.` : 'No keys.');
 }

@@ -28,7 +28,7 @@ function show(overview) {
   lookForKeys(overview.names_keys);
 }
 
-function showNode({ cluster, version, uptime_seconds: uptime, warnings, commands_per_second: rates }) {
+function showNode({ cluster, version, uptime_seconds: uptime, warnings, notes, commands_per_second: rates }) {
   const me = cluster.nodes.find((node) => node.id === cluster.me);
   const address = me?.client ?? location.host;
   document.title = `${address} – Larder`;
@@ -36,6 +36,7 @@ function showNode({ cluster, version, uptime_seconds: uptime, warnings, commands
   const facts = [me?.no ? `Node ${me.no}` : 'No place in a cluster yet', `version ${version}`, `up for ${age(uptime)}`];
   write($('facts'), `${facts.join(', ')}, ${cluster.ready ? 'ready' : 'not ready'}`);
   list($('warnings'), warnings);
+  list($('notes'), notes);
   write($('rate'), rates.length > 0 ? number(rates.at(-1)) : NOTHING);
   chart(rates);
 }
@@ -54,7 +55,7 @@ function showFigures({ counters, memory, clients, saves }, always, lately) {
     {
       name: 'Memory',
       value: bytes(memory.used),
-      gauge: limited ? share : undefined,
+      filled: limited ? share : undefined,
       alarm: limited && share >= 1 && memory.policy === 'noeviction',
       note: limited ? `${percent(share)} of ${bytes(memory.max)}, ${memory.policy}` : 'no limit',
     },
@@ -66,18 +67,14 @@ function showFigures({ counters, memory, clients, saves }, always, lately) {
     })),
   ];
   const create = () => element('div', element('dt'), element('dd'), element('dd', element('span'), element('span')));
-  each($('figures'), figures, create, (box, { name, value, note, gauge, alarm }) => {
+  each($('figures'), figures, create, (box, { name, value, note, filled, alarm }) => {
     const [title, main, below] = box.children;
     const [bar, text] = below.children;
     write(title, name);
     write(main, value);
     write(text, note);
     box.className = alarm ? 'alarm' : '';
-    bar.className = gauge === undefined ? '' : 'gauge';
-    if (gauge !== undefined) {
-      bar.firstElementChild ?? bar.append(element('span'));
-      bar.firstElementChild.style.width = `${Math.min(gauge, 1) * 100}%`;
-    }
+    gauge(bar, filled);
   });
 }
 
@@ -95,70 +92,6 @@ function saved({ on, under_way: underWay, seconds_ago: ago, failed, changes, loa
   }
   const value = ago === null ? 'Not yet' : `${age(ago)} ago`;
   return { value: on || ago !== null ? value : 'Off', note: on ? unsaved : 'kept in memory alone' };
-}
-
-const MOVES_SHOWN = 5;
-
-function showCluster({ nodes, partitions, moves, me, together, stay_spread: staySpread }) {
-  const unserved = partitions.filter((partition) => !partition.served).length;
-  const place = together ? 'Keys are together in one partition' : `Keys are ${staySpread ? 'kept ' : ''}spread`;
-  const writes = unserved === 0 ? 'all take writes' : `${number(unserved)} take no writes`;
-  const known = partitions.length > 0;
-  const count = `${plural(nodes.length, 'node')}, ${plural(partitions.length, 'partition')}`;
-  write($('keys'), known ? `${count}: ${writes}. ${place}.` : '');
-  const kind = (partition, no) => {
-    const isMoving = moves.some((move) => move.partition === partition.partition && move.to === no);
-    const holds = partition.copies.includes(no);
-    const role = (partition.leader === no && 'leads') || (holds && 'holds') || (isMoving && 'moves') || 'none';
-    return holds && !partition.served ? `${role} stuck` : role;
-  };
-  const create = () => {
-    const row = element('tr', element('th', element('b'), element('span')), ...Array.from({ length: 5 }, () => element('td')));
-    row.setAttribute('role', 'row');
-    [...row.cells].forEach((cell, at) => cell.setAttribute('role', at === 0 ? 'rowheader' : 'cell'));
-    row.cells[0].scope = 'row';
-    row.cells[3].className = row.cells[4].className = 'number';
-    return row;
-  };
-  each($('nodes').tBodies[0], nodes, create, (row, node) => {
-    const [title, state, version, leads, copies, drawn] = row.cells;
-    const marks = [node.no > 0 && `node ${node.no}`, node.id.slice(0, 8), node.zone, node.id === me && 'this node'];
-    write(title.children[0], node.client);
-    write(title.children[1], marks.filter(Boolean).join(', '));
-    write(state, node.connected ? node.state : `${node.state}, no connection`);
-    row.className = node.connected && node.state !== 'down' ? '' : 'alarm';
-    write(version, node.version || NOTHING);
-    write(leads, number(node.leads));
-    write(copies, number(node.copies));
-    const kinds = partitions.map((partition) => kind(partition, node.no));
-    if (drawn.dataset.kinds !== kinds.join()) {
-      drawn.dataset.kinds = kinds.join();
-      drawn.replaceChildren(...(known ? [strip(kinds)] : []));
-      drawn.firstElementChild?.setAttribute('aria-label', `Leads ${node.leads} and holds ${node.copies} of ${partitions.length}`);
-    }
-  });
-  document.querySelector('.legend .moves').hidden = moves.length === 0;
-  document.querySelector('.legend .stuck').hidden = unserved === 0;
-  const name = (no) => nodes.find((node) => node.no === no)?.client ?? `node ${no}`;
-  const shown = moves.slice(0, MOVES_SHOWN).map(({ partition, from, to }) => {
-    const way = [from !== null && `from ${name(from)}`, to !== null && `to ${name(to)}`].filter(Boolean).join(' ');
-    return `Partition ${partition} moves ${way}`;
-  });
-  const rest = moves.length - shown.length;
-  list($('moves'), rest > 0 ? [...shown, `and ${plural(rest, 'other copy', 'other copies')}`] : shown);
-  showPartitions(partitions);
-}
-
-/** There may be thousands of them, so they are written only while somebody looks. */
-function showPartitions(partitions) {
-  const details = $('partitions');
-  details.hidden = partitions.length === 0;
-  if (details.open) {
-    const rows = partitions.map(({ partition, first_slot: first, last_slot: last, leader, copies, served }) => [
-      partition, `${first}–${last}`, leader ?? 'none', copies.join(', '), served ? 'yes' : 'no',
-    ]);
-    table(details.querySelector('table'), rows);
-  }
 }
 
 function showDatabases({ databases, cluster }) {
@@ -260,6 +193,8 @@ $('chart').addEventListener('pointerleave', () => {
   pointed = null;
   showPoint([]);
 });
+$('nodes').addEventListener('pointerover', (event) => pointAtBand($('ring'), event.target.closest('tr')?.dataset.no));
+$('nodes').addEventListener('pointerleave', () => pointAtBand($('ring')));
 $('partitions').addEventListener('toggle', () => seen.length > 0 && showCluster(seen.at(-1).cluster));
 document.addEventListener('visibilitychange', () => !document.hidden && $('token').hidden && look());
 look();
