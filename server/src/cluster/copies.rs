@@ -533,10 +533,15 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let role = self.partition(id).role();
             let group = slot.group.read().clone();
             let term = group.as_ref().map_or(0, |group| group.term() as u32);
+            let generation = slot.generation.load(atomic::Ordering::Acquire) as u32;
+            // A copy of the generation before lives on until somebody begins the next. Its term would outrank that one's leader.
+            if group.is_some_and(|group| group.generation() < generation) {
+                continue;
+            }
             match role {
                 Role::Solo | Role::Leader => {
                     self.routes.hear_leader(id, term, Some(self.me.node));
-                    out.put_u32_le(slot.generation.load(atomic::Ordering::Acquire) as u32);
+                    out.put_u32_le(generation);
                     out.put_u16_le(id.0);
                     out.put_u32_le(term);
                 }
