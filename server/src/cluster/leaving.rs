@@ -84,7 +84,15 @@ impl ClusterNode {
         };
         // A script without end, which has changed data, lets go of nothing.
         let until = deadline.max(Instant::now() + ASK_MIN);
-        if tokio::time::timeout_at(until.into(), handing).await.is_err() {
+        let handed = tokio::select! {
+            handed = tokio::time::timeout_at(until.into(), handing) => handed,
+            // The others have seen this node stop, too, and have not waited.
+            () = self.until_everybody_stops(saves) => {
+                tracing::info!("the whole cluster is being stopped: nobody takes leaderships over");
+                return true;
+            }
+        };
+        if handed.is_err() {
             tracing::warn!("some leaderships were not handed over in time: the other nodes elect new leaders");
         }
         if self.directory.leads() {
