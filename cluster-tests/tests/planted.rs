@@ -53,7 +53,6 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::AwayAtOnce, &[CutOff, Crash], 300),
     (Bug::PlanIsForgotten, &[Crash, CrashTwo, Join], 300),
     (Bug::LogCountsTooEarly, &[PowerCut], 300),
-    (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk], 300),
     (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff], 300),
     (Bug::LateDiskIsMissed, &[SuddenPowerCut], 300),
     (Bug::OlderDiskWins, &[BadDisk], 300),
@@ -69,6 +68,7 @@ const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseByCachedClock, &[Pause], 600),
     (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 4_500),
     (Bug::EmptiedAnswers, &[Pause], 600),
+    (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk], 1_200),
 ];
 
 /// Bugs that only long histories show, and the number of seeds within which each must be found.

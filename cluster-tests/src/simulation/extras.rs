@@ -41,7 +41,7 @@ pub struct Extras {
     seed: u64,
     /// Clients that use MULTI, EXEC and WATCH.
     transactions: u64,
-    queues: u64,
+    pub queues: u64,
     /// Clients of lists in different partitions.
     lists: u64,
     /// Clients of keys with distant deadlines.

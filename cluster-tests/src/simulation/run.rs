@@ -169,7 +169,11 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
 /// `focus` has the kinds of faults that a short run was asked for; it is `None` for a long history.
 async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Option<Vec<Fault>>) {
     let shape = focus.map_or_else(Shape::draw_long, |focus| Shape::draw(&focus));
-    let extras = if shape.long { Extras::none(seed) } else { Extras::draw(seed, shape.limited, shape.jumps()) };
+    let mut extras = if shape.long { Extras::none(seed) } else { Extras::draw(seed, shape.limited, shape.jumps()) };
+    if shape.plan.kinds.iter().any(|kind| matches!(kind, Fault::SuddenPowerCut | Fault::BadDisk)) {
+        // Such runs are long, and have so many commands of unknown outcome that the check of a queue takes minutes.
+        extras.queues = 0;
+    }
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(Weather::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };

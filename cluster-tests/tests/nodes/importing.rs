@@ -212,7 +212,10 @@ fn what_cannot_be_repeated_is_told_and_takes_nothing_with_it() {
         [a, b, c] if [a, b, c].map(Value::text) == ["1", "2", "3"] => Ok(()),
         others => Err(format!("{others:?}")),
     });
-    let info = client.words("INFO replication").unwrap().text();
+    let (info, _) = wait_until("the write is counted", TIMEOUT, || {
+        let info = client.words("INFO replication").unwrap().text();
+        if info.contains("could not be repeated") { Ok(info) } else { Err(info) }
+    });
     assert!(
         info.contains("master_last_error:writes that could not be repeated: 1, the last one ARSET array"),
         "{info}"
