@@ -34,8 +34,8 @@ pub(super) struct Count {
     number: u64,
     pub here: u64,
     there: u64,
-    /// How many of them have no deadline, here and there.
-    lasting: (u64, u64),
+    /// How many of them have a deadline, here and there. A node that lacks some partitions only estimates that.
+    expiring: (u64, u64),
 }
 
 /// What was found.
@@ -49,14 +49,14 @@ pub(super) struct Compared {
 }
 
 impl Count {
+    /// Whether the numbers differ in a way that keys which have just expired do not explain.
+    fn is_wrong(&self) -> bool {
+        let (difference, (here, there)) = (self.here.abs_diff(self.there), self.expiring);
+        difference > if here == there { 0 } else { here.max(there) }
+    }
+
     fn words(&self) -> String {
-        let Self { number, here, there, lasting } = self;
-        let words = format!("database {number} has {there} keys there and {here} here");
-        if (*here, *there) == *lasting {
-            words
-        } else {
-            format!("{words}; without a deadline {} and {}", lasting.1, lasting.0)
-        }
+        format!("database {} has {} keys there and {} here", self.number, self.there, self.here)
     }
 }
 
@@ -71,7 +71,7 @@ impl Compared {
 
     /// Differences that are no fault if keys have just expired.
     pub fn doubts(&self) -> impl Iterator<Item = String> {
-        let counts = self.counts.iter().filter(|one| one.lasting.0 == one.lasting.1 && one.here != one.there);
+        let counts = self.counts.iter().filter(|one| one.here != one.there && !one.is_wrong());
         counts.map(|one| format!("{}. Servers count keys that have expired until they remove them", one.words()))
     }
 
@@ -83,7 +83,7 @@ impl Compared {
 
     /// What is wrong, in words.
     pub fn reasons(&self) -> Vec<String> {
-        let counts = self.counts.iter().filter(|one| one.lasting.0 != one.lasting.1);
+        let counts = self.counts.iter().filter(|one| one.is_wrong());
         let mut reasons: Vec<String> = counts.map(Count::words).collect();
         reasons.extend(self.differences());
         if !reasons.is_empty() {
@@ -127,8 +127,8 @@ pub(super) async fn run(source: &Server, target: &Server, only: Option<u64>) -> 
     for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {
         let find = |all: &[Database]| all.iter().find(|one| one.number == number).copied().unwrap_or_default();
         let (their, our) = (find(&theirs), find(&ours));
-        let lasting = (our.keys.saturating_sub(our.expiring), their.keys.saturating_sub(their.expiring));
-        compared.counts.push(Count { number, here: our.keys, there: their.keys, lasting });
+        let expiring = (our.expiring, their.expiring);
+        compared.counts.push(Count { number, here: our.keys, there: their.keys, expiring });
         let select: [&[u8]; 2] = [b"SELECT", &number.to_string().into_bytes()];
         there.call(&select).await.map_err(failed)?;
         here.call(&select).await.map_err(failed)?;
@@ -227,8 +227,8 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
     if kind == "stream" {
         let groups = connection.call(&[b"XINFO", b"GROUPS", key]).await.ok();
         for group in groups.as_ref().and_then(Value::as_slice).unwrap_or_default() {
-            // Versions differ in what follows name, consumers, pending entries and last id.
-            // An entry that XNACK has released has a consumer here, so these are not counted.
+            // The first four fields are the same in all versions: name, consumers, pending entries and last id. The number of
+            // consumers is left out, since entries that XNACK has released may have one of their own.
             let parts = group.as_slice().unwrap_or_default().iter().take(8).enumerate();
             parts.filter(|(at, _)| *at != 3).for_each(|(_, part)| flatten(part, &mut elements));
         }
@@ -260,15 +260,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_with_deadlines_excuse_no_others() {
-        let said = |here, there, lasting| {
-            let compared = Compared { counts: vec![Count { number: 2, here, there, lasting }], ..Compared::default() };
-            (compared.reasons().first().cloned(), compared.doubts().count())
+    fn only_keys_that_may_have_expired_excuse_a_difference() {
+        // Failures, and remarks.
+        let said = |here, there, expiring| {
+            let compared = Compared { counts: vec![Count { number: 2, here, there, expiring }], ..Compared::default() };
+            (compared.reasons().len().min(1), compared.doubts().count())
         };
-        assert_eq!(said(10, 10, (4, 4)), (None, 0));
-        assert_eq!(said(9, 10, (4, 4)), (None, 1));
-        let words = "database 2 has 10 keys there and 9 here; without a deadline 4 and 3";
-        assert_eq!(said(9, 10, (3, 4)), (Some(words.to_owned()), 0));
+        assert_eq!(said(10, 10, (6, 6)), (0, 0));
+        assert_eq!(said(10, 10, (7, 6)), (0, 0), "an estimate");
+        assert_eq!(said(9, 10, (5, 6)), (0, 1));
+        assert_eq!(said(9, 10, (6, 6)), (1, 0));
+        assert_eq!(said(5, 10, (1, 2)), (1, 0));
     }
 
     #[test]
