@@ -71,6 +71,8 @@ fn rules_and_refusals_are_those_of_redis() {
     let mut wires = [redis.address, node.address(PortKind::Client)].map(Wire::connect);
     let (seed, mut different) = (RandomState::new().hash_one(0), Vec::new());
     let mut dice = Dice(seed);
+    // A wrong rule makes no user, and the first ones may all be wrong.
+    wires.iter_mut().for_each(|wire| wire.ask(b"acl setuser u\r\n", b"+OK\r\n"));
     for _ in 0..400 {
         let mut made = Vec::new();
         for _ in 0..1 + dice.below(8) {
