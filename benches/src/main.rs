@@ -105,7 +105,7 @@ struct Operate {
     /// Commands a second of all of them
     #[arg(long, default_value_t = 5000)]
     rate: u32,
-    /// Seconds for which clients are watched before and after each step
+    /// Seconds for which clients are watched before and after each step; 90 include a save of each node
     #[arg(long, default_value_t = 5)]
     quiet: u64,
     /// Only the join and the drain

@@ -24,15 +24,31 @@ const SAMPLES: usize = 5;
 pub(super) struct Seen {
     /// From when each command was sent until its reply. One that had to wait for the reply before it counts from when it was due.
     pub latency_ns: Histogram<u64>,
-    /// Commands that were answered with an error.
+    /// Commands that were answered with an error, or did not find their key.
     pub failed: u64,
     pub samples: Vec<String>,
+    /// The 99th percentile of each second that has ended, which shows when clients had to wait.
+    pub p99_ns_by_second: Vec<u64>,
+    second: (Instant, Histogram<u64>),
 }
 
 impl Seen {
     fn new() -> io::Result<Self> {
         let latency_ns = Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).map_err(io::Error::other)?;
-        Ok(Self { latency_ns, failed: 0, samples: Vec::new() })
+        let second = (Instant::now(), latency_ns.clone());
+        Ok(Self { latency_ns, failed: 0, samples: Vec::new(), p99_ns_by_second: Vec::new(), second })
+    }
+
+    fn record(&mut self, since: Instant) {
+        let (now, (begun, second)) = (Instant::now(), &mut self.second);
+        while now >= *begun + Duration::from_secs(1) {
+            self.p99_ns_by_second.push(second.value_at_quantile(0.99));
+            second.reset();
+            *begun += Duration::from_secs(1);
+        }
+        let took_ns = (now - since).as_nanos() as u64;
+        second.saturating_record(took_ns);
+        self.latency_ns.saturating_record(took_ns);
     }
 }
 
@@ -127,7 +143,7 @@ impl Shared {
                 if is_write { &[b"SET", key.as_bytes(), &self.value] } else { &[b"GET", key.as_bytes()] };
             let Some(reply) = self.ask(command, &mut connection, &mut turn).await else { return };
             let mut seen = locked(&self.seen);
-            seen.latency_ns.saturating_record(since.elapsed().as_nanos() as u64);
+            seen.record(since);
             if let Err(text) = reply {
                 seen.failed += 1;
                 if seen.samples.len() < SAMPLES && !seen.samples.contains(&text) {
@@ -161,6 +177,7 @@ impl Shared {
                 continue;
             };
             match client.call(command).await {
+                Ok(reply) if reply.as_bytes().is_none() => return Some(Err("a key is missing".into())),
                 Ok(_) => return Some(Ok(())),
                 Err(Error::Reply(text)) => return Some(Err(text)),
                 Err(_) => *connection = None,

@@ -3,6 +3,7 @@
 
 mod clients;
 
+use crate::figures::median;
 use crate::machine::Machine;
 use clients::{Clients, Seen};
 use cluster_tests::process::{Client, Cluster, RedisServer, run_larder};
@@ -16,6 +17,8 @@ const LIMIT: Duration = Duration::from_secs(900);
 const STOP_LIMIT: Duration = Duration::from_secs(120);
 /// How often it is looked whether something is done: as often as tools of operators do, since looking takes time of the nodes.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
+/// The default of the setting `save`, which clusters of tests do without.
+const SAVE: &str = "3600 1 300 100 60 10000";
 /// Commands that are sent at once while keys are written.
 const BATCH: u64 = 1000;
 
@@ -43,6 +46,8 @@ struct Row {
     mib: f64,
     /// 99th percentiles of latency: before, meanwhile, and afterwards.
     p99_ms: [f64; 3],
+    /// The same for each second of these three.
+    p99_ms_by_second: [Vec<f64>; 3],
     /// The longest that any client waited, from when its command was due.
     worst_ms: f64,
     commands: u64,
@@ -61,6 +66,8 @@ struct Watch<'a> {
     clients: &'a Clients,
     size: Size,
     rows: Vec<Row>,
+    /// What was met after the last step, and so before the next one.
+    after: Option<Seen>,
 }
 
 impl Watch<'_> {
@@ -72,7 +79,8 @@ impl Watch<'_> {
             std::thread::sleep(self.size.quiet);
             self.clients.take()
         };
-        let before = quietly()?;
+        let before = self.after.take().map_or_else(quietly, Ok)?;
+        self.clients.take()?;
         let begun = Instant::now();
         let bytes = work()?;
         let seconds = begun.elapsed().as_secs_f64();
@@ -85,11 +93,14 @@ impl Watch<'_> {
             seconds,
             mib: bytes as f64 / f64::from(1 << 20),
             p99_ms: [&before, &during, &after].map(p99),
+            p99_ms_by_second: [&before, &during, &after]
+                .map(|seen| seen.p99_ns_by_second.iter().map(|ns| *ns as f64 / 1e6).collect()),
             worst_ms: during.latency_ns.max() as f64 / 1e6,
             commands: during.latency_ns.len(),
             failed: during.failed,
             samples: during.samples,
         });
+        self.after = Some(after);
         Ok(())
     }
 }
@@ -99,12 +110,12 @@ impl Watch<'_> {
 /// # Errors
 /// If a connection fails or a command is refused.
 pub fn operate(size: Size) -> io::Result<Report> {
-    let mut cluster = Cluster::start(3, &["--loglevel", "warning"]);
+    let mut cluster = Cluster::start(3, &["--loglevel", "warning", "--save", SAVE]);
     let first = cluster.addresses()[0];
     fill(first, "key", size)?;
     let clients =
         Clients::start(cluster.addresses(), size.clients, size.rate, (size.keys, vec![b'v'; size.value_bytes]))?;
-    let mut watch = Watch { clients: &clients, size, rows: Vec::new() };
+    let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
 
     let mut fourth = 0;
     watch.row("a fourth node joins", || {
@@ -140,6 +151,7 @@ pub fn operate(size: Size) -> io::Result<Report> {
     })?;
     if let Ok(redis) = RedisServer::start(false) {
         fill(redis.address(), "imported", size)?;
+        clients.catch_up();
         let before = items(&cluster, 0)?;
         watch.row("the data of redis-server comes", || {
             let source = format!("redis://{}", redis.address());
@@ -150,6 +162,7 @@ pub fn operate(size: Size) -> io::Result<Report> {
             Ok(items(&cluster, 0)? - before)
         })?;
     }
+    let keys = count(first)?;
     watch.row("all nodes stop and start", || {
         let bytes = (0..3).map(|node| items(&cluster, node)).sum::<io::Result<u64>>()?;
         (0..3).for_each(|node| cluster[node].signal(rustix::process::Signal::TERM));
@@ -162,6 +175,9 @@ pub fn operate(size: Size) -> io::Result<Report> {
         cluster.wait_ready();
         Ok(bytes)
     })?;
+    if count(first)? != keys {
+        return Err(io::Error::other(format!("of {keys} keys, {} are there after the restart", count(first)?)));
+    }
     let rows = watch.rows;
     drop(clients);
     Ok(Report { machine: Machine::here(), size, rows })
@@ -194,6 +210,11 @@ fn fill(address: SocketAddr, prefix: &str, size: Size) -> io::Result<()> {
     Ok(())
 }
 
+/// How many keys the cluster has.
+fn count(address: SocketAddr) -> io::Result<i64> {
+    Ok(Client::connect(address, LIMIT)?.words("DBSIZE")?.integer())
+}
+
 fn status(address: SocketAddr) -> io::Result<serde_json::Value> {
     let text = Client::connect(address, LIMIT)?.words("LARDER STATUS JSON")?.text();
     serde_json::from_str(&text).map_err(io::Error::other)
@@ -218,6 +239,17 @@ impl fmt::Display for Report {
             write!(f, "\n{:<32}{:>12.1}{:>12.0}", row.what, row.seconds, row.mib)?;
             row.p99_ms.iter().chain([&row.worst_ms]).try_for_each(|ms| write!(f, "{ms:>12.1}"))?;
             write!(f, "{:>12}{:>12}", row.commands, row.failed)?;
+        }
+        // One stall of a virtual machine decides the percentile of a whole step, but not this.
+        write!(f, "\n\nthe median of each second's p99")?;
+        for row in &self.rows {
+            write!(f, "\n{:<56}", row.what)?;
+            for seconds in &row.p99_ms_by_second {
+                match seconds.is_empty() {
+                    true => write!(f, "{:>12}", "-")?,
+                    false => write!(f, "{:>12.1}", median(seconds.clone()))?,
+                }
+            }
         }
         for row in &self.rows {
             row.samples.iter().try_for_each(|error| write!(f, "\n{}: {error}", row.what))?;
