@@ -471,7 +471,7 @@ impl Items {
     /// of the table.
     pub(super) fn collect(&self, from: u64, out: &mut Vec<(u64, Ref)>) -> Option<u64> {
         let begin = out.len();
-        let end = self.table.collect(from, |at| self.heap.hash_at(at), out);
+        let end = self.table.collect(from, &self.heap, out);
         out[begin..].sort_unstable_by(|(hash, at), (other_hash, other)| {
             hash.cmp(other_hash).then_with(|| self.heap.key(*at).cmp(self.heap.key(*other)))
         });

@@ -341,14 +341,16 @@ impl Table {
 
     /// Appends the items whose hashes are in a range that begins at `from`, unsorted, and returns where the range ends: `None`
     /// after the last one. A range is that of one home bucket: about a dozen items.
-    pub(super) fn collect(&self, from: u64, hash_of: impl Fn(Ref) -> u64, out: &mut Vec<(u64, Ref)>) -> Option<u64> {
+    pub(super) fn collect(&self, from: u64, hashes: &impl Hashes, out: &mut Vec<(u64, Ref)>) -> Option<u64> {
         let segment = &self.segments[self.segment_of(from)];
         let home = segment.home(from);
         segment.probe(home, |_, bucket| {
+            // The items of a bucket lie anywhere: they are all waited for at once.
+            bucket.items().for_each(|at| hashes.ask(at));
             out.extend(
                 bucket
                     .items()
-                    .map(|at| (hash_of(at), at))
+                    .map(|at| (hashes.hash(at), at))
                     .filter(|(hash, _)| *hash >= from && segment.home(*hash) == home),
             );
             None::<()>
@@ -439,7 +441,7 @@ mod tests {
                     let (mut from, mut all) = (Some(0), Vec::new());
                     while let Some(start) = from {
                         let mut part = Vec::new();
-                        from = table.collect(start, |at| hashes[at as usize], &mut part);
+                        from = table.collect(start, &|at: Ref| hashes[at as usize], &mut part);
                         part.sort_unstable();
                         prop_assert!(part.iter().all(|(hash, _)| *hash >= start && from.is_none_or(|end| *hash < end)));
                         all.extend(part);

@@ -16,6 +16,7 @@
 use super::arena::Ref;
 use super::collections::encoding::Position;
 use super::items::Items;
+use super::memory::prefetch::prefetch;
 use super::piece;
 use crate::ids::DatabaseNo;
 use smallvec::SmallVec;
@@ -206,6 +207,7 @@ impl View {
         let items = self.old.as_ref().unwrap_or(live);
         range.clear();
         let mut cursor = items.collect(from, range);
+        range.iter().for_each(|(_, at)| prefetch(items.heap.arena.chunk(*at)));
         let mut last = None;
         let mut begun = None;
         for (number, &(hash, at)) in range.iter().enumerate() {

@@ -212,7 +212,7 @@ impl<E: Named> Dense<E> {
         let mut next = Some(from << SHIFT);
         while let Some(from) = next {
             range.clear();
-            next = self.table.collect(from, |place| self.hashes.hash(place), &mut range);
+            next = self.table.collect(from, &self.hashes, &mut range);
             range.sort_unstable();
             for &(hash, place) in &range {
                 let position = hash >> SHIFT;
