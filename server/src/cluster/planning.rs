@@ -130,6 +130,8 @@ pub(super) fn seconds(state: &DirectoryState, figures: &AllFigures, coming: &BTr
     let rate = state.shared_number(setting!("move-rate"));
     let moving = match figures.values().any(|one| one.busy_percent >= BUSY_PERCENT) {
         _ if rate > 0 => SPEED,
+        // Nodes that get copies also send some, and both share the time.
+        true if coming.len() > 1 => SPEED_IF_BUSY / 2,
         true => SPEED_IF_BUSY,
         false => SPEED_IF_IDLE,
     };
@@ -206,7 +208,7 @@ fn notes(
         notes.push("keys are together, so a further node holds none: see larder keys spread".to_owned());
     }
     if state.partitions.iter().any(|record| record.planned.is_some()) {
-        notes.push("copies are being moved already: ask again when that is done".to_owned());
+        notes.push("copies are being moved already, which these figures leave out".to_owned());
     }
     notes
 }

@@ -314,7 +314,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
         .await?;
         let (mut number, mut sent_bytes, mut pieces) = (0u32, 0, Pieces::new());
         let boot_ns = self.host.world.boot_ns;
-        let (start_ns, log_rate) = (boot_ns(), self.host.pace.log_rate(self.partition.id()));
+        let (start_ns, sending) = (boot_ns(), self.host.pace.begin(self.partition.id()));
         loop {
             let begun_ns = boot_ns();
             let mut piece = BytesMut::with_capacity(pieces.bytes() + 4096);
@@ -344,9 +344,11 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
                 || log_grows
                 || self.partition.is_view_wanted(Purpose::Saving);
             let now_ns = boot_ns();
+            let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
+            let sharers = if pieces.are_held_up() { self.host.pace.sending() + receiving } else { 1 };
             let (urgency, pause) = match is_hurried {
                 true => (Urgency::Urgent, Duration::ZERO),
-                false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, now_ns)),
+                false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, now_ns), sharers),
             };
             pieces.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
@@ -354,9 +356,9 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
                 let share_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
                 let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(share_left.min(1e6));
                 // A part stays free for what is written while the copy catches up.
-                log_rate.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);
+                sending.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);
             } else {
-                log_rate.release();
+                sending.release();
             }
             let goes_on_ns = boot_ns() + pause.as_nanos() as u64;
             while boot_ns() < goes_on_ns && !self.partition.is_view_wanted(Purpose::Saving) {

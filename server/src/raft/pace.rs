@@ -5,7 +5,7 @@
 //!
 //! Unless an operator sets a rate, copies that are missing are sent as fast as can be. One that only moves rests between its pieces,
 //! for longer the longer the last piece took. So it takes what clients leave: where processors are busy, pieces take longer, and get
-//! smaller, too ([`pieces`](super::pieces)).
+//! smaller, too ([`pieces`](super::pieces)). Then all copies that a node sends or gets share that time.
 //!
 //! While a copy is sent, the log is kept for it. Writers are slowed down if the log would grow too long before the copy is there:
 //! otherwise the log would be cut, and the copy would have to be sent again, for ever.
@@ -14,7 +14,7 @@ use super::pieces::Urgency;
 use crate::ids::PartitionId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Copies that are missing may take so many times the rate.
@@ -39,15 +39,17 @@ pub struct Pace {
     log_rates: Mutex<BTreeMap<PartitionId, u64>>,
     /// Whether `log_rates` has any, which saves taking its lock.
     slows_writers: AtomicBool,
+    /// How many copies this node is sending.
+    sending: AtomicUsize,
 }
 
-/// Says how fast the log of a partition may grow. Any rate is allowed again when this is dropped.
-pub(super) struct LogRate<'a> {
+/// A copy that is being sent. It says how fast the log of its partition may grow; any rate is allowed again when this is dropped.
+pub(super) struct Sending<'a> {
     pace: &'a Pace,
     partition: PartitionId,
 }
 
-impl LogRate<'_> {
+impl Sending<'_> {
     /// Lets the log grow by `bytes` within `time`.
     pub(super) fn limit(&self, bytes: usize, time: Duration) {
         let rate = (bytes as f64 / time.as_secs_f64().max(0.001)) as u64;
@@ -65,8 +67,9 @@ impl LogRate<'_> {
     }
 }
 
-impl Drop for LogRate<'_> {
+impl Drop for Sending<'_> {
     fn drop(&mut self) {
+        self.pace.sending.fetch_sub(1, Ordering::Relaxed);
         self.release();
     }
 }
@@ -78,8 +81,14 @@ impl Pace {
         *self.complete.lock() = complete;
     }
 
-    pub(super) fn log_rate(&self, partition: PartitionId) -> LogRate<'_> {
-        LogRate { pace: self, partition }
+    pub(super) fn begin(&self, partition: PartitionId) -> Sending<'_> {
+        self.sending.fetch_add(1, Ordering::Relaxed);
+        Sending { pace: self, partition }
+    }
+
+    /// How many copies this node is sending.
+    pub(super) fn sending(&self) -> usize {
+        self.sending.load(Ordering::Relaxed)
     }
 
     /// How long writers have to rest after an entry of `bytes`.
@@ -92,17 +101,20 @@ impl Pace {
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64).min(WRITERS_REST_MAX))
     }
 
-    /// How a partition is sent, and how long to wait after `bytes` of it, whose sending began at `begun_ns`.
+    /// How a partition is sent, and how long to wait after `bytes` of it, whose sending began at `begun_ns`. `sharers` copies
+    /// share what clients leave.
     pub(super) fn pause(
         &self,
         partition: PartitionId,
         bytes: usize,
         (begun_ns, now_ns): (u64, u64),
+        sharers: usize,
     ) -> (Urgency, Duration) {
         let rate = self.rate.load(Ordering::Relaxed);
         let is_missing = !self.complete.lock().contains(&partition);
         if rate == 0 {
-            let rest_ns = (RESTS * now_ns.saturating_sub(begun_ns)).min(REST_NS_MAX);
+            let rests = (RESTS + 1) * sharers.max(1) as u64 - 1;
+            let rest_ns = (rests * now_ns.saturating_sub(begun_ns)).min(REST_NS_MAX);
             return if is_missing {
                 (Urgency::Urgent, Duration::ZERO)
             } else {
@@ -131,7 +143,7 @@ mod tests {
         let pace = Pace::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         pace.set(1000, [moves].into());
-        let pause = |partition, bytes, now_ns| pace.pause(partition, bytes, (now_ns, now_ns)).1.as_millis();
+        let pause = |partition, bytes, now_ns| pace.pause(partition, bytes, (now_ns, now_ns), 1).1.as_millis();
         assert_eq!(pause(moves, 1000, 0), 1000);
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
         assert_eq!(pause(lacks, 1000, 0), 250);
@@ -143,12 +155,14 @@ mod tests {
     fn writers_rest_only_while_a_copy_needs_it() {
         let (pace, partition) = (Pace::default(), PartitionId(3));
         let rest = |bytes| pace.writers_rest(partition, bytes).as_millis();
-        let rate = pace.log_rate(partition);
+        let rate = pace.begin(partition);
         assert_eq!(rest(1_000_000), 0);
         rate.limit(100_000_000, Duration::from_secs(10));
         assert_eq!([100_000, 1_000_000, 1_000_000_000].map(rest), [10, 100, 100]);
         assert!(pace.writers_rest(PartitionId(4), 1_000_000).is_zero());
+        assert_eq!(pace.sending(), 1);
         drop(rate);
+        assert_eq!(pace.sending(), 0);
         assert_eq!(rest(1_000_000), 0);
     }
 
@@ -157,8 +171,13 @@ mod tests {
         let pace = Pace::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         pace.set(0, [moves].into());
-        let pause = |partition, took_ms: u64| pace.pause(partition, 1000, (0, took_ms * 1_000_000)).1.as_millis();
+        let pause = |partition, took_ms: u64| pace.pause(partition, 1000, (0, took_ms * 1_000_000), 1).1.as_millis();
         assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
         assert_eq!(pause(lacks, 1000), 0);
+        assert_eq!(
+            pace.pause(moves, 1000, (0, 1_000_000), 3).1.as_millis(),
+            11,
+            "a twelfth of the time for each of three"
+        );
     }
 }

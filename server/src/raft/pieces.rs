@@ -44,6 +44,11 @@ impl Pieces {
         self.bytes
     }
 
+    /// Whether the last pieces were held up by others.
+    pub fn are_held_up(&self) -> bool {
+        self.bytes == YIELDING_BYTES[0]
+    }
+
     /// Takes note of how long a piece took to be read, and until it was acknowledged.
     pub fn sent(&mut self, urgency: Urgency, read_ns: u64, took_ns: u64) {
         self.bytes = match urgency {
