@@ -131,6 +131,25 @@ fn a_redis_server_is_followed_until_its_clients_have_gone() {
 }
 
 #[test]
+fn a_switch_over_fails_if_functions_differ() {
+    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let cluster = Cluster::start(1, &[]);
+    let library = b"#!lua name=one\nredis.register_function('one', function() return 1 end)";
+    // Before Redis 7 there are no functions.
+    if redis.connect().unwrap().command(&[b"FUNCTION", b"LOAD", library]).unwrap().text() != "one" {
+        return miss("redis-server 7");
+    }
+    let mut child = follow(redis.address(), cluster[0].address(), &[]);
+    let mut told = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(told.any(|line| line.contains("in step")), "it has ended");
+    assert_eq!(cluster[0].connect().unwrap().words("FUNCTION DELETE one").unwrap().text(), "OK");
+    Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
+    let complaints = told.collect::<String>();
+    assert_eq!(child.wait().unwrap().code(), Some(1), "{complaints}");
+    assert!(complaints.contains("libraries of functions that are missing here or differ: 1"), "{complaints}");
+}
+
+#[test]
 fn a_cluster_is_made_a_replica_as_redis_is() {
     let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
     let cluster = Cluster::start(2, &["--requirepass", "secret"]);

@@ -116,8 +116,8 @@ impl Directives {
                 "include" if depth == INCLUDES_MAX => return Err(syntax("files include each other")),
                 "include" => {
                     for included in matching(first) {
-                        let text =
-                            read_text(&included).map_err(|error| ConfigFileError::Io(included.clone(), error))?;
+                        let unread = |error| syntax(&format!("include {}: {error}", included.display()));
+                        let text = read_text(&included).map_err(unread)?;
                         self.add(&included, &text, depth + 1)?;
                     }
                 }
@@ -383,7 +383,7 @@ mod tests {
             ("port 0", "line 2: port: clients come by TCP only"),
             ("requirepass \"x", "line 2: quotes do not match"),
             ("port", "line 2: port has no value"),
-            ("include /nowhere/redis.conf", "/nowhere/redis.conf: No such file"),
+            ("include /nowhere/redis.conf", "line 2: include /nowhere/redis.conf: No such file"),
         ] {
             let error = load(&format!("port 1\n{line}\n")).unwrap_err();
             assert!(error.contains(reason), "{line}: {error}");

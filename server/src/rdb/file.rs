@@ -79,6 +79,9 @@ pub enum FileError {
     Foreign,
     #[error("it is damaged, or newer than this program, at byte {0}")]
     Malformed(u64),
+    /// It cannot be read, and does not end as files do.
+    #[error("its end is missing after {0} bytes: was it copied completely?")]
+    Short(u64),
     /// All records could be read, but some byte is not what it was.
     #[error("its checksum is wrong")]
     Checksum,
@@ -158,10 +161,19 @@ impl<R: Read> FileReader<R> {
                     }
                 }
                 Err(Malformed) if !self.is_at_end && self.buffer.len() - self.read < RECORD_BYTES_MAX => self.fill()?,
-                Err(Malformed) => return Err(FileError::Malformed(self.bytes_read())),
+                Err(Malformed) => return Err(self.unreadable()),
             }
         }
         Ok(None)
+    }
+
+    /// Why the next record cannot be read.
+    fn unreadable(&self) -> FileError {
+        let checksum_bytes = if self.version < 5 { 0 } else { 8 };
+        match self.is_at_end && self.buffer[self.read..].iter().nth_back(checksum_bytes) != Some(&END) {
+            true => FileError::Short(self.offset + self.buffer.len() as u64),
+            false => FileError::Malformed(self.bytes_read()),
+        }
     }
 
     fn end(&mut self) -> Result<(), FileError> {
@@ -179,7 +191,7 @@ impl<R: Read> FileReader<R> {
             Ok(0) => Ok(()),
             Ok(sum) if sum == expected => Ok(()),
             Ok(_) => Err(FileError::Checksum),
-            Err(Malformed) => Err(FileError::Malformed(self.bytes_read())),
+            Err(Malformed) => Err(FileError::Short(self.offset + self.buffer.len() as u64)),
         }
     }
 }
@@ -481,6 +493,10 @@ mod tests {
         let whole = sample();
         for length in 0..whole.len() {
             assert!(records(&whole[..length]).is_err(), "{length} bytes");
+        }
+        for length in [whole.len() / 2, whole.len() - 9, whole.len() - 1] {
+            let error = records(&whole[..length]).unwrap_err();
+            assert!(error.starts_with(&format!("its end is missing after {length} bytes")), "{error}");
         }
         let mut changed = whole.clone();
         changed[24] ^= 1;

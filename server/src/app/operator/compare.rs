@@ -2,6 +2,7 @@
 
 use super::super::takeover::{Sample, Sampled, Server};
 use super::super::{Failure, failed};
+use super::remote_keys::libraries;
 use crate::clock;
 use crate::commands::generic::is_same_value;
 use larder_client::{Connection, Value};
@@ -46,6 +47,8 @@ pub(super) struct Compared {
     pub values: usize,
     /// The keys of those that are not the same.
     pub different: Vec<String>,
+    /// How many libraries of functions are missing here, or have other code.
+    libraries_missing: usize,
 }
 
 impl Count {
@@ -86,6 +89,9 @@ impl Compared {
         let counts = self.counts.iter().filter(|one| one.is_wrong());
         let mut reasons: Vec<String> = counts.map(Count::words).collect();
         reasons.extend(self.differences());
+        if self.libraries_missing > 0 {
+            reasons.push(format!("libraries of functions that are missing here or differ: {}", self.libraries_missing));
+        }
         if !reasons.is_empty() {
             reasons.push("was anything written meanwhile, on either side, or evicted here?".into());
         }
@@ -122,6 +128,10 @@ pub(super) async fn run(source: &Server, target: &Server, only: Option<u64>) -> 
     let mut there = source.connect_plainly().await.map_err(unreachable)?;
     let mut here = target.connect_plainly().await.map_err(unreachable)?;
     let mut compared = Compared::default();
+    // A user who may not list functions can still have keys compared.
+    if let (Ok(theirs), Ok(ours)) = (libraries(&mut there).await, libraries(&mut here).await) {
+        compared.libraries_missing = theirs.iter().filter(|code| !ours.contains(code)).count();
+    }
     let (theirs, ours) = (databases(&mut there).await?, databases(&mut here).await?);
     let numbers: BTreeSet<u64> = theirs.iter().chain(&ours).map(|database| database.number).collect();
     for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {

@@ -60,17 +60,10 @@ impl Source {
 
     /// The code of its libraries of functions; none if it has no functions.
     pub async fn libraries(&mut self) -> Vec<Vec<u8>> {
-        let list = match self.connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await {
-            Ok(list) => list,
-            // Before Redis 7 there are none.
-            Err(Error::Reply(text)) if text.starts_with("ERR unknown command") => return Vec::new(),
-            Err(error) => {
-                eprintln!("if {} has functions, they are left out: {error}", self.address);
-                return Vec::new();
-            }
-        };
-        let code = |library: &Value| Some(library.get("library_code")?.as_bytes()?.to_vec());
-        list.as_slice().unwrap_or_default().iter().filter_map(code).collect()
+        libraries(&mut self.connection).await.unwrap_or_else(|error| {
+            eprintln!("if {} has functions, they are left out: {error}", self.address);
+            Vec::new()
+        })
     }
 
     /// Begins to read a database.
@@ -106,4 +99,15 @@ impl Source {
         }
         Ok((items, self.cursor != b"0"))
     }
+}
+
+/// The code of a server's libraries of functions.
+pub(super) async fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Error> {
+    let list = match connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await {
+        // Before Redis 7 there are none.
+        Err(Error::Reply(text)) if text.starts_with("ERR unknown command") => return Ok(Vec::new()),
+        list => list?,
+    };
+    let code = |library: &Value| Some(library.get("library_code")?.as_bytes()?.to_vec());
+    Ok(list.as_slice().unwrap_or_default().iter().filter_map(code).collect())
 }
