@@ -161,6 +161,35 @@ fn a_node_that_is_killed_while_others_join_loses_nothing() {
     }
 }
 
+/// After a crash the node has no copies any more, but its disk may be one of two with the items.
+#[test]
+fn a_drain_that_a_crash_interrupts_ends_when_all_copies_are_there() {
+    let mut cluster = Cluster::start(4, FLAGS);
+    let (keys, value) = (600, vec![b'x'; 20_000]);
+    let mut client = cluster[0].connect().unwrap();
+    for key in 0..keys {
+        assert_eq!(client.command(&[b"SET", format!("key:{key}").as_bytes(), &value]).unwrap().text(), "OK");
+    }
+    until_logged(&cluster);
+    assert_eq!(client.words("CONFIG SET move-rate 1mb").unwrap().text(), "OK");
+    let id = cluster[3].connect().unwrap().words("CLUSTER MYID").unwrap().text();
+    assert_eq!(client.words(&format!("LARDER DRAIN {id}")).unwrap().text(), "OK");
+    (0..4).for_each(|node| cluster[node].kill());
+    (0..4).for_each(|node| cluster[node].start_again());
+    let (status, _) = wait_until("the node has left", 2 * LIMIT, || {
+        let asked = cluster[0].connect().and_then(|mut client| client.words("LARDER STATUS JSON"));
+        let text = asked.map_err(|error| error.to_string())?.text();
+        let status: serde_json::Value = serde_json::from_str(&text).map_err(|_| text.clone())?;
+        let is_up = |node: &serde_json::Value| node["state"] == "up" && node["id"] != id;
+        let has_left = status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3 && nodes.iter().all(is_up));
+        if has_left { Ok(status) } else { Err(text) }
+    });
+    let copies = |partition: &serde_json::Value| partition["copies"].as_array().unwrap().len();
+    assert!(status["partitions"].as_array().unwrap().iter().all(|partition| copies(partition) == 3), "{status}");
+    cluster[3].kill();
+    assert_eq!(cluster[1].connect().unwrap().words("DBSIZE").unwrap().integer(), keys);
+}
+
 #[test]
 fn a_lone_node_goes_on_where_it_was_killed() {
     ["always", "everysec"].into_iter().for_each(go_on_alone);

@@ -309,6 +309,13 @@ mod tests {
     }
 
     #[test]
+    fn sizes_of_some_partitions_are_called_so() {
+        let report = || node().stats.key_use.report(clock::boot_ns());
+        let is_partial = |partitions| Top::new(report(), partitions).to_string().contains("of some partitions only");
+        assert_eq!([Some(1), Some(2), None].map(is_partial), [false, true, false]);
+    }
+
+    #[test]
     fn users_see_the_names_that_they_may_read() {
         let node = node();
         let mut session = node.connect(PortKind::Client);
