@@ -136,6 +136,51 @@ fn all_nodes_are_stopped_at_once_under_load() {
     assert_eq!(texts(&mut cluster[2].connect().unwrap(), "MGET together:a together:b"), ["1", "2"]);
 }
 
+#[test]
+fn a_periodic_save_gives_way_to_who_waits() {
+    let mut cluster = Cluster::start(1, FLAGS);
+    let (mut client, value) = (cluster[0].connect().unwrap(), vec![b'x'; 10_000]);
+    for key in 0..5000 {
+        assert_eq!(client.command(&[b"SET", format!("key:{key}").as_bytes(), &value]).unwrap().text(), "OK");
+    }
+    ok(&mut client, "SAVE");
+    assert_eq!(client.command(&[b"CONFIG", b"SET", b"save", b"1 1"]).unwrap().text(), "OK");
+    let until_saving = |client: &mut Client| {
+        wait_until("a periodic save is under way", LIMIT, || {
+            ok(client, "SET changed yes");
+            let info = client.words("INFO persistence").unwrap().text();
+            if info.contains("rdb_bgsave_in_progress:1") { Ok(()) } else { Err(info) }
+        });
+    };
+    until_saving(&mut client);
+    ok(&mut client, "SAVE");
+    assert!(client.words("INFO persistence").unwrap().text().contains("rdb_last_bgsave_status:ok"));
+    until_saving(&mut client);
+    ok(&mut client, "SET last word");
+    cluster[0].stop(LIMIT);
+    start_all(&mut cluster, &[0]);
+    assert_eq!(cluster[0].connect().unwrap().words("DBSIZE").unwrap().integer(), 5002);
+}
+
+#[test]
+fn not_all_nodes_end_if_none_can_save() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    let mut client = cluster[0].connect().unwrap();
+    ok(&mut client, "SET key value");
+    assert_eq!(client.words("WAIT 2 0").unwrap().integer(), 2);
+    let in_the_way: Vec<_> = (0..3).map(|node| cluster[node].data_dir().join("items.saved.new")).collect();
+    in_the_way.iter().for_each(|path| fs::create_dir(path).unwrap());
+    (0..3).for_each(|node| cluster[node].signal(Signal::TERM));
+    let (stays, _) = wait_until("a node goes on", LIMIT, || {
+        (0..3).find(|node| cluster[*node].log().contains("the shutdown was called off")).ok_or("none has said so")
+    });
+    let others: Vec<usize> = (0..3).filter(|node| *node != stays).collect();
+    others.iter().for_each(|node| cluster[*node].kill());
+    in_the_way.iter().for_each(|path| fs::remove_dir(path).unwrap());
+    start_all(&mut cluster, &others);
+    assert_eq!(cluster[others[0]].connect().unwrap().words("GET key").unwrap().text(), "value");
+}
+
 /// Who has all items alone neither ends without saving them nor begins without what was saved.
 #[test]
 fn a_lone_node_does_not_go_on_without_its_items() {

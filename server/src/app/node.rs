@@ -330,11 +330,12 @@ impl NodePort for Node {
             return futures::future::ready(Err("ERR this node is stopping".into())).boxed();
         };
         let wait = order == SaveOrder::Wait;
-        let begun = match order {
-            SaveOrder::Queue => Ok(Saver::queue(&node)),
-            _ => Saver::begin(&node, Pace::Fast).map(Some),
-        };
         self.on_core(async move {
+            Saver::make_way(&node).await;
+            let begun = match order {
+                SaveOrder::Queue => Ok(Saver::queue(&node)),
+                _ => Saver::begin(&node, Pace::Fast).map(Some),
+            };
             let here = async {
                 match begun? {
                     Some(done) if wait => {

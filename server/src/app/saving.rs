@@ -35,6 +35,8 @@ struct State {
     tried_ms: UnixMs,
     /// Whether another save is to follow the one that is under way.
     again: bool,
+    /// The pace of the one that is under way.
+    pace: Pace,
 }
 
 impl Saver {
@@ -44,7 +46,7 @@ impl Saver {
         let figures = SaveFigures { last_ms: now, ..SaveFigures::default() };
         let saved = SaveFile::open(&data_dir.join(FILE_NAME)).ok().flatten();
         let saved = saved.iter().flat_map(|file| file.sections()).map(|section| section.position.applied.2).sum();
-        Self(Mutex::new(State { figures, changes: (0, saved), tried_ms: now, again: false }))
+        Self(Mutex::new(State { figures, changes: (0, saved), tried_ms: now, again: false, pace: Pace::Fast }))
     }
 
     /// Commands that have written here, and entries of logs that were applied: the one or the other counts what a node has changed.
@@ -71,6 +73,20 @@ impl Saver {
         SaveFigures { changes, loading, log, ..state.figures }
     }
 
+    /// Ends a gentle save, which may take minutes, so that one can begin that somebody waits for.
+    pub async fn make_way(node: &Node) {
+        loop {
+            {
+                let state = node.saver.0.lock();
+                if state.figures.since_ms.is_none() || state.pace != Pace::Gentle {
+                    return;
+                }
+                node.cluster.copies().set_save_gives_way(true);
+            }
+            tokio::time::sleep(POLL_PERIOD).await;
+        }
+    }
+
     /// Begins to save on a thread of its own. The result comes through the channel.
     pub fn begin(node: &Arc<Node>, pace: Pace) -> Result<Saving, &'static str> {
         let before = {
@@ -81,6 +97,8 @@ impl Saver {
             }
             state.tried_ms = clock::unix_ms();
             state.figures.since_ms = Some(state.tried_ms);
+            state.pace = pace;
+            node.cluster.copies().set_save_gives_way(false);
             counters
         };
         let (done, result) = oneshot::channel();
@@ -123,6 +141,11 @@ impl Saver {
                 tracing::info!(seconds, mib, "saved the items");
                 Ok(())
             }
+            Err(error @ SaveError::GaveWay) => {
+                self.0.lock().figures.since_ms = None;
+                tracing::debug!("{error}");
+                Err(error.to_string())
+            }
             Err(error) => {
                 self.end(None, before);
                 tracing::error!(%error, "the items cannot be saved; the file from before stays");
@@ -150,9 +173,10 @@ impl Saver {
         !points(node).is_empty() || node.cluster.copies().journal().is_some()
     }
 
-    /// Whether so many bytes of items could be saved. Waits for a save that is under way, which writes to the same file.
+    /// Whether so many bytes of items could be saved. A save that is under way writes to the same file, so it has to end first.
     pub async fn can_save(node: &Node, bytes: u64) -> Result<(), SaveError> {
         loop {
+            Self::make_way(node).await;
             {
                 let state = node.saver.0.lock();
                 if state.figures.since_ms.is_none() {
@@ -166,6 +190,7 @@ impl Saver {
     /// Saves for the last time, if anything has changed. Nothing else may change or save any more.
     pub async fn finish(node: &Arc<Node>) -> Result<(), String> {
         loop {
+            Self::make_way(node).await;
             match Self::begin(node, Pace::Last) {
                 Ok(done) => return done.await.unwrap_or_else(|_| Err("no thread".into())),
                 // One that was under way does not have the last changes.
@@ -186,7 +211,10 @@ impl Saver {
             let may_try = !figures.has_failed || seconds(node.saver.0.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
             let is_due =
                 points.is_due(seconds(figures.last_ms), figures.changes) || log_is_due(&node, &figures, is_awaited);
-            if may_try && figures.since_ms.is_none() && is_due {
+            if may_try && is_due {
+                if is_awaited {
+                    Self::make_way(&node).await;
+                }
                 let _ = Self::begin(&node, if is_awaited { Pace::Fast } else { Pace::Gentle });
             }
         }

@@ -25,7 +25,7 @@ use openraft::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, RwLock};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{self, AtomicU8, AtomicU64};
+use std::sync::atomic::{self, AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
@@ -72,6 +72,8 @@ pub struct Copies<RT: AsyncRuntime = BeatRuntime> {
     pub(super) cores: Vec<Spawn>,
     /// What this node had on disk when it started.
     pub(super) kept: OnceLock<Arc<Kept>>,
+    /// Whether a gentle save is to end at once.
+    pub(super) save_gives_way: AtomicBool,
     /// How many partitions are loaded at the same time.
     pub(super) loads: Semaphore,
     /// The highest directory term of any order so far. Orders of earlier terms are refused.
@@ -98,8 +100,20 @@ impl<RT: AsyncRuntime> Copies<RT> {
         let slots = slots.collect();
         let (directory_term, over, ended_changed) = (AtomicU64::new(0), Mutex::default(), Notify::new());
         let loads = Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
-        let kept = OnceLock::new();
-        Arc::new(Self { me, host, routes, slots, cores, kept, loads, directory_term, over, ended_changed })
+        let (kept, save_gives_way) = (OnceLock::new(), AtomicBool::new(false));
+        Arc::new(Self {
+            me,
+            host,
+            routes,
+            slots,
+            cores,
+            kept,
+            save_gives_way,
+            loads,
+            directory_term,
+            over,
+            ended_changed,
+        })
     }
 
     pub(super) fn partition(&self, id: PartitionId) -> &Arc<Partition> {

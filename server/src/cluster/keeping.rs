@@ -16,6 +16,7 @@ use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -25,8 +26,11 @@ const PIECE_BYTES: usize = 64 * 1024;
 const BACKLOG_BYTES_MAX: usize = 1 << 30;
 /// While they take more than this, saving does not pause.
 const BACKLOG_BYTES_GENTLE: usize = 8 << 20;
-/// A pause is so many times as long as the step before it, unless the copy is to be sent to another node.
-const RESTS: u32 = 4;
+/// A pause is so many times as long as the work before it, unless the copy is to be sent to another node. The disk rests for as long
+/// as it was waited for.
+const RESTS: u32 = 12;
+/// A step that took very long has waited for the lock.
+const REST_MAX: Duration = Duration::from_millis(100);
 /// Pause before a busy copy is looked at again, and how long one is waited for.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 const BUSY_MAX: Duration = Duration::from_secs(600);
@@ -162,6 +166,19 @@ impl<RT: AsyncRuntime> Copies<RT> {
         *self.slots[id.index()].loading.lock() = None;
     }
 
+    /// Says whether a gentle save has to end at once, with [`SaveError::GaveWay`].
+    pub fn set_save_gives_way(&self, gives_way: bool) {
+        self.save_gives_way.store(gives_way, Ordering::Relaxed);
+    }
+
+    fn may_go_on(&self, pace: Pace) -> Result<(), SaveError> {
+        if pace == Pace::Gentle && self.save_gives_way.load(Ordering::Relaxed) {
+            Err(SaveError::GaveWay)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Writes all copies of this node to the file in `directory`. Returns its length. For a thread that serves no connections.
     pub fn save(&self, directory: &Path, state: &DirectoryState, pace: Pace) -> Result<u64, SaveError> {
         let path = directory.join(FILE_NAME);
@@ -169,6 +186,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
         for _ in 0..ATTEMPTS {
             let changes = self.host.journal.get().map(|journal| Changes::begin(journal, self.slots.len()));
             let mut writer = SaveWriter::create(&path, cluster)?;
+            if pace == Pace::Gentle {
+                writer.be_gentle();
+            }
             let (mut layout, mut is_whole, mut is_copied) = (None, true, false);
             for id in (0..self.slots.len() as u16).map(PartitionId) {
                 match self.save_one(&mut writer, state, id, pace)? {
@@ -219,6 +239,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         let begun_at = Instant::now();
         let busy_max = if pace == Pace::Last { BUSY_AT_END_MAX } else { BUSY_MAX };
         loop {
+            self.may_go_on(pace)?;
             let begun = *self.slots[id.index()].begun.lock();
             let (applied, mut view) = match self.partition(id).view_to_save(pace == Pace::Last) {
                 Ok(opened) => opened,
@@ -247,14 +268,14 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 is_logged: false,
                 has_gap: false,
             };
-            let is_whole = write_view(writer, id, position, &mut view, |step| {
+            let is_whole = write_view(writer, id, position, &mut view, |work, waited| {
                 if pace == Pace::Gentle
                     && self.partition(id).lock().keyspace.view_backlog_bytes() < BACKLOG_BYTES_GENTLE
                 {
-                    std::thread::sleep(
-                        step * if self.partition(id).is_view_wanted(Purpose::Sending) { 1 } else { RESTS },
-                    );
+                    let rests = if self.partition(id).is_view_wanted(Purpose::Sending) { 1 } else { RESTS };
+                    std::thread::sleep((work * rests + waited).min(REST_MAX));
                 }
+                self.may_go_on(pace)
             })?;
             return Ok(if is_whole { Saved::Written(layout) } else { Saved::Interrupted });
         }
@@ -291,14 +312,14 @@ impl<RT: AsyncRuntime> Copies<RT> {
     }
 }
 
-/// Writes what a view shows as a section. `pause` is called after each piece, with the time that it took. Returns false if the keys
-/// have gone elsewhere meanwhile.
+/// Writes what a view shows as a section. `pause` is called after each piece, with the time that went into work and into waiting for the
+/// disk. Returns false if the keys have gone elsewhere meanwhile.
 pub(super) fn write_view(
     writer: &mut SaveWriter,
     id: PartitionId,
     position: Position,
     view: &mut View,
-    pause: impl Fn(Duration),
+    pause: impl Fn(Duration, Duration) -> Result<(), SaveError>,
 ) -> Result<bool, SaveError> {
     let mut section = Section::new(id, position, view.clock(), view.shape());
     section.early = view.early().map(|early| (early.leader_id.term, early.leader_id.node_id, early.seed));
@@ -312,7 +333,8 @@ pub(super) fn write_view(
         if !more {
             return Ok(true);
         }
-        pause(step.elapsed());
+        let waited = writer.take_waited();
+        pause(step.elapsed().saturating_sub(waited), waited)?;
     }
 }
 

@@ -78,7 +78,7 @@ fn advice(error: &SaveError) -> &'static str {
         SaveError::Damaged { .. } | SaveError::Later { .. } => {
             ". Put a backup in its place, or move the file away to begin without what is in it"
         }
-        SaveError::Io { .. } | SaveError::NoRoom { .. } | SaveError::Missing { .. } => "",
+        SaveError::Io { .. } | SaveError::NoRoom { .. } | SaveError::Missing { .. } | SaveError::GaveWay => "",
     }
 }
 

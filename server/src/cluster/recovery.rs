@@ -301,7 +301,7 @@ impl Recovery {
                 is_logged: beyond.is_whole && is_complete,
                 has_gap: !is_complete || beyond.is_damaged,
             };
-            write_view(&mut writer, partition.id(), position, &mut view, |_| {})?;
+            write_view(&mut writer, partition.id(), position, &mut view, |_, _| Ok(()))?;
         }
         writer.finish()?;
         let renamed = fs::rename(&path, self.data_dir.join(FILE_NAME));

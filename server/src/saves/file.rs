@@ -5,7 +5,7 @@
 //! frame:  length (u32), checksum (u64), so many bytes: one piece of a view (`keyspace::piece`)
 //! ```
 //! Integers are little-endian. The index says where each partition's frames are, and how far its items had come. It is written last,
-//! so a file without an end was not finished.
+//! so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1, which are still read.
 
 use super::SaveError;
 use super::repeated::Repeated;
@@ -13,21 +13,27 @@ use crate::clock::UnixMs;
 use crate::ids::PartitionId;
 use crate::keyspace::{Extent, Keyspace, Shape};
 use crate::layout::Layout;
-use rustix::fs::fstatvfs;
+use rustix::fs::{Advice, fadvise, fstatvfs};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
 
 const MAGIC: &[u8; 6] = b"LARDER";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 const END: &[u8; 8] = b"THE END.";
 const FRAME_HEAD_BYTES: u64 = 12;
 /// A longer frame is damage. One holds a piece, which is not much longer than 64 KiB, or the index.
 const FRAME_BYTES_MAX: u32 = 256 * 1024 * 1024;
 /// After so many bytes they are sent to the disk, so that it is not all left for the end.
 const SYNC_BYTES: u64 = 32 * 1024 * 1024;
+/// The same for a file that is written beside clients, who notice smaller bursts less.
+const SYNC_BYTES_GENTLE: u64 = 8 * 1024 * 1024;
+/// So much is handed to the system at once, which takes it a few tenths of a millisecond.
+const WRITE_BYTES: usize = 256 * 1024;
 /// What saving leaves free: the cluster's directory has to write to this disk, too.
 const ROOM_LEFT_BYTES: u64 = 64 * 1024 * 1024;
 
@@ -109,8 +115,8 @@ struct Index {
     sections: Vec<Section>,
 }
 
-fn checksum(bytes: &[u8]) -> u64 {
-    SipHasher13::new().hash(bytes)
+fn checksum(format: u16, bytes: &[u8]) -> u64 {
+    if format == 1 { SipHasher13::new().hash(bytes) } else { xxh3_64(bytes) }
 }
 
 /// Writes a file, section by section, beside the one that it replaces.
@@ -121,6 +127,9 @@ pub struct SaveWriter {
     synced: u64,
     index: Index,
     room_left: u64,
+    is_gentle: bool,
+    /// See [`SaveWriter::take_waited`].
+    waited: Duration,
 }
 
 impl SaveWriter {
@@ -133,16 +142,36 @@ impl SaveWriter {
     pub fn create_with(path: &Path, cluster: [u8; 20], room_left: u64) -> Result<Self, SaveError> {
         let beside = beside(path);
         let create = || -> io::Result<BufWriter<File>> {
-            let mut out = BufWriter::with_capacity(1 << 20, File::create(&beside)?);
+            let mut out = BufWriter::with_capacity(WRITE_BYTES, File::create(&beside)?);
             out.write_all(MAGIC)?;
             out.write_all(&FORMAT.to_le_bytes())?;
             Ok(out)
         };
         let out = create().map_err(|source| SaveError::Io { path: beside.clone(), source })?;
         let index = Index { cluster, sections: Vec::new() };
-        let writer = Self { path: path.to_owned(), out, at: 8, synced: 0, index, room_left };
+        let writer = Self {
+            path: path.to_owned(),
+            out,
+            at: 8,
+            synced: 0,
+            index,
+            room_left,
+            is_gentle: false,
+            waited: Duration::ZERO,
+        };
         writer.look_for_room(0)?;
         Ok(writer)
+    }
+
+    /// Writes in small portions, and keeps the file out of the system's cache. It is as large as the node's data and will not be read
+    /// soon, and finding fresh memory for it takes the kernel as long as all other work of saving.
+    pub fn be_gentle(&mut self) {
+        self.is_gentle = true;
+    }
+
+    /// How long the disk was waited for since the last call.
+    pub fn take_waited(&mut self) -> Duration {
+        std::mem::take(&mut self.waited)
     }
 
     /// Whether the disk has room for so many bytes.
@@ -158,7 +187,7 @@ impl SaveWriter {
         result.map_err(|source| SaveError::Io { path: beside(&self.path), source })
     }
 
-    /// Begins a section. FileFrames go to it from now on.
+    /// Begins a section. Frames go to it from now on.
     pub fn begin(&mut self, section: Section) {
         self.index.sections.push(Section { offset: self.at, bytes: 0, ..section });
     }
@@ -170,11 +199,23 @@ impl SaveWriter {
         if let Some(section) = self.index.sections.last_mut() {
             section.bytes = self.at - section.offset;
         }
-        if self.at - self.synced >= SYNC_BYTES {
+        if self.at - self.synced >= if self.is_gentle { SYNC_BYTES_GENTLE } else { SYNC_BYTES } {
             self.look_for_room(0)?;
-            let synced = self.out.flush().and_then(|()| self.out.get_ref().sync_data());
+            let synced = self.sync();
             self.io(synced)?;
             self.synced = self.at;
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.out.flush()?;
+        let begun = Instant::now();
+        self.out.get_ref().sync_data()?;
+        self.waited += begun.elapsed();
+        if self.is_gentle {
+            // Only advice: the file is all right without it.
+            let _ = fadvise(self.out.get_ref(), 0, None, Advice::DontNeed);
         }
         Ok(())
     }
@@ -183,7 +224,7 @@ impl SaveWriter {
         let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FRAME_BYTES_MAX);
         let length = length.ok_or_else(|| io::Error::other("a piece is too long"))?;
         self.out.write_all(&length.to_le_bytes())?;
-        self.out.write_all(&checksum(bytes).to_le_bytes())?;
+        self.out.write_all(&checksum(FORMAT, bytes).to_le_bytes())?;
         self.out.write_all(bytes)?;
         self.at += FRAME_HEAD_BYTES + u64::from(length);
         Ok(())
@@ -254,7 +295,8 @@ pub struct SaveFile {
 
 #[derive(Debug)]
 enum Content {
-    File(File),
+    /// With its format.
+    File(File, u16),
     Memory(Repeated),
 }
 
@@ -274,7 +316,7 @@ impl SaveFile {
             return Err(damaged("it is no file of saved items"));
         }
         let format = u16::from_le_bytes([head[6], head[7]]);
-        if format != FORMAT {
+        if !(1..=FORMAT).contains(&format) {
             return Err(SaveError::Later { path: path.to_owned(), format });
         }
         let length = file.metadata().map_err(io)?.len();
@@ -286,10 +328,11 @@ impl SaveFile {
         }
         let (offset, _) = end.split_at(8);
         let offset = u64::from_le_bytes(offset.try_into().unwrap_or_default());
-        let index = FileFrames::new(&file, path, offset, length.saturating_sub(16 + offset)).map_err(io)?.next();
+        let index =
+            FileFrames::new((&file, format), path, offset, length.saturating_sub(16 + offset)).map_err(io)?.next();
         let index = index.ok_or_else(|| damaged("its index is missing"))??;
         let index: Index = serde_json::from_slice(&index).map_err(|error| damaged(&error.to_string()))?;
-        Ok(Some(Self { path: path.to_owned(), content: Content::File(file), index, is_adopted: false }))
+        Ok(Some(Self { path: path.to_owned(), content: Content::File(file, format), index, is_adopted: false }))
     }
 
     /// Stands for a file that would have these copies and replace `path`.
@@ -307,7 +350,7 @@ impl SaveFile {
     /// The copies, if they are in memory.
     pub(super) fn repeated(&self) -> Option<&Repeated> {
         match &self.content {
-            Content::File(_) => None,
+            Content::File(..) => None,
             Content::Memory(repeated) => Some(repeated),
         }
     }
@@ -352,8 +395,8 @@ impl SaveFile {
     pub fn frames(&self, section: &Section) -> Result<Frames, SaveError> {
         let io = |source| SaveError::Io { path: self.path.clone(), source };
         match &self.content {
-            Content::File(file) => {
-                Ok(Box::new(FileFrames::new(file, &self.path, section.offset, section.bytes).map_err(io)?))
+            Content::File(file, format) => {
+                Ok(Box::new(FileFrames::new((file, *format), &self.path, section.offset, section.bytes).map_err(io)?))
             }
             Content::Memory(repeated) => {
                 let pieces = repeated.pieces(section.partition).map_err(io)?;
@@ -369,6 +412,7 @@ pub type Frames = Box<dyn Iterator<Item = Result<Vec<u8>, SaveError>>>;
 /// Those in a file. Ends after the first that is damaged.
 struct FileFrames {
     path: PathBuf,
+    format: u16,
     input: BufReader<Part>,
     left: u64,
 }
@@ -388,9 +432,9 @@ impl Read for Part {
 }
 
 impl FileFrames {
-    fn new(file: &File, path: &Path, offset: u64, bytes: u64) -> io::Result<Self> {
+    fn new((file, format): (&File, u16), path: &Path, offset: u64, bytes: u64) -> io::Result<Self> {
         let part = Part { file: file.try_clone()?, at: offset };
-        Ok(Self { path: path.to_owned(), input: BufReader::with_capacity(1 << 20, part), left: bytes })
+        Ok(Self { path: path.to_owned(), format, input: BufReader::with_capacity(1 << 20, part), left: bytes })
     }
 
     fn read(&mut self) -> io::Result<Vec<u8>> {
@@ -404,7 +448,7 @@ impl FileFrames {
         self.left = rest.filter(|_| length <= FRAME_BYTES_MAX).ok_or_else(|| damaged("a length is wrong"))?;
         let mut bytes = vec![0; length as usize];
         self.input.read_exact(&mut bytes)?;
-        if checksum(&bytes) == sum { Ok(bytes) } else { Err(damaged("a checksum is wrong")) }
+        if checksum(self.format, &bytes) == sum { Ok(bytes) } else { Err(damaged("a checksum is wrong")) }
     }
 }
 
@@ -473,6 +517,20 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_is_written_gently_reads_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("items.saved");
+        let frames: Vec<Vec<u8>> = (0..3).map(|byte| vec![byte; SYNC_BYTES_GENTLE as usize / 2]).collect();
+        let mut writer = SaveWriter::create(&path, [3; 20]).unwrap();
+        writer.be_gentle();
+        writer.begin(section(0, 5));
+        frames.iter().for_each(|frame| writer.frame(frame).unwrap());
+        assert!(writer.synced > 0);
+        writer.finish().unwrap();
+        assert!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap() == frames);
+    }
+
+    #[test]
     fn what_was_not_finished_leaves_the_old_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("items.saved");
@@ -512,14 +570,32 @@ mod tests {
     }
 
     #[test]
+    fn the_first_format_is_read_and_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("items.saved");
+        let frame = |bytes: &[u8]| {
+            [&(bytes.len() as u32).to_le_bytes()[..], &SipHasher13::new().hash(bytes).to_le_bytes(), bytes].concat()
+        };
+        let sections = vec![Section { offset: 8, bytes: 15, ..section(0, 5) }];
+        let index = serde_json::to_vec(&Index { cluster: [3; 20], sections }).unwrap();
+        let whole = [&b"LARDER\x01\0"[..], &frame(b"old"), &frame(&index), &23u64.to_le_bytes(), END].concat();
+        fs::write(&path, whole).unwrap();
+        let file = SaveFile::open(&path).unwrap().unwrap();
+        let mut copy = SaveWriter::create(&path, [3; 20]).unwrap();
+        copy.copy(&file, &file.sections()[0]).unwrap();
+        copy.finish().unwrap();
+        assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
+    }
+
+    #[test]
     fn a_later_format_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("items.saved");
         write(&path, &[]);
         let mut bytes = fs::read(&path).unwrap();
-        bytes[6] = 2;
+        bytes[6] = 3;
         fs::write(&path, &bytes).unwrap();
-        assert!(matches!(SaveFile::open(&path), Err(SaveError::Later { format: 2, .. })));
+        assert!(matches!(SaveFile::open(&path), Err(SaveError::Later { format: 3, .. })));
     }
 
     #[test]

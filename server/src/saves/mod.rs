@@ -53,6 +53,9 @@ pub enum SaveError {
     /// The directory of the cluster has to be able to write, too.
     #[error("{}: saving would leave less than {left_mib} MiB on this disk", path.display())]
     NoRoom { path: PathBuf, left_mib: u64 },
+    /// No fault: the file from before stays until that one is complete.
+    #[error("saving has given way to a save that somebody waits for")]
+    GaveWay,
 }
 
 impl SaveError {
