@@ -80,7 +80,7 @@ pub enum FileError {
     #[error("it is damaged, or newer than this program, at byte {0}")]
     Malformed(u64),
     /// It cannot be read, and does not end as files do.
-    #[error("its end is missing after {0} bytes: was it copied completely?")]
+    #[error("its end is missing after {0} bytes, as if it was not copied completely")]
     Short(u64),
     /// All records could be read, but some byte is not what it was.
     #[error("its checksum is wrong")]

@@ -273,8 +273,15 @@ impl Status {
         let mut warnings = Vec::new();
         warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
         warnings.extend(self.trouble.iter().map(|trouble| format!("this node needs attention: {trouble}")));
-        for node in self.nodes.iter().filter(|node| !node.connected && node.state != "left") {
+        let (reached, unreached): (Vec<_>, Vec<_>) =
+            self.nodes.iter().filter(|node| node.state != "left").partition(|node| node.connected);
+        for node in &unreached {
             let id = node.id.get(..8).unwrap_or(&node.id);
+            if node.state == "down" {
+                warnings
+                    .push(format!("node {id} ({}) is removed, and listed until its copies are replaced", node.client));
+                continue;
+            }
             let repair = match node.repair {
                 _ if node.awaited => format!(
                     ". Partitions wait for it, since it may have their latest items: start it, or go on without them by `larder remove {id}`"
@@ -295,6 +302,13 @@ impl Status {
             };
             let (client, peer) = (&node.client, &node.peer);
             warnings.push(format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}"));
+        }
+        if unreached.iter().filter(|node| node.state != "down").count() >= reached.len().max(1) {
+            warnings.push(
+                "half of the nodes or more are out of reach. If they are lost for good, the first `larder remove` may need \
+                 --force-quorum"
+                    .into(),
+            );
         }
         let unserved: Vec<String> =
             self.partitions.iter().filter(|p| !p.served).map(|p| p.partition.to_string()).collect();
@@ -430,6 +444,7 @@ mod tests {
     use super::*;
     use crate::commands::port::News;
     use crate::commands::port_stub::topology;
+    use crate::topology::NodeState;
 
     #[test]
     fn who_is_meant_or_why_nobody_is() {
@@ -479,6 +494,21 @@ mod tests {
         ] {
             assert!(shown.contains(line), "{line}: {shown}");
         }
+    }
+
+    #[test]
+    fn nobody_is_told_to_start_a_node_that_is_removed() {
+        let mut topology = topology(3, &[1, 1]);
+        topology.nodes[1..].iter_mut().for_each(|node| node.connected = false);
+        let shown = |topology: &Topology| {
+            let cluster = ClusterStatus { stalled: [(0, vec![1, 2, 3])].into(), ..ClusterStatus::default() };
+            Status::new(topology, cluster).to_string()
+        };
+        assert_eq!(["start it", "--force-quorum"].map(|text| shown(&topology).matches(text).count()), [2, 1]);
+        topology.nodes[1].state = NodeState::Down;
+        assert_eq!(["start it", "is removed"].map(|text| shown(&topology).matches(text).count()), [1, 1]);
+        topology.nodes[2].state = NodeState::Down;
+        assert!(!shown(&topology).contains("--force-quorum"));
     }
 
     #[test]
