@@ -273,9 +273,7 @@ impl Status {
         let mut warnings = Vec::new();
         warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
         warnings.extend(self.trouble.iter().map(|trouble| format!("this node needs attention: {trouble}")));
-        let (reached, unreached): (Vec<_>, Vec<_>) =
-            self.nodes.iter().filter(|node| node.state != "left").partition(|node| node.connected);
-        for node in &unreached {
+        for node in self.nodes.iter().filter(|node| !node.connected && node.state != "left") {
             let id = node.id.get(..8).unwrap_or(&node.id);
             if node.state == "down" {
                 warnings
@@ -302,13 +300,6 @@ impl Status {
             };
             let (client, peer) = (&node.client, &node.peer);
             warnings.push(format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}"));
-        }
-        if unreached.iter().filter(|node| node.state != "down").count() >= reached.len().max(1) {
-            warnings.push(
-                "half of the nodes or more are out of reach. If they are lost for good, the first `larder remove` may need \
-                 --force-quorum"
-                    .into(),
-            );
         }
         let unserved: Vec<String> =
             self.partitions.iter().filter(|p| !p.served).map(|p| p.partition.to_string()).collect();
@@ -504,11 +495,9 @@ mod tests {
             let cluster = ClusterStatus { stalled: [(0, vec![1, 2, 3])].into(), ..ClusterStatus::default() };
             Status::new(topology, cluster).to_string()
         };
-        assert_eq!(["start it", "--force-quorum"].map(|text| shown(&topology).matches(text).count()), [2, 1]);
+        assert_eq!(shown(&topology).matches("start it").count(), 2);
         topology.nodes[1].state = NodeState::Down;
         assert_eq!(["start it", "is removed"].map(|text| shown(&topology).matches(text).count()), [1, 1]);
-        topology.nodes[2].state = NodeState::Down;
-        assert!(!shown(&topology).contains("--force-quorum"));
     }
 
     #[test]
