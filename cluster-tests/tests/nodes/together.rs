@@ -249,3 +249,82 @@ fn watched_keys_are_watched_on_while_they_are_joined() {
         assert_eq!(value, if expected { "swapped" } else { "new" }, "{key}");
     }
 }
+
+/// Sends one pipeline in which commands on several keys wait for writes before them. Returns whether the element was moved.
+fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) -> bool {
+    // The tags belong to different partitions.
+    let [count, other, from, to] = ["{a}count", "{b}other", "{a}from", "{b}to"].map(|key| format!("{key}{name}"));
+    let commands = [
+        format!("INCR {count}"),
+        format!("MGET {count} {other}"),
+        format!("RPUSH {from} x"),
+        format!("BLMOVE {from} {to} LEFT RIGHT 1"),
+        format!("MSET {other} {round} {{a}}spare{name} x"),
+        format!("EXISTS {count} {other}"),
+        format!("DEL {{a}}spare{name} {{b}}spare{name}"),
+        format!("WATCH {other}"),
+        "MULTI".into(),
+        format!("GET {other}"),
+        "EXEC".into(),
+        format!("SET {other} {round}"),
+        "DBSIZE".into(),
+    ];
+    for command in &commands {
+        client.queue(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+    client.flush().unwrap();
+    let replies: Vec<Value> = commands.iter().map(|_| client.read().unwrap()).collect();
+    let stays = matches!(&replies[3], Value::Error(error) if error.starts_with("CROSSSLOT"));
+    let errors = replies.iter().filter(|reply| matches!(reply, Value::Error(_))).count();
+    assert_eq!(errors, usize::from(stays), "{replies:?}");
+    assert_eq!(replies[1].elements()[0].text(), round.to_string(), "{replies:?}");
+    assert_eq!((replies[5].integer(), replies[6].integer()), (2, 1), "{replies:?}");
+    // Nobody knows what became of watched keys that were spread.
+    if !matches!(replies[10], Value::Array(None)) {
+        assert_eq!(replies[10].elements()[0].text(), round.to_string(), "{replies:?}");
+    }
+    !stays
+}
+
+/// Sends pipelines that spend nearly all their time waiting for the write before a command on two partitions.
+fn read_behind_writes(client: &mut Client, stop: &AtomicBool) {
+    while !stop.load(Ordering::Relaxed) {
+        client.queue(&[b"SET", b"{a}written", b"x"]);
+        client.queue(&[b"EXISTS", b"{a}written", b"{b}missing"]);
+        client.flush().unwrap();
+        let replies = [client.read().unwrap(), client.read().unwrap()];
+        assert!(matches!(replies, [Value::Simple(_), Value::Integer(1)]), "{replies:?}");
+    }
+}
+
+/// Keys move while a command waits for those before it in its pipeline, after it was decided where it has to go.
+#[test]
+fn pipelines_find_their_keys_while_these_are_joined_and_spread() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.wait_even();
+    let mut operator = cluster[0].connect().unwrap();
+    assert_eq!(operator.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
+    let stop = Arc::new(AtomicBool::new(false));
+    let start = |name: usize| {
+        let (mut client, stop) = (Client::connect(cluster[name % 3].address(), TIMEOUT).unwrap(), Arc::clone(&stop));
+        thread::spawn(move || {
+            if name.is_multiple_of(2) {
+                return read_behind_writes(&mut client, &stop);
+            }
+            let (mut rounds, mut moved) = (0, 0);
+            while !stop.load(Ordering::Relaxed) {
+                rounds += 1;
+                moved += i64::from(pipeline_over_partitions(&mut client, name, rounds));
+            }
+            let mut length = |key: &str| client.words(&format!("LLEN {key}{name}")).unwrap().integer();
+            assert_eq!((length("{a}from"), length("{b}to")), (rounds - moved, moved), "client {name}");
+        })
+    };
+    let clients: Vec<JoinHandle<()>> = (0..12).map(start).collect();
+    for order in ["TOGETHER", "SPREAD"].repeat(3) {
+        assert_eq!(operator.words(&format!("LARDER KEYS {order}")).unwrap().text(), "OK");
+    }
+    stop.store(true, Ordering::Relaxed);
+    let failed = clients.into_iter().filter_map(|client| client.join().err()).count();
+    assert_eq!(failed, 0, "clients have failed");
+}

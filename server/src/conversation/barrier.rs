@@ -10,7 +10,9 @@ use larder_protocol::{Flags, KeySpec, ReplyBuffer};
 impl Conversation {
     /// Runs a command that needs everything before it to be answered, and that may have to wait itself.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
+        let together = self.seen.together;
         self.flush(out).await;
+        self.seen.together = together;
         let mark = out.len();
         let is_work = match candidate.entry.spec.handler {
             Handler::Connection(_) => false,

@@ -57,7 +57,7 @@ impl Conversation {
         slot: Slot,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        self.resume();
+        self.read_clocks();
         let mut bytes = BytesMut::new();
         block::encode(&mut bytes, candidate.entry.spec, self.options(), candidate.args);
         let block = bytes.freeze();

@@ -2,14 +2,14 @@
 //! what this node leads, as clients of Redis Cluster expect.
 
 use super::Conversation;
-use super::arguments::Commands;
-use super::fanout::Piece;
-use super::merge::is_null;
 use super::scan_cursor::ScanCursor;
 use crate::commands::lookup::Entry;
 use crate::commands::session::PortKind;
 use crate::commands::spec::DataFn;
 use crate::commands::{Fanout, Handler};
+use crate::dispatch::arguments::Commands;
+use crate::dispatch::merge::is_null;
+use crate::dispatch::pieces::Piece;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
 use crate::ids::PartitionId;
@@ -58,7 +58,7 @@ impl Conversation {
                 {
                     return Err(Rejection::KeysMoved);
                 }
-                self.merge(entry, fanout, pieces, results, out).await
+                self.dispatcher.merge((fanout, entry.is_write()), pieces, results, out).await
             }
             Handler::Scan(run) => self.scan(entry, run, args, out).await,
             _ => Err(Rejection::BadKeys),

@@ -1,10 +1,8 @@
 //! Commands with keys in several partitions: each partition's piece runs on its own, then the replies are merged.
 
 use super::Conversation;
-use super::arguments::Commands;
 use super::everywhere::port_of;
 use super::gates::Candidate;
-use super::merge::{Part, merge};
 use crate::commands::Fanout;
 use crate::commands::block::{self, CommandOptions};
 use crate::commands::effort::{self, LONG};
@@ -12,32 +10,18 @@ use crate::commands::lookup::Entry;
 use crate::commands::run::run_one;
 use crate::commands::session::PortKind;
 use crate::commands::spec::DataFn;
-use crate::dispatch::key_positions;
+use crate::dispatch::pieces::{Piece, PieceResult};
 use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::{Failure, RoutedBlock, Settled};
+use crate::dispatch::route::RoutedBlock;
 use crate::dispatch::run::{self, Block, answers_alone};
 use crate::ids::PartitionId;
 use crate::keyspace::Scope;
 use crate::limits::REPLY_BYTES_MAX;
 use crate::partition::ANY_TERM;
 use bytes::{Bytes, BytesMut};
-use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
+use larder_protocol::{Args, Flags, ReplyBuffer};
 use smallvec::SmallVec;
 use std::sync::Arc;
-
-/// The part of a command for one partition.
-#[derive(Debug)]
-pub(super) struct Piece {
-    pub partition: PartitionId,
-    pub slot: Slot,
-    /// Positions of its keys among all keys of the command.
-    pub keys: Vec<usize>,
-    /// The piece as a command of its own.
-    pub command: Commands,
-}
-
-/// The encoded reply to a piece, or why there is none.
-pub(super) type PieceResult = Result<Bytes, Failure>;
 
 impl Conversation {
     /// Runs a command with keys in several partitions.
@@ -48,50 +32,12 @@ impl Conversation {
         fanout: Fanout,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        let pieces = self.pieces(candidate)?;
+        let pieces = self.dispatcher.pieces(candidate.entry.spec, candidate.args)?;
         if candidate.entry.is_write() {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
         let results = self.run_pieces(candidate.entry, run, &pieces).await;
-        self.merge(candidate.entry, fanout, pieces, results, out).await
-    }
-
-    /// Groups the keys, with the arguments that belong to each, by partition.
-    fn pieces(&self, candidate: &Candidate<'_>) -> Result<Vec<Piece>, Rejection> {
-        let (entry, args) = (candidate.entry, candidate.args);
-        let step = match entry.spec.keys {
-            KeySpec::Range { step, .. } => usize::from(step),
-            KeySpec::None
-            | KeySpec::Counted { .. }
-            | KeySpec::CountedPairs { .. }
-            | KeySpec::StoreCounted { .. }
-            | KeySpec::WithStore { .. }
-            | KeySpec::Streams
-            | KeySpec::Migrate => 1,
-        };
-        // MSET without a value for its last key is refused before anything is split.
-        if !(args.len() - 1).is_multiple_of(step) {
-            return Err(Rejection::Arity(entry.name));
-        }
-        let partitions = self.dispatcher.routes.partitions().len() as u16;
-        let mut pieces: Vec<Piece> = Vec::new();
-        let mut place = vec![usize::MAX; usize::from(partitions)];
-        for (number, position) in key_positions(entry.spec.keys, args).enumerate() {
-            let slot = slot_of(&args[position]);
-            let partition = PartitionId::of_slot(slot, partitions);
-            let at = &mut place[partition.index()];
-            if *at == usize::MAX {
-                *at = pieces.len();
-                let mut command = Commands::default();
-                command.push_argument(&args[0]);
-                pieces.push(Piece { partition, slot, keys: Vec::new(), command });
-            }
-            let piece = &mut pieces[*at];
-            piece.keys.push(number);
-            (position..position + step).for_each(|position| piece.command.push_argument(&args[position]));
-        }
-        pieces.iter_mut().for_each(|piece| piece.command.end());
-        Ok(pieces)
+        self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
     }
 
     /// Runs every piece: at once if this node may answer alone, the others all at the same time.
@@ -109,11 +55,7 @@ impl Conversation {
             let routed_blocks: Vec<RoutedBlock> = waiting.iter().map(|at| self.routed(entry, &pieces[*at])).collect();
             let settled = self.dispatcher.deliver_all(&routed_blocks, self.seen.moment).await;
             for (at, settled) in waiting.into_iter().zip(settled) {
-                results[at] = Some(match settled {
-                    Settled::Applied(replies) => Ok(replies.bytes),
-                    Settled::Dirty => Err(Failure::Uncertain),
-                    Settled::Failed(failure) => Err(failure),
-                });
+                results[at] = Some(settled.into());
             }
         }
         results.into_iter().flatten().collect()
@@ -181,33 +123,5 @@ impl Conversation {
             port: if entry.is_scan() { PortKind::Client } else { port_of(entry, self.session.port) },
             whole: true,
         }
-    }
-
-    /// Merges the replies to the pieces.
-    ///
-    /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing anywhere. A
-    /// write that may have been applied in part must not look as if it had not been: its error names the partitions in doubt.
-    pub(super) async fn merge(
-        &self,
-        entry: &Entry,
-        fanout: Fanout,
-        pieces: Vec<Piece>,
-        results: Vec<PieceResult>,
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        let failed: Vec<(usize, Failure)> =
-            results.iter().enumerate().filter_map(|(at, result)| Some((at, *result.as_ref().err()?))).collect();
-        if let Some((at, failure)) = failed.first() {
-            let certain = failed.iter().all(|(_, failure)| *failure != Failure::Uncertain);
-            if !entry.is_write() || (certain && failed.len() == results.len()) {
-                return Err(self.dispatcher.rejection(*failure, pieces[*at].slot));
-            }
-            return Err(Rejection::UncertainIn(failed.iter().map(|(at, _)| pieces[*at].partition.0).collect()));
-        }
-        let replies = results.into_iter().flatten();
-        let parts: Vec<Part> =
-            pieces.into_iter().zip(replies).map(|(piece, reply)| Part { keys: piece.keys, reply }).collect();
-        let bytes = parts.iter().map(|part| part.reply.len()).sum();
-        self.dispatcher.write_off_core(bytes, out, move |out| merge(fanout, &parts, out)).await
     }
 }

@@ -15,7 +15,6 @@
 
 mod ahead;
 mod allowance;
-mod arguments;
 mod barrier;
 mod blocking;
 mod connection;
@@ -23,7 +22,6 @@ mod everywhere;
 mod fanout;
 mod gates;
 mod keyed;
-mod merge;
 mod meter;
 mod migrate;
 mod mset;
@@ -107,7 +105,8 @@ pub struct Conversation {
 /// The node as the connection saw it when the batch began, or after its last wait.
 struct Seen {
     moment: Moment,
-    /// Whether keys are together.
+    /// Whether keys are together. A command has to be sent with the value that the gates had for it, even if that is outdated:
+    /// then it is refused, and goes to where its keys are. With a later value it would look for them in the wrong partitions.
     together: bool,
     /// Whether what writes do is stored in a stream, for which keys have to be together. Known as of the batch's beginning.
     keeps_events: bool,
@@ -452,9 +451,13 @@ impl Conversation {
 
     /// Reads the clocks again after a wait, since leases are checked against them, and where keys are. Nothing may be pending.
     fn resume(&mut self) {
+        self.read_clocks();
+        self.seen.together = self.dispatcher.routes.is_together();
+    }
+
+    fn read_clocks(&mut self) {
         self.seen.moment = self.dispatcher.moment();
         self.meter.set_time(self.seen.moment.boot_ns);
-        self.seen.together = self.dispatcher.routes.is_together();
     }
 
     /// For CLIENT LIST: the name of the last command.

@@ -2,7 +2,6 @@
 //! data. And what its client keeps of the replies (CLIENT TRACKING).
 
 use super::Conversation;
-use super::arguments::Commands;
 use crate::commands::block::BlockReader;
 use crate::commands::key_positions::can_find_keys;
 use crate::commands::lookup::{Entry, Lookup};
@@ -10,6 +9,7 @@ use crate::commands::server::logged_commands::{Reason, request_bytes};
 use crate::commands::session::Clients;
 use crate::commands::tracking::Mode;
 use crate::commands::{Control, Handler, table};
+use crate::dispatch::arguments::Commands;
 use crate::dispatch::key_positions;
 use crate::dispatch::run::Block;
 use crate::partition::Replies;

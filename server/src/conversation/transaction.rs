@@ -6,7 +6,6 @@
 //! keys are spread; where one partition holds all keys, they are part of the share.
 
 use super::Conversation;
-use super::arguments::Commands;
 use super::gates::{Candidate, Keys};
 use crate::commands::block::CommandOptions;
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
@@ -16,6 +15,7 @@ use crate::commands::run::run_one;
 use crate::commands::session::PortKind;
 use crate::commands::spec::Prepares;
 use crate::commands::{Control, Family, Handler, block, number};
+use crate::dispatch::arguments::Commands;
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::key_positions;
 use crate::dispatch::rejection::Rejection;
@@ -298,7 +298,8 @@ impl Conversation {
             self.meter.stop();
             let joined = self.dispatcher.join_keys().await;
             joined.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
-            self.resume();
+            self.read_clocks();
+            self.seen.together = true;
         }
         let mark = out.len();
         if transaction.is_all_data() && self.exec_now(transaction, watch, out) {
@@ -508,7 +509,13 @@ impl Conversation {
                 self.finish(flow, out).await;
                 Ok(())
             }
-            _ if entry.is_everywhere() => self.everywhere(entry, args, out).await,
+            _ if entry.is_everywhere() => {
+                // The share may be still to come.
+                let together = self.seen.together;
+                let result = self.everywhere(entry, args, out).await;
+                self.seen.together = together;
+                result
+            }
             Handler::Control(control @ (Control::Wait | Control::WaitAof)) => {
                 match self.count_copies(control, args, false) {
                     Ok(count) => {

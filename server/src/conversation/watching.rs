@@ -154,6 +154,10 @@ impl Conversation {
         let mut search =
             LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(slot));
         loop {
+            if self.seen.together && !self.dispatcher.routes.is_together() {
+                // As if the keys had been spread just after this command.
+                return Ok(Place::Lost);
+            }
             // Keys may be joined meanwhile.
             let partition = self.dispatcher.routes.partition_of(slot);
             let role = match self.watch_after_reaping(slot, candidate.args.from(1), None).await {

@@ -8,6 +8,7 @@
 //!
 //! A *share* is the commands of one connection's batch for one partition; it is applied as a whole.
 
+pub(crate) mod arguments;
 mod arranging;
 pub(crate) mod blocking;
 pub(crate) mod busy;
@@ -16,6 +17,8 @@ pub(crate) mod followers;
 mod following;
 mod keys;
 mod memory_gate;
+pub(crate) mod merge;
+pub(crate) mod pieces;
 mod progress;
 mod readdress;
 mod recall;

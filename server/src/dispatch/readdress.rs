@@ -1,11 +1,12 @@
 //! Commands that were on their way while keys were joined or spread: they go to where their keys are now.
 
 use super::Dispatcher;
+use super::pieces::Piece;
 use super::route::{Failure, RoutedBlock, Settled};
 use super::run::Block;
-use crate::commands::CommandSpec;
 use crate::commands::block::{self, BlockReader};
 use crate::commands::key_positions::key_positions;
+use crate::commands::{CommandSpec, Handler};
 use crate::ids::PartitionId;
 use crate::keyspace::Scope;
 use crate::partition::{Partition, Replies};
@@ -84,13 +85,55 @@ impl Dispatcher {
     }
 
     async fn deliver_part(&self, part: &mut Part, routed: &RoutedBlock) -> Settled {
-        let Some((id, _)) = part.place else { return Settled::Failed(Failure::KeysSpread) };
-        let partition = Arc::clone(self.partition(id));
-        let Ok(block) = Block::inspect(std::mem::take(&mut part.bytes).freeze(), partition.seed()) else {
-            return Settled::Failed(Failure::Uncertain);
+        let bytes = std::mem::take(&mut part.bytes).freeze();
+        let Some((id, _)) = part.place else {
+            return self.deliver_split(&bytes, routed).await.unwrap_or(Settled::Failed(Failure::KeysSpread));
         };
-        let routed = RoutedBlock { partition, block, port: routed.port, whole: routed.whole };
-        self.deliver(&routed, self.moment()).await
+        match self.like(routed, id, bytes) {
+            Some(routed) => self.deliver(&routed, self.moment()).await,
+            None => Settled::Failed(Failure::Uncertain),
+        }
+    }
+
+    /// Delivers a single command with keys in several partitions in pieces. `None`, with nothing done, if it cannot be split.
+    async fn deliver_split(&self, bytes: &Bytes, routed: &RoutedBlock) -> Option<Settled> {
+        let mut reader = BlockReader::new(bytes);
+        let command = reader.next_command().ok()??;
+        let how = match command.spec.handler {
+            _ if routed.whole => return None,
+            Handler::ReadFanout(_, fanout) => (fanout, false),
+            Handler::WriteFanout(_, fanout) => (fanout, true),
+            _ => return None,
+        };
+        let mut out = ReplyBuffer::new(command.options.version);
+        let merged = match self.pieces(command.spec, command.args) {
+            Ok(pieces) => {
+                let route = |piece: &Piece| {
+                    let mut bytes = BytesMut::new();
+                    block::encode(&mut bytes, command.spec, command.options, piece.command.get(0));
+                    self.like(routed, piece.partition, bytes.freeze())
+                };
+                let blocks: Vec<RoutedBlock> = pieces.iter().map(route).collect::<Option<_>>()?;
+                let results = self.deliver_all(&blocks, self.moment()).await.into_iter().map(Into::into).collect();
+                self.merge(how, pieces, results, &mut out).await
+            }
+            Err(rejection) => Err(rejection),
+        };
+        if let Err(rejection) = merged {
+            out.truncate(0);
+            rejection.write(command.args, &mut out);
+        }
+        let mut replies = Replies::default();
+        replies.ends.push(out.len() as u32);
+        replies.bytes = out.take();
+        Some(Settled::Applied(replies))
+    }
+
+    /// Other commands for another partition, from the same client as `routed`.
+    fn like(&self, routed: &RoutedBlock, id: PartitionId, bytes: Bytes) -> Option<RoutedBlock> {
+        let partition = Arc::clone(self.partition(id));
+        let block = Block { by: routed.block.by, ..Block::inspect(bytes, partition.seed()).ok()? };
+        Some(RoutedBlock { partition, block, port: routed.port, whole: routed.whole })
     }
 
     /// Divides a block by the present destinations of its commands.

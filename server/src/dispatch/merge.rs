@@ -1,7 +1,7 @@
 //! Merges the replies to a command that was split over partitions.
 
+use super::Rejection;
 use crate::commands::Fanout;
-use crate::dispatch::rejection::Rejection;
 use bytes::Bytes;
 use larder_protocol::ReplyBuffer;
 use larder_protocol::scan;
@@ -40,7 +40,7 @@ pub(super) fn merge(fanout: Fanout, parts: &[Part], out: &mut ReplyBuffer) -> Re
 }
 
 /// Whether an encoded reply is null, in either protocol.
-pub(super) fn is_null(reply: &[u8]) -> bool {
+pub(crate) fn is_null(reply: &[u8]) -> bool {
     matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n")
 }
 

@@ -5,7 +5,7 @@ use larder_protocol::Args;
 
 /// Commands with their arguments, stored one after another.
 #[derive(Debug, Default)]
-pub(super) struct Commands {
+pub(crate) struct Commands {
     bytes: Vec<u8>,
     ranges: Vec<(u32, u32)>,
     ends: Vec<u32>,

@@ -1,0 +1,100 @@
+//! Splits a command with keys in several partitions, such as MGET, and makes one reply of those to its pieces.
+
+use super::arguments::Commands;
+use super::merge::{Part, merge};
+use super::route::{Failure, Settled};
+use super::{Dispatcher, Rejection, key_positions};
+use crate::commands::{CommandSpec, Fanout};
+use crate::ids::PartitionId;
+use bytes::Bytes;
+use larder_protocol::{Args, KeySpec, ReplyBuffer, Slot, slot_of};
+
+/// The part of a command for one partition.
+#[derive(Debug)]
+pub(crate) struct Piece {
+    pub partition: PartitionId,
+    pub slot: Slot,
+    /// Positions of its keys among all keys of the command.
+    pub keys: Vec<usize>,
+    /// The piece as a command of its own.
+    pub command: Commands,
+}
+
+/// The encoded reply to a piece, or why there is none.
+pub(crate) type PieceResult = Result<Bytes, Failure>;
+
+impl From<Settled> for PieceResult {
+    fn from(settled: Settled) -> Self {
+        match settled {
+            Settled::Applied(replies) => Ok(replies.bytes),
+            Settled::Dirty => Err(Failure::Uncertain),
+            Settled::Failed(failure) => Err(failure),
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Groups the keys, with the arguments that belong to each, by partition.
+    pub(crate) fn pieces(&self, spec: &'static CommandSpec, args: Args<'_>) -> Result<Vec<Piece>, Rejection> {
+        let step = match spec.keys {
+            KeySpec::Range { step, .. } => usize::from(step),
+            KeySpec::None
+            | KeySpec::Counted { .. }
+            | KeySpec::CountedPairs { .. }
+            | KeySpec::StoreCounted { .. }
+            | KeySpec::WithStore { .. }
+            | KeySpec::Streams
+            | KeySpec::Migrate => 1,
+        };
+        // MSET without a value for its last key is refused before anything is split.
+        if !(args.len() - 1).is_multiple_of(step) {
+            return Err(Rejection::Arity(spec.name));
+        }
+        let partitions = self.routes.partitions().len() as u16;
+        let mut pieces: Vec<Piece> = Vec::new();
+        let mut place = vec![usize::MAX; usize::from(partitions)];
+        for (number, position) in key_positions(spec.keys, args).enumerate() {
+            let slot = slot_of(&args[position]);
+            let partition = PartitionId::of_slot(slot, partitions);
+            let at = &mut place[partition.index()];
+            if *at == usize::MAX {
+                *at = pieces.len();
+                let mut command = Commands::default();
+                command.push_argument(&args[0]);
+                pieces.push(Piece { partition, slot, keys: Vec::new(), command });
+            }
+            let piece = &mut pieces[*at];
+            piece.keys.push(number);
+            (position..position + step).for_each(|position| piece.command.push_argument(&args[position]));
+        }
+        pieces.iter_mut().for_each(|piece| piece.command.end());
+        Ok(pieces)
+    }
+
+    /// Merges the replies to the pieces.
+    ///
+    /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing anywhere. A
+    /// write that may have been applied in part must not look as if it had not been: its error names the partitions in doubt.
+    pub(crate) async fn merge(
+        &self,
+        (fanout, writes): (Fanout, bool),
+        pieces: Vec<Piece>,
+        results: Vec<PieceResult>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let failed: Vec<(usize, Failure)> =
+            results.iter().enumerate().filter_map(|(at, result)| Some((at, *result.as_ref().err()?))).collect();
+        if let Some((at, failure)) = failed.first() {
+            let certain = failed.iter().all(|(_, failure)| *failure != Failure::Uncertain);
+            if !writes || (certain && failed.len() == results.len()) {
+                return Err(self.rejection(*failure, pieces[*at].slot));
+            }
+            return Err(Rejection::UncertainIn(failed.iter().map(|(at, _)| pieces[*at].partition.0).collect()));
+        }
+        let replies = results.into_iter().flatten();
+        let parts: Vec<Part> =
+            pieces.into_iter().zip(replies).map(|(piece, reply)| Part { keys: piece.keys, reply }).collect();
+        let bytes = parts.iter().map(|part| part.reply.len()).sum();
+        self.write_off_core(bytes, out, move |out| merge(fanout, &parts, out)).await
+    }
+}
