@@ -320,8 +320,7 @@ impl Recovery {
             .map(|section| (section.partition, (section.position.generation, section.position.applied)))
             .collect();
         let is_beyond = |record: &Record<Vec<u8>>| {
-            let saved = saved.get(&record.partition).map_or((0, 0), |(generation, applied)| (*generation, applied.2));
-            (record.generation, record.index) > saved
+            Replay::is_beyond(record, saved.get(&record.partition).copied().unwrap_or_default())
         };
         let mut beyond = Beyond { is_whole: true, ..Beyond::default() };
         for segment in log {

@@ -89,10 +89,10 @@ impl MemoryLog {
         self.inner.bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes note that the copy has got the items of another one, as they were after the entry with this index.
-    pub(super) fn skip_to(&self, index: u64) {
+    /// Takes note that the copy has got the items of another one, as they were after this entry.
+    pub(super) fn skip_to(&self, last: Option<LogId>) {
         if let Some(recorder) = &self.inner.recorder {
-            recorder.gap(index);
+            recorder.gap(last);
         }
     }
 

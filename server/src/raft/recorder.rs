@@ -33,7 +33,8 @@ pub(super) enum Change {
     Truncate,
     /// The id stands for all that happened before.
     Begin(LogId, Origin),
-    Gap,
+    /// With the leader of the last entry among the items that have come.
+    Gap(Option<LeaderId>),
 }
 
 /// Writes what happens to the log of one copy.
@@ -102,10 +103,12 @@ impl Recorder {
         self.journal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
     }
 
-    /// The copy has got the items of another one, as they were after the entry with this index.
-    pub(super) fn gap(&self, index: u64) {
+    /// The copy has got the items of another one, as they were after this entry.
+    pub(super) fn gap(&self, last: Option<LogId>) {
         self.journal.note_gap(self.partition);
-        self.journal.append([self.record(RecordKind::Gap, index, Bytes::new())], None);
+        let mut body = BytesMut::new();
+        last.iter().for_each(|last| body.put_log_id(last));
+        self.journal.append([self.record(RecordKind::Gap, last.map_or(0, |id| id.index), body.freeze())], None);
     }
 
     /// This node's copy begins a generation, as the only one.
@@ -201,7 +204,8 @@ impl Change {
                 Self::Entry(Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) })
             }
             RecordKind::Truncate => Self::Truncate,
-            RecordKind::Gap => Self::Gap,
+            RecordKind::Gap if body.0.is_empty() => Self::Gap(None),
+            RecordKind::Gap => Self::Gap(Some(body.log_id()?.leader_id)),
             RecordKind::Begin => {
                 let first = first_log_id(CopyId::unpack(body.u64()?));
                 let origin = match body.u8()? {

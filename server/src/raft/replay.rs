@@ -75,6 +75,14 @@ impl Replay {
         self.next += 1;
     }
 
+    /// Whether a record says that its copy has come further than this.
+    pub fn is_beyond(record: &Record<Vec<u8>>, (generation, (term, node_id, index)): Progress) -> bool {
+        let own = LeaderId { term, node_id };
+        let is_replaced = || matches!(Change::read(record.clone(), own), Ok(Change::Gap(by)) if by > Some(own));
+        (record.generation, record.index) > (generation, index)
+            || record.kind == RecordKind::Gap && record.generation == generation && is_replaced()
+    }
+
     /// Ends the first pass.
     pub fn begin_again(&mut self) {
         self.next = 0;
@@ -115,12 +123,15 @@ impl Replay {
                     state.applied = Some(first);
                 }
             }
-            Change::Gap => copy.is_broken |= generation > copy.generation || index > last,
+            // What the node had before may be as long, and end with entries that a later leader has replaced.
+            Change::Gap(by) => copy.is_broken |= generation > copy.generation || index > last || by > Some(leader_id),
             Change::Entry(entry) => {
                 let is_void = |truncations: &Vec<(u64, u64)>| {
                     truncations.iter().any(|(later, after)| *later > number && *after < index)
                 };
-                if self.truncations.get(&(id, generation)).is_some_and(is_void) {
+                // Left by an earlier start of the node, and replaced before the items were saved.
+                let is_outdated = generation == copy.generation && entry.log_id.leader_id < leader_id;
+                if is_outdated || self.truncations.get(&(id, generation)).is_some_and(is_void) {
                     return Ok(());
                 }
                 if !copy.is_here || generation > copy.generation || index > last + 1 {
@@ -220,7 +231,7 @@ mod tests {
         let command = ["append", ["a", "b", "c"][usize::from(value % 3)], &value.to_string()];
         let (tick, seed, level) = (10_000, 0, Level::FIRST);
         let mutations = Mutations { tick, seed, expects: None, limits: None, level, blocks: vec![encode(&command)] };
-        let log_id = LogId { leader_id: LeaderId { term, node_id: 1 }, index };
+        let log_id = LogId { leader_id: LeaderId { term, node_id: ME.pack() }, index };
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
     }
 
@@ -319,9 +330,33 @@ mod tests {
         let records = [&early, &log[2]].map(|entry| record(RecordKind::Entry, entry.log_id.index, Some(entry)));
         let digest = expected.lock().keyspace.digest();
         assert_eq!(
-            replay_behind(Some((1, 1, 77)), base, &records),
+            replay_behind(Some((1, ME.pack(), 77)), base, &records),
             (digest, progress(2, expected.last_applied()), true)
         );
+    }
+
+    /// A leader ends with entries that nobody else has. After its restart it gets the items of the next leader, whose log is shorter.
+    #[test]
+    fn entries_of_an_earlier_start_are_not_mixed_with_those_that_replace_them() {
+        let old: Vec<Entry> = (2..6).map(|index| entry(1, index, 0)).collect();
+        let new: Vec<Entry> = [old[0].clone()].into_iter().chain((3..8).map(|index| entry(2, index, 1))).collect();
+        let logged = |entry: &Entry| record(RecordKind::Entry, entry.log_id.index, Some(entry));
+        let mut body = BytesMut::new();
+        body.put_log_id(&new[1].log_id);
+        let gap = Record { body: body.to_vec(), ..record(RecordKind::Gap, 3, None) };
+        assert!(Replay::is_beyond(&gap, progress(2, Some(old[3].log_id))));
+        assert!(!Replay::is_beyond(&gap, progress(2, Some(new[1].log_id))));
+        let mut records = vec![begin(Origin::Empty(Shape::FIRST))];
+        records.extend(old.iter().map(logged).chain([gap]).chain(new[2..].iter().map(logged)));
+        let outcome = |log: &[Entry], is_complete| {
+            let partition = applied(log);
+            let digest = partition.lock().keyspace.digest();
+            (digest, progress(2, partition.last_applied()), is_complete)
+        };
+        assert_eq!(replay(None, &records), outcome(&old, false), "before the items that have come are saved");
+        let keyspace = std::mem::replace(&mut applied(&new[..2]).lock().keyspace, Keyspace::new(SEED));
+        let saved = (progress(2, Some(new[1].log_id)), keyspace);
+        assert_eq!(replay(Some(saved), &records), outcome(&new, true));
     }
 
     #[test]

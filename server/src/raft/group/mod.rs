@@ -468,7 +468,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotEnd => {
                 let (vote, snapshot) = self.receiver.lock().end(from, body)?.ok_or(None)?;
-                let last = snapshot.meta.last_log_id.map_or(0, |id| id.index);
+                let last = snapshot.meta.last_log_id;
                 self.refill.set_replaced(true);
                 let response = self.raft.install_full_snapshot(vote, snapshot).await;
                 self.refill.set_replaced(false);
@@ -481,7 +481,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             Kind::Items => self.give_items(from, body).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
-                self.log.skip_to(given.meta.last_log_id.map_or(0, |id| id.index));
+                self.log.skip_to(given.meta.last_log_id);
                 self.refill.take(given);
             }
         }
