@@ -287,8 +287,9 @@ fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) -> boo
 }
 
 /// Sends pipelines that spend nearly all their time waiting for the write before a command on two partitions.
-fn read_behind_writes(client: &mut Client, stop: &AtomicBool) {
+fn read_behind_writes(client: &mut Client, stop: &AtomicBool, sent: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
+        sent.fetch_add(1, Ordering::Relaxed);
         client.queue(&[b"SET", b"{a}written", b"x"]);
         client.queue(&[b"EXISTS", b"{a}written", b"{b}missing"]);
         client.flush().unwrap();
@@ -304,12 +305,13 @@ fn pipelines_find_their_keys_while_these_are_joined_and_spread() {
     cluster.wait_even();
     let mut operator = cluster[0].connect().unwrap();
     assert_eq!(operator.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
-    let stop = Arc::new(AtomicBool::new(false));
+    let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let start = |name: usize| {
+        let sent = Arc::clone(&sent);
         let (mut client, stop) = (Client::connect(cluster[name % 3].address(), TIMEOUT).unwrap(), Arc::clone(&stop));
         thread::spawn(move || {
             if name.is_multiple_of(2) {
-                return read_behind_writes(&mut client, &stop);
+                return read_behind_writes(&mut client, &stop, &sent);
             }
             let (mut rounds, mut moved) = (0, 0);
             while !stop.load(Ordering::Relaxed) {
@@ -322,6 +324,11 @@ fn pipelines_find_their_keys_while_these_are_joined_and_spread() {
     };
     let clients: Vec<JoinHandle<()>> = (0..12).map(start).collect();
     for order in ["TOGETHER", "SPREAD"].repeat(3) {
+        let until = sent.load(Ordering::Relaxed) + 100;
+        wait_until("clients are at work", LIMIT, || {
+            let (sent, has_failed) = (sent.load(Ordering::Relaxed), clients.iter().any(JoinHandle::is_finished));
+            if sent > until || has_failed { Ok(()) } else { Err(sent) }
+        });
         assert_eq!(operator.words(&format!("LARDER KEYS {order}")).unwrap().text(), "OK");
     }
     stop.store(true, Ordering::Relaxed);
