@@ -151,8 +151,9 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
         if partitions.iter().any(|partition| partition.view_to_save(false).err().is_some_and(is_busy)) {
             continue;
         }
-        let layouts: BTreeSet<_> = partitions.iter().map(|partition| partition.lock().keyspace.layout()).collect();
-        if layouts.len() == 1 {
+        let held = partitions.iter().filter(|partition| partition.view_to_save(false).is_ok());
+        let layouts: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.layout()).collect();
+        if layouts.len() <= 1 {
             member.copies.save(disk.path(), &member.directory.state(), Pace::Fast).expect("the disk works");
         }
     }
