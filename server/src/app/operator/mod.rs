@@ -20,7 +20,7 @@ use clap::ArgMatches;
 use larder_client::{Address, Connection, Error, Options, Tls, Url};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often progress is polled.
 const PERIOD: Duration = Duration::from_millis(300);
@@ -28,6 +28,8 @@ const PERIOD: Duration = Duration::from_millis(300);
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 /// The command gives up after so many failed polls in a row.
 const FAILURES_MAX: u32 = 20;
+/// How long `remove` waits for partitions to be served again.
+const SERVED_WAIT: Duration = Duration::from_secs(5);
 /// A drain was called off if the node is an ordinary member so many times in a row.
 const KEPT_MIN: u32 = 4;
 
@@ -384,13 +386,17 @@ async fn remove(remote: &mut Remote, name: &str, force_quorum: bool) -> Outcome 
     let mut words = vec!["LARDER", "REMOVE", &node.id];
     words.extend(force_quorum.then_some("FORCE-QUORUM"));
     remote.call(&words).await?;
-    // Waits until the node that was asked reports the removal, too.
-    let mut failures = 0;
+    // Waits until the node that was asked reports the removal, too, and for a moment until partitions that waited are served.
+    let (mut failures, begun) = (0, Instant::now());
     while failures < FAILURES_MAX {
         match remote.status().await {
             Ok(status) => {
                 let now = status.nodes.iter().find(|other| other.id == node.id);
-                if now.is_none_or(|now| matches!(now.state.as_str(), "down" | "left")) {
+                let is_removed = now.is_none_or(|now| matches!(now.state.as_str(), "down" | "left"));
+                // Partitions may wait for a further node, which is removed next.
+                let is_back = status.partitions.iter().all(|partition| partition.served)
+                    || status.nodes.iter().any(|other| !other.connected && other.state == "up");
+                if is_removed && (is_back || begun.elapsed() > SERVED_WAIT) {
                     break;
                 }
                 tokio::time::sleep(PERIOD / 6).await;
