@@ -192,9 +192,9 @@ fn notes(
         let what = if node.evicts { "evicts keys" } else { "refuses writes" };
         notes.push(format!("{} has no room for what it gets, and {what} then", node.client));
     }
-    let silent = nodes.keys().filter(|no| Some(**no) != newcomer && !figures.contains_key(no));
-    for no in silent {
-        notes.push(format!("{} does not answer, so its memory is not known", planned(state, figures, *no).client));
+    for (_, node) in nodes.iter().filter(|(no, _)| Some(**no) != newcomer && !figures.contains_key(no)) {
+        let wait = if node.copies_then > node.copies { ", and the copies that it is to get wait for it" } else { "" };
+        notes.push(format!("{} does not answer, so its memory is not known{wait}", node.client));
     }
     // Copies on nodes that do not answer protect nobody.
     let answers = |node: &&NodeRecord| {
