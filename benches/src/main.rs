@@ -111,6 +111,9 @@ struct Operate {
     /// Only the join and the drain
     #[arg(long)]
     moves: bool,
+    /// Only the restart of one node after the other
+    #[arg(long, conflicts_with = "moves")]
+    restarts: bool,
     /// Also write everything that was measured to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -556,6 +559,7 @@ fn operate(arguments: &Operate) -> Result<(), Box<dyn Error>> {
         rate: arguments.rate,
         quiet: Duration::from_secs(arguments.quiet),
         moves_only: arguments.moves,
+        restarts_only: arguments.restarts,
     })?;
     show(&report, arguments.json.as_deref())
 }

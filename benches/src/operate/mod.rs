@@ -35,6 +35,8 @@ pub struct Size {
     pub quiet: Duration,
     /// Whether it ends after the join and the drain.
     pub moves_only: bool,
+    /// Whether nodes are only restarted in turn.
+    pub restarts_only: bool,
 }
 
 /// One thing that an operator does.
@@ -105,6 +107,19 @@ impl Watch<'_> {
     }
 }
 
+fn restart_in_turn(watch: &mut Watch<'_>, cluster: &mut Cluster) -> io::Result<()> {
+    watch.row("three nodes restart in turn", || {
+        let mut bytes = 0;
+        for node in 0..3 {
+            bytes += items(cluster, node)?;
+            cluster[node].stop(STOP_LIMIT);
+            cluster[node].start_again();
+            until(|| Ok(cluster[node].http("/readyz").is_ok_and(|(code, _)| code == 200)))?;
+        }
+        Ok(bytes)
+    })
+}
+
 /// Starts three nodes, and does all of it.
 ///
 /// # Errors
@@ -116,7 +131,10 @@ pub fn operate(size: Size) -> io::Result<Report> {
     let clients =
         Clients::start(cluster.addresses(), size.clients, size.rate, (size.keys, vec![b'v'; size.value_bytes]))?;
     let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
-
+    if size.restarts_only {
+        restart_in_turn(&mut watch, &mut cluster)?;
+        return Ok(Report { machine: Machine::here(), size, rows: watch.rows });
+    }
     let mut fourth = 0;
     watch.row("a fourth node joins", || {
         fourth = cluster.add();
@@ -139,16 +157,7 @@ pub fn operate(size: Size) -> io::Result<Report> {
     if size.moves_only {
         return Ok(Report { machine: Machine::here(), size, rows: watch.rows });
     }
-    watch.row("three nodes restart in turn", || {
-        let mut bytes = 0;
-        for node in 0..3 {
-            bytes += items(&cluster, node)?;
-            cluster[node].stop(STOP_LIMIT);
-            cluster[node].start_again();
-            until(|| Ok(cluster[node].http("/readyz").is_ok_and(|(code, _)| code == 200)))?;
-        }
-        Ok(bytes)
-    })?;
+    restart_in_turn(&mut watch, &mut cluster)?;
     if let Ok(redis) = RedisServer::start(false) {
         fill(redis.address(), "imported", size)?;
         clients.catch_up();
