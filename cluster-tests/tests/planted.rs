@@ -56,6 +56,7 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff], 300),
     (Bug::LateDiskIsMissed, &[SuddenPowerCut], 300),
     (Bug::OlderDiskWins, &[BadDisk], 300),
+    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk], 600),
     (Bug::MissedChangesAreIgnored, &[], 300),
     (Bug::LostLinkIsIgnored, &[], 300),
     (Bug::ExpiryInvalidatesNothing, &[], 300),

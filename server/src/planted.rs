@@ -127,6 +127,8 @@ bugs! {
     LateDiskIsMissed: "late-disk-is-missed",
     /// Any node that has saved a partition begins it, not the one that has saved the latest.
     OlderDiskWins: "older-disk-wins",
+    /// A copy goes on from its saved items although they end with an entry that the leader has replaced.
+    SavedItemsAreTrusted: "saved-items-are-trusted",
     /// A node that may have missed changes does not tell clients that keep values.
     MissedChangesAreIgnored: "missed-changes-are-ignored",
     /// The same if a link was lost and made again at once.

@@ -20,6 +20,7 @@ mod pipelines;
 mod process;
 mod quorum;
 mod repairs;
+mod restarts;
 mod saving;
 mod scripts;
 mod tls;

@@ -237,8 +237,9 @@ pub(super) fn warn_of_old_items(node: &Node) {
     }
 }
 
-/// Lets the log of changes be synced as the settings say.
+/// Lets the log of changes be synced as the settings say, and tells the copies whether anything is saved.
 pub(super) fn apply(node: &Node) {
+    node.cluster.copies().set_saves_at_stop(Saver::is_on(node));
     if let Some(log) = node.cluster.copies().journal() {
         log.set_mode(SyncMode::parse(&node.settings.get(setting!("appendfsync"))));
     }

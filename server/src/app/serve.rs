@@ -236,6 +236,7 @@ async fn serve(
     node.apply_limits();
     node.apply_observers();
     node.apply_timing();
+    saving::apply(&node);
     node.apply_key_use();
     core.spawn(Arc::clone(&upkeep).run());
     let port = Arc::clone(&node) as Arc<dyn NodePort>;

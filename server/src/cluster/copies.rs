@@ -7,6 +7,7 @@
 use super::assignment::Assignment;
 use super::directory::MembershipId;
 use super::orders::{Order, OrderKind, OrderReply};
+use super::resuming::Resuming;
 use super::routes::Routes;
 use crate::clock::UnixMs;
 use crate::ids::{CopyId, NodeNo, PartitionId};
@@ -61,6 +62,7 @@ pub(super) struct Slot<RT: AsyncRuntime> {
     pub(super) begun: Mutex<Option<(u32, CopyId)>>,
     /// The copy whose items are being loaded from the disk, with the generation that it begins.
     pub(super) loading: Mutex<Option<(u32, CopyId)>>,
+    pub(super) resuming: Mutex<Resuming>,
 }
 
 /// All copies that this node holds.
@@ -96,6 +98,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             level: AtomicU8::new(Level::FIRST.0),
             begun: Mutex::default(),
             loading: Mutex::default(),
+            resuming: Mutex::default(),
         });
         let slots = slots.collect();
         let (directory_term, over, ended_changed) = (AtomicU64::new(0), Mutex::default(), Notify::new());
@@ -241,7 +244,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
             // This generation is about to end, and the next one begins with copies of its own. One that began now would have to be
             // replaced at once.
             None if assignment.is_lost && !assignment.voters.contains(&copy) && !assignment.planned.contains(&copy) => {
+                *slot.resuming.lock() = Resuming::Over;
             }
+            None if self.resume(id, assignment) => {}
             None => self.begin_empty(id, assignment).await,
         }
     }
@@ -284,7 +289,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
 
     /// Starts an empty copy, unless this node began one under the same id before. With its predecessor's vote and log gone, the
     /// new copy could vote a second time in a term, for a candidate that lacks entries which the first one had acknowledged.
-    async fn begin_empty(&self, id: PartitionId, assignment: &Assignment) {
+    pub(super) async fn begin_empty(&self, id: PartitionId, assignment: &Assignment) {
         let renewable = assignment.level >= Level::RENEWED_COPIES;
         let before = *self.slots[id.index()].begun.lock();
         // Below that level a node has no other id to use. There, another generation is enough of a difference, since messages of
@@ -344,7 +349,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.start(id, generation, copy, Start::Alone).await;
     }
 
-    async fn start(&self, id: PartitionId, generation: u32, copy: CopyId, start: Start) {
+    pub(super) async fn start(&self, id: PartitionId, generation: u32, copy: CopyId, start: Start) {
         *self.slots[id.index()].begun.lock() = Some((generation, copy));
         let begun =
             Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, copy, start.clone());

@@ -3,6 +3,7 @@
 use super::assignment::Assignment;
 use super::copies::Copies;
 use super::directory::DirectoryState;
+use super::resuming::Resuming;
 use crate::ids::PartitionId;
 use crate::journal::{Journal, remove, segments};
 use crate::keyspace::Shape;
@@ -164,6 +165,12 @@ impl<RT: AsyncRuntime> Copies<RT> {
     /// Forgets that a partition is being loaded, since something else was decided.
     pub(super) fn call_off_loading(&self, id: PartitionId) {
         *self.slots[id.index()].loading.lock() = None;
+        *self.slots[id.index()].resuming.lock() = Resuming::Over;
+    }
+
+    /// Says whether nodes save their items when they stop. Then leaders keep the entries that a node misses while it restarts.
+    pub fn set_saves_at_stop(&self, saves: bool) {
+        self.host.saves_at_stop.store(saves, Ordering::Relaxed);
     }
 
     /// Says whether a gentle save has to end at once, with [`SaveError::GaveWay`].

@@ -107,6 +107,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             snapshot_permits: Arc::new(Semaphore::new(1)),
             roles_changed: Notify::new(),
             journal: OnceLock::new(),
+            saves_at_stop: false.into(),
             room: Arc::clone(&room),
             pace: Pace::default(),
         });

@@ -28,6 +28,7 @@ mod readiness;
 pub mod reconciler;
 pub mod recovery;
 mod renewal;
+mod resuming;
 mod returning;
 pub mod routes;
 pub mod scaling;

@@ -310,6 +310,9 @@ impl ClusterNode {
     pub async fn stop(&self) {
         for group in self.member.copies.groups() {
             group.stop().await;
+            if self.member.copies.journal().is_some() {
+                group.apply_logged().await;
+            }
         }
         if let Err(error) = self.directory.shutdown().await {
             tracing::warn!(%error, "the directory did not close cleanly");

@@ -5,7 +5,7 @@ use super::keeping::write_view;
 use crate::clock::Tick;
 use crate::ids::PartitionId;
 use crate::journal::{Journal, JournalError, Record, Segment, remove, segments};
-use crate::keyspace::{Arriving, HashSeed, Keyspace, Shape};
+use crate::keyspace::{HashSeed, Keyspace, Shape};
 use crate::partition::Role;
 use crate::raft::{Progress, Replay};
 use crate::saves::{
@@ -72,7 +72,10 @@ pub fn find(
                 file => Kept::of_alone(file, *cluster, !is_member)?,
             }
         }
-        false => Kept::find(data_dir, *cluster, Box::new(move || recovery.run_or_put_aside())),
+        false => {
+            let has_files = data_dir.join(FILE_NAME).exists() || !recovery.log()?.is_empty();
+            Kept::find(data_dir, *cluster, has_files, Box::new(move || recovery.run_or_put_aside()))
+        }
     };
     Ok((kept, journal))
 }
@@ -236,16 +239,8 @@ impl Recovery {
     }
 
     fn load_one(&self, file: &SaveFile, section: &Section, tick: Tick) -> Result<Keyspace, SaveError> {
-        let damaged = |reason: String| SaveError::Damaged { path: file.path().to_owned(), reason };
-        let shape = section.shape().ok_or_else(|| damaged("a shape is unknown".into()))?;
-        let mut arriving = Arriving::into(Keyspace::of_shape(self.seed, shape));
         let progress = self.progress.begin(section.bytes);
-        for frame in file.frames(section)? {
-            let frame = frame?;
-            arriving.load(&frame, tick).map_err(|error| damaged(error.to_string()))?;
-            progress.add(frame.len() as u64);
-        }
-        arriving.finish().map_err(|error| damaged(error.to_string()))
+        file.load(section, self.seed, tick, |bytes| progress.add(bytes))
     }
 
     /// Loads the backup that this node has begun with, as it did then.

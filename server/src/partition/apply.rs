@@ -5,7 +5,7 @@
 
 use super::applying::Applying;
 use super::arrange;
-use super::entry::{Applied, Entry, Payload, SnapshotMeta};
+use super::entry::{Applied, Entry, LogId, Payload, SnapshotMeta};
 use super::guarded::{Partition, PartitionGuard};
 use super::scripted::{EarlyEntry, Settled};
 use super::state::PartitionState;
@@ -111,6 +111,13 @@ impl Partition {
         Ok(true)
     }
 
+    /// Begins a copy that has nothing yet with saved items, as they were after the entry `last`. Who the members are, it hears with
+    /// the entry that makes it one of them.
+    pub(crate) async fn install_saved(&self, last: LogId, keyspace: Keyspace, clock: UnixMs) {
+        let meta = SnapshotMeta { last_log_id: Some(last), last_membership: Default::default() };
+        self.install(&meta, keyspace, clock, None).await;
+    }
+
     /// Takes over a received snapshot and returns the keyspace that it replaces.
     pub(crate) async fn install(
         &self,
@@ -146,7 +153,6 @@ mod tests {
     use crate::keyspace::ValueRef;
     use crate::level::Level;
     use crate::partition::Role;
-    use crate::partition::entry::LogId;
     use crate::partition::entry::{LeaderId, Mutations, Payload};
     use crate::partition::testing::{encode, partition};
     use crate::telemetry::Stats;

@@ -96,6 +96,17 @@ impl MemoryLog {
         }
     }
 
+    /// The id of the entry with this index, and whether `is_sought` holds for any later one. `None` unless all later ones are here.
+    pub(super) fn look_from(&self, index: u64, is_sought: impl Fn(&Entry) -> bool) -> Option<(LogId, bool)> {
+        let state = self.inner.state.lock();
+        let later = usize::try_from(index.checked_add(1)?.checked_sub(state.first())?).ok()?;
+        let id = match later.checked_sub(1) {
+            Some(at) => state.entries.get(at)?.log_id,
+            None => state.purged?,
+        };
+        Some((id, state.entries.range(later..).any(is_sought)))
+    }
+
     /// Index of the last entry to cut so that at most `bytes` of the log stay.
     pub(super) fn surplus(&self, bytes: usize) -> u64 {
         let state = self.inner.state.lock();

@@ -24,7 +24,9 @@ mod runtime;
 pub mod types;
 mod watch;
 
-pub use group::{CopyProgress, Group, GroupHost, MembershipError, Standing, Start, Timing, read_address, refusal};
+pub use group::{
+    CopyProgress, Group, GroupHost, MembershipError, Return, Standing, Start, Timing, read_address, refusal,
+};
 pub use network::{GroupRpc, Lane, PeerUnreachable};
 pub use pace::{MISSING_SHARE, Pace};
 pub use recorder::{Origin, Progress, Recorder};

@@ -104,6 +104,8 @@ pub(super) enum Kind {
     ItemsEnd = 10,
     /// Asks whether the disk of the copy lacks its items.
     Unsaved = 11,
+    /// Asks a leader whether its log goes on from what a node has saved.
+    Return = 12,
 }
 
 impl Kind {
@@ -120,6 +122,7 @@ impl Kind {
             Self::Items,
             Self::ItemsEnd,
             Self::Unsaved,
+            Self::Return,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)

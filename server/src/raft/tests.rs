@@ -96,6 +96,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
     Arc::new(GroupHost {
         pace: Pace::default(),
         journal: OnceLock::new(),
+        saves_at_stop: false.into(),
         world: World::default(),
         roles_changed: Notify::new(),
         rpc: Arc::new(Port(Arc::downgrade(wire))),

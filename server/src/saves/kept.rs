@@ -19,6 +19,8 @@ pub struct Kept {
     found: Mutex<Found>,
     unopened: Mutex<Option<Unopened>>,
     is_unopened: AtomicBool,
+    /// See [`Kept::may_have_items`].
+    has_files: bool,
     /// What is `unopened` once the copies that were found in memory are gone.
     later: Mutex<Option<Unopened>>,
     is_being_read: AtomicBool,
@@ -86,9 +88,14 @@ impl Kept {
     }
 
     /// Remembers to look for the file of a member of this cluster when it is needed: `open` brings it up to date and opens it.
-    pub fn find(data_dir: &Path, cluster: [u8; 20], open: Open) -> Self {
+    pub fn find(data_dir: &Path, cluster: [u8; 20], has_files: bool, open: Open) -> Self {
         let unopened = Some(Unopened { path: data_dir.join(FILE_NAME), cluster, open, failed_ms: None });
-        Self { is_unopened: AtomicBool::new(true), unopened: Mutex::new(unopened), ..Self::default() }
+        Self { is_unopened: AtomicBool::new(true), unopened: Mutex::new(unopened), has_files, ..Self::default() }
+    }
+
+    /// Whether this member of a cluster has found any files when it started.
+    pub fn may_have_items(&self) -> bool {
+        self.has_files
     }
 
     /// Opens the file, if that was not done yet. What is damaged is put aside under another name, and the log says so: other nodes
@@ -346,6 +353,24 @@ impl Kept {
 }
 
 impl SaveFile {
+    /// Loads a section in the shape in which it was saved. `loaded` is told the bytes of each piece.
+    pub fn load(
+        &self,
+        section: &Section,
+        seed: HashSeed,
+        tick: Tick,
+        loaded: impl Fn(u64),
+    ) -> Result<Keyspace, SaveError> {
+        let shape = section.shape().ok_or_else(|| self.damage(&"a shape is unknown"))?;
+        let mut arriving = Arriving::into(Keyspace::of_shape(seed, shape));
+        for frame in self.frames(section)? {
+            let frame = frame?;
+            arriving.load(&frame, tick).map_err(|error| self.damage(&error))?;
+            loaded(frame.len() as u64);
+        }
+        arriving.finish().map_err(|error| self.damage(&error))
+    }
+
     /// The partition in whose section the items of `partition` are.
     fn source(&self, partition: PartitionId) -> PartitionId {
         let is_joined = |section: &Section| section.extent() == Some(Extent::All);
@@ -423,7 +448,7 @@ mod tests {
 
     fn find(directory: &Path, cluster: [u8; 20]) -> Kept {
         let path = directory.join(FILE_NAME);
-        Kept::find(directory, cluster, Box::new(move || SaveFile::open(&path)))
+        Kept::find(directory, cluster, true, Box::new(move || SaveFile::open(&path)))
     }
 
     fn key(number: u32) -> Vec<u8> {
@@ -512,7 +537,7 @@ mod tests {
             true => SaveFile::open(&file),
             false => Err(SaveError::NoRoom { path: file.clone(), left_mib: 1 }),
         };
-        let kept = Arc::new(Kept::find(dir.path(), [1; 20], Box::new(open)));
+        let kept = Arc::new(Kept::find(dir.path(), [1; 20], true, Box::new(open)));
         assert_eq!(kept.positions(|work| work()), None);
         assert!(kept.section(PartitionId(0)).is_err() && kept.position(PartitionId(0)).is_err());
         is_well.store(true, Ordering::Relaxed);
@@ -526,7 +551,7 @@ mod tests {
     #[test]
     fn a_newer_file_counts_and_the_log_of_the_older_is_not_repeated_any_more() {
         let dir = tempfile::tempdir().unwrap();
-        let kept = Kept::find(dir.path(), [1; 20], Box::new(|| unreachable!("nobody needs it")));
+        let kept = Kept::find(dir.path(), [1; 20], true, Box::new(|| unreachable!("nobody needs it")));
         let failed = kept.replace(|| Err(SaveError::NoRoom { path: PathBuf::new(), left_mib: 1 }));
         assert!(failed.is_err() && kept.is_unopened.load(Ordering::Relaxed));
         kept.replace(|| Ok(None)).unwrap();

@@ -308,6 +308,14 @@ impl Room {
         }
     }
 
+    /// By how much a group's log grows for a node that may be restarting: while that saves much work, and costs no items.
+    pub(crate) fn log_bytes_for_absent_max(&self, partition_bytes: usize) -> usize {
+        match self.free_bytes() > 2 * self.reserve_bytes() as u64 {
+            true => (partition_bytes / 4).min(self.log_bytes_for_copies_max(partition_bytes)),
+            false => 0,
+        }
+    }
+
     /// The size from which on a log entry takes no more commands: small enough that each finds room soon.
     pub(crate) fn entry_bytes_max(&self, now_ns: u64) -> usize {
         match self.is_limited(now_ns) {

@@ -1,11 +1,13 @@
 //! Cuts a group's log, but keeps what other copies still need.
 //!
 //! A copy that is being sent, or lags, would have to begin anew with a whole snapshot otherwise. While much is written to a large
-//! partition, that would never end.
+//! partition, that would never end. The same goes for a voter that is silent, since its node may come back with what it has saved.
 
 use super::Group;
+use crate::ids::{CopyId, NodeNo};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
+use std::sync::atomic::Ordering;
 
 /// How long the log is kept for the receiver of a snapshot after the view was closed: until the leader knows what it has.
 const VIEW_COUNTS_NS: u64 = 2_000_000_000;
@@ -13,12 +15,15 @@ const VIEW_COUNTS_NS: u64 = 2_000_000_000;
 /// Index of the last entry in the view that was open last, and the boot time at which it was seen.
 pub(super) type LastView = Option<(u64, u64)>;
 
+/// A voter that is silent, and the index of the last entry when that was noticed.
+pub(super) type Absentee = Option<(CopyId, u64)>;
+
 impl<RT: AsyncRuntime> Group<RT> {
     /// Cuts the log if it has outgrown its budget.
     pub(super) async fn cut_log(&self) {
         let bytes = self.log.bytes();
         let bytes_max = self.host.room.log_bytes_max(self.partition.memory_bytes());
-        if bytes <= bytes_max {
+        if bytes <= bytes_max || self.is_kept_for_absentee(bytes - bytes_max) {
             return;
         }
         let (applied, view) = {
@@ -39,6 +44,34 @@ impl<RT: AsyncRuntime> Group<RT> {
         // A little at a time, so that the log can reuse the memory that this frees.
         let surplus = self.log.surplus(bytes_max / 8 * 7);
         let _ = self.raft.trigger().purge_log(snapshot.min(upto).min(surplus)).await;
+    }
+
+    /// Whether the log stays whole for a voter that is silent, although it is so many bytes too long. Once it was cut past that voter,
+    /// it is of no use.
+    fn is_kept_for_absentee(&self, surplus: usize) -> bool {
+        if !self.host.saves_at_stop.load(Ordering::Relaxed) && self.host.journal.get().is_none() {
+            return false;
+        }
+        let mut members = self.progress().into_iter();
+        let silent = members.find(|one| one.voter && one.copy != self.me && !self.acknowledged(one.copy));
+        let (purged, last) = self.indexes();
+        let mut absentee = self.absentee.lock();
+        *absentee = silent.map(|one| absentee.filter(|(known, _)| *known == one.copy).unwrap_or((one.copy, last)));
+        absentee.is_some_and(|(_, then)| purged <= then)
+            && surplus < self.host.room.log_bytes_for_absent_max(self.partition.memory_bytes())
+    }
+
+    /// Whether the log is likely to lack entries that the voter on this node has missed.
+    pub(super) fn has_cut_past(&self, node: NodeNo) -> bool {
+        let absentee = *self.absentee.lock();
+        absentee
+            .is_some_and(|(copy, then)| copy.node == node && self.indexes().0 > then && self.voters().0.contains(&copy))
+    }
+
+    /// Those of the last entry that was cut, and of the last one of all.
+    fn indexes(&self) -> (u64, u64) {
+        let (purged, last) = self.log.ends();
+        (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index))
     }
 
     /// The index of the entry behind which other copies need the log: the receiver of a snapshot, given by the open `view`, and
@@ -62,12 +95,58 @@ impl<RT: AsyncRuntime> Group<RT> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keyspace::Shape;
+    use crate::layout::Layout;
     use crate::partition::Role;
+    use crate::partition::entry::{LeaderId, LogId};
     use crate::partition::testing::partition;
-    use crate::raft::Start;
     use crate::raft::tests::{Wire, apply, change_voters, copy, start, until};
+    use crate::raft::{Return, Start};
     use std::collections::BTreeSet;
     use std::sync::Arc;
+
+    #[tokio::test]
+    async fn the_log_is_kept_for_a_node_that_restarts_while_that_is_worth_it() {
+        let wire = Arc::new(Wire::default());
+        let leader = start(&wire, copy(1, 1), partition(Role::Solo), Start::Alone).await;
+        leader.host.saves_at_stop.store(true, Ordering::Relaxed);
+        until(|| leader.leads().then_some(())).await;
+        let others = [2, 3].map(|node| start(&wire, copy(node, 1), partition(Role::Absent), Start::Empty));
+        let others = futures::future::join_all(others).await;
+        change_voters(&leader, &BTreeSet::from([1, 2, 3].map(|node| copy(node, 1)))).await;
+        let value = "v".repeat(100_000);
+        let write = async |count| {
+            for number in 0..count {
+                apply(&leader, &["set", &format!("key{number}"), &value]).await;
+                leader.tidy().await;
+            }
+        };
+        // The log of 16 MB of items has 2 MB, and 4 more for who is absent.
+        write(160).await;
+        let absent = others[1].partition();
+        until(|| (absent.last_applied() == leader.partition.last_applied()).then_some(())).await;
+        others[1].stop().await;
+        let last = absent.last_applied().unwrap();
+        until(|| (!leader.acknowledged(copy(3, 1))).then_some(())).await;
+        let question =
+            Return { partition: absent.id(), generation: 1, from: copy(3, 2), others: &[copy(1, 1), copy(2, 1)] };
+        let ask = async |saved| question.is_possible(&leader.host, saved).await;
+
+        write(30).await;
+        assert_eq!((ask(None).await, ask(Some((last, Shape::FIRST))).await), (Some(true), Some(true)));
+        let replaced = LogId { leader_id: LeaderId { term: last.leader_id.term, node_id: 0 }, ..last };
+        let (unknown, joined) = (LogId { index: u64::MAX, ..last }, Shape { layout: Layout(1), ..Shape::FIRST });
+        for saved in [(replaced, Shape::FIRST), (unknown, Shape::FIRST), (last, joined)] {
+            assert_eq!(ask(Some(saved)).await, Some(false), "{saved:?}");
+        }
+
+        write(30).await;
+        while leader.log.bytes() > 3_000_000 {
+            write(1).await;
+        }
+        assert_eq!((ask(None).await, ask(Some((last, Shape::FIRST))).await), (Some(false), Some(false)));
+        futures::future::join_all([&leader, &others[0]].map(|group| group.stop())).await;
+    }
 
     #[tokio::test]
     async fn a_copy_that_lags_finds_the_log() {

@@ -12,16 +12,18 @@ mod disks;
 mod members;
 mod recency;
 mod refill;
+mod returns;
 mod standing;
 
 pub use members::{CopyProgress, MembershipError};
+pub use returns::Return;
 pub use standing::Standing;
 
 use crate::ids::{CopyId, NodeNo, PartitionId};
 use crate::journal::Journal;
-use crate::partition::entry::{Membership, StoredMembership};
+use crate::partition::entry::{LogId, Membership, StoredMembership};
 use crate::partition::proposals::Followers;
-use crate::partition::{Partition, Role, Room};
+use crate::partition::{Partition, Role, Room, arrange};
 use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::lease::{LeaseSampler, is_sole_voter};
 use crate::raft::log::MemoryLog;
@@ -84,6 +86,8 @@ pub struct GroupHost {
     pub roles_changed: Notify,
     /// The log on disk, if this node has one.
     pub journal: OnceLock<Arc<Journal>>,
+    /// Whether this node saves its items when it stops. Other nodes are taken to do the same.
+    pub saves_at_stop: AtomicBool,
 }
 
 /// What a copy starts with.
@@ -94,6 +98,8 @@ pub enum Start {
     /// What the partition holds now, as the group's only voter: a solo partition that becomes a group, or the copy that a new
     /// generation begins with.
     Alone,
+    /// What the partition holds now, as it was after this committed entry. It waits for a leader to send it the later ones.
+    Saved(LogId),
 }
 
 /// One copy of a partition.
@@ -121,6 +127,7 @@ pub struct Group<RT: AsyncRuntime> {
     machine: Weak<()>,
     refill: Arc<Refill>,
     last_view: Mutex<cut::LastView>,
+    absentee: Mutex<cut::Absentee>,
 }
 
 impl<RT: AsyncRuntime> Followers for Group<RT> {
@@ -150,6 +157,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         let log = match start {
             Start::Empty => MemoryLog::new(partition.log_account(), recorder),
             Start::Alone => Self::begin_alone(&partition, (me, generation), recorder).await,
+            // Without a vote, like an empty copy: one that knows a term but no leader makes its node forget who leads.
+            Start::Saved(last) => MemoryLog::starting_after(last, partition.log_account(), recorder),
         };
         let machine = Machine::new(Arc::clone(&partition), host.world.tick);
         let (life, refill) = (machine.life(), Arc::clone(&machine.refill));
@@ -178,6 +187,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             machine: life,
             refill,
             last_view: Mutex::default(),
+            absentee: Mutex::default(),
         });
         let followers: Weak<dyn Followers> = Arc::<Self>::downgrade(&group);
         group.partition.set_followers(followers);
@@ -280,6 +290,18 @@ impl<RT: AsyncRuntime> Group<RT> {
             Err(error) => {
                 tracing::error!(partition = self.partition.id().0, %error, "the rest of the log is not applied")
             }
+        }
+    }
+
+    /// Applies what the next start of this node would otherwise have to repeat from the log on its disk, which takes as long as
+    /// loading and saving all items. The copy was stopped, and is about to be saved.
+    pub async fn apply_logged(&self) {
+        if self.until_machine_ends().await {
+            let mut rest = self.log.after(self.partition.last_applied().map(|id| id.index));
+            // Keys are not exchanged with copies that may not have come so far.
+            rest.truncate(rest.iter().take_while(|entry| arrange::due(entry).is_none()).count());
+            // What is left is still on the disk.
+            let _ = self.partition.apply_rest(&rest);
         }
     }
 
@@ -478,6 +500,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::Recency => self.receive_accesses(body)?,
             Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
+            Kind::Return => answer.put_u8(self.answer_return(from, body).await?.ok_or(None)?.into()),
             Kind::Items => self.give_items(from, body).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;

@@ -1,0 +1,84 @@
+//! Lets the copy of a node that has started again begin with what that node has saved, so that it needs only the entries since.
+//!
+//! A disk may be old, or hold entries that were never committed. So the leader is asked. If its log has the last entry of the saved
+//! items, and that is committed, they are what any copy had after that entry.
+
+use super::{Group, GroupHost};
+use crate::ids::{CopyId, PartitionId};
+use crate::keyspace::Shape;
+use crate::partition::arrange;
+use crate::partition::entry::LogId;
+use crate::planted::{Bug, planted};
+use crate::raft::codec::{Malformed, Reader, WriteMessage};
+use crate::raft::network::{Address, Kind, STATUS_OK};
+use bytes::{BufMut, BytesMut};
+use futures::future::select_ok;
+use openraft::AsyncRuntime;
+use std::time::Duration;
+
+/// How long a copy may take to answer.
+const TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A question to the leader of a group, from a copy that has not begun yet.
+pub struct Return<'a> {
+    pub partition: PartitionId,
+    pub generation: u32,
+    pub from: CopyId,
+    /// The copies of which one may lead.
+    pub others: &'a [CopyId],
+}
+
+impl Return<'_> {
+    /// Whether the leader's log goes on behind items of this shape that end with this entry. Without these: whether that is likely
+    /// for what the node had when it ended. `None` if no leader answers.
+    pub async fn is_possible(&self, host: &GroupHost, saved: Option<(LogId, Shape)>) -> Option<bool> {
+        let ask = |to: &CopyId| {
+            let mut body = BytesMut::with_capacity(64);
+            let address = Address { partition: self.partition, generation: self.generation, from: self.from, to: *to };
+            address.write(&mut body, Kind::Return);
+            body.put_optional_log_id(saved.as_ref().map(|(last, _)| last));
+            if let Some((_, shape)) = saved {
+                body.put_u8(shape.extent as u8);
+                body.put_u32_le(shape.layout.0);
+            }
+            let answer = host.rpc.call(to.node, body.freeze(), TIMEOUT);
+            Box::pin(async {
+                match *answer.await.map_err(drop)? {
+                    [STATUS_OK, yes] => Ok(yes != 0),
+                    _ => Err(()),
+                }
+            })
+        };
+        if self.others.is_empty() {
+            return None;
+        }
+        select_ok(self.others.iter().map(ask)).await.ok().map(|(yes, _)| yes)
+    }
+}
+
+impl<RT: AsyncRuntime> Group<RT> {
+    /// Answers [`Return::is_possible`]. `None` if this copy cannot say.
+    pub(super) async fn answer_return(&self, from: CopyId, body: &mut Reader) -> Result<Option<bool>, Malformed> {
+        let saved = body.optional_log_id()?;
+        // A new leader does not know yet what is committed.
+        if !self.leads() || self.settled().is_none() {
+            return Ok(None);
+        }
+        let Some(last) = saved else { return Ok(Some(!self.has_cut_past(from.node))) };
+        let (extent, layout) = (body.u8()?, body.u32()?);
+        let (applied, shape) = {
+            let state = self.partition.locked().await;
+            (state.applied, state.keyspace.shape())
+        };
+        // Whoever repeats a log completes a change of the layout that it ends in, so the items may be ahead of their last entry.
+        let is_alike = (shape.extent as u8, shape.layout.0) == (extent, layout) && !shape.extent.is_between();
+        let Some((own, is_arranged)) = self.log.look_from(last.index, |entry| arrange::due(entry).is_some()) else {
+            return Ok(Some(false));
+        };
+        if own == last && applied < Some(last) {
+            // It will be committed in a moment.
+            return Ok(None);
+        }
+        Ok(Some((own == last || planted(Bug::SavedItemsAreTrusted)) && is_alike && !is_arranged))
+    }
+}
