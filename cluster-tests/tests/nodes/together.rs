@@ -147,8 +147,11 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
         let text = status(&mut client);
         if text.contains("are answered CROSSSLOT, since keys are spread") { Ok(()) } else { Err(text) }
     });
-    // All partitions move to the same three nodes, and are joined there.
-    assert_eq!(client.words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
+    // All partitions move to the same three nodes, and are joined there. The fourth node hears last what the directory decides.
+    wait_until("the fourth node knows who has room", LIMIT, || {
+        let reply = cluster[3].connect().unwrap().words("LARDER KEYS TOGETHER").unwrap();
+        if matches!(reply, Value::Simple(_)) { Ok(()) } else { Err(format!("{reply:?}")) }
+    });
     load.progress(500);
     wait_until("keys are together on four nodes", LIMIT, || {
         let text = status(&mut client);

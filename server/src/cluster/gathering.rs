@@ -3,11 +3,14 @@
 use super::directory::{DirectoryState, NodeRecord};
 use super::figures::{AllFigures, Figures, partition_bytes};
 use super::node::ClusterNode;
+use super::operations::HEAR_TIMEOUT;
 use crate::commands::cluster::larder::size;
 use crate::commands::port::KeysUnmoved;
 use crate::ids::{NodeNo, PartitionId};
 use crate::layout::KeyOrder;
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::time::timeout;
 
 impl ClusterNode {
     /// Has all partitions move to as many nodes as there are copies. Returns once that is decided; the moves take their time.
@@ -16,8 +19,16 @@ impl ClusterNode {
     /// If too few nodes have room for all keys, or the directory cannot decide.
     pub async fn gather_keys(&self) -> Result<(), KeysUnmoved> {
         let refused = |reason| KeysUnmoved { refused: true, reason };
-        let homes = homes(&self.directory.state(), &self.all_figures()).map_err(refused)?;
-        self.order_keys(KeyOrder::Gather(homes)).await.map(drop)
+        let mut figures = self.all_figures();
+        // They may be from before a node has stopped.
+        figures.retain(|no, _| *no == self.no() || self.is_heard(*no));
+        let homes = homes(&self.directory.state(), &figures).map_err(refused)?;
+        let mut states = self.directory.subscribe();
+        self.order_keys(KeyOrder::Gather(homes)).await?;
+        // The caller would take a state from before for one in which this was called off.
+        let is_known = |state: &Arc<DirectoryState>| state.keys.gathering || state.keys.layout.is_together();
+        let _ = timeout(HEAR_TIMEOUT, states.wait_for(is_known)).await;
+        Ok(())
     }
 }
 

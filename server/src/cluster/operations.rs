@@ -25,7 +25,7 @@ const LOST_FOR: Duration = Duration::from_secs(3);
 /// How long a node may take to describe itself.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long this node may take to hear what the directory has decided.
-const HEAR_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const HEAR_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the majority is looked at in that time.
 const LOOK_PERIOD: Duration = Duration::from_millis(50);
 
