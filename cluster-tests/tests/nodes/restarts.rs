@@ -81,7 +81,7 @@ fn a_file_that_is_too_old_or_damaged_is_passed_over() {
     });
     cluster[2].start_again();
     cluster.wait_ready();
-    assert!(cluster[2].log().contains("does not go on from the saved items"));
+    assert!(cluster[2].log().contains("too much was written"));
 
     set(b"the latest of all");
     let mut client = cluster[0].connect().unwrap();
@@ -98,7 +98,7 @@ fn a_file_that_is_too_old_or_damaged_is_passed_over() {
     fs::write(&file, bytes).unwrap();
     cluster[2].start_again();
     cluster.wait_ready();
-    assert!(cluster[2].log().contains("the saved items cannot be loaded"));
+    assert!(cluster[2].log().contains("those saved here cannot be read"));
     // Now only that node has the key.
     cluster[2].connect().unwrap().words("SAVE").unwrap();
     (0..3).for_each(|node| cluster[node].kill());

@@ -11,7 +11,7 @@ use crate::keyspace::{Keyspace, Shape, reclaim};
 use crate::level::Level;
 use crate::partition::entry::{LeaderId, LogId};
 use crate::raft::{Return, Start};
-use crate::saves::{Kept, Position};
+use crate::saves::{Kept, Position, SaveError};
 use openraft::{AsyncRuntime, Instant};
 use std::sync::Arc;
 use std::thread;
@@ -35,6 +35,25 @@ pub(super) enum Resuming {
     Over,
 }
 
+/// Why a copy begins empty.
+#[derive(Debug, thiserror::Error)]
+enum Unfit {
+    #[error("none of them are saved here")]
+    Nothing,
+    #[error("those saved here cannot be read")]
+    Unreadable,
+    #[error(
+        "since those here were saved, too much was written, keys were joined or spread, or their last writes were taken back"
+    )]
+    Outdated,
+    #[error("no leader has said whether those saved here are of use")]
+    NoLeader,
+}
+
+fn tell(id: PartitionId, reason: Unfit) {
+    tracing::info!(partition = id.0, %reason, "the copy gets all items from its leader");
+}
+
 /// Saved items, the partition's clock then, and their last entry.
 type Loaded = (Keyspace, UnixMs, LogId);
 
@@ -47,17 +66,17 @@ impl<RT: AsyncRuntime> Copies<RT> {
             && !assignment.is_lost
             && assignment.voters.iter().any(is_former)
             && slot.begun.lock().is_none();
-        let kept = self.kept().filter(|kept| is_promising && kept.may_have_items());
         let mut resuming = slot.resuming.lock();
-        match (&*resuming, kept) {
-            (Resuming::Over, _) | (_, None) => {
-                *resuming = Resuming::Over;
-                return false;
-            }
-            (Resuming::Untried, Some(kept)) => {
+        match (std::mem::replace(&mut *resuming, Resuming::Over), self.kept()) {
+            (Resuming::Untried, Some(kept)) if is_promising && kept.may_have_items() => {
                 (self.cores[self.core_of(id)])(Box::pin(Arc::clone(self).try_to_resume(id, Arc::clone(kept))));
             }
-            (Resuming::UnderWay(_), Some(_)) => {}
+            (Resuming::Untried, _) if is_promising => {
+                tell(id, Unfit::Nothing);
+                return false;
+            }
+            (Resuming::UnderWay(_), _) if is_promising => {}
+            _ => return false,
         }
         *resuming = Resuming::UnderWay(assignment.clone());
         true
@@ -69,63 +88,61 @@ impl<RT: AsyncRuntime> Copies<RT> {
         let _turn = slot.turn.lock().await;
         let resuming = std::mem::replace(&mut *slot.resuming.lock(), Resuming::Over);
         let Resuming::UnderWay(assignment) = resuming else { return reclaim::later(loaded) };
-        let Some((keyspace, clock, last)) = loaded else { return self.begin_empty(id, &assignment).await };
+        let (keyspace, clock, last) = match loaded {
+            Ok(loaded) => loaded,
+            Err(reason) => {
+                tell(id, reason);
+                return self.begin_empty(id, &assignment).await;
+            }
+        };
         tracing::info!(partition = id.0, keys = keyspace.total_len(), "the copy goes on from the saved items");
         self.partition(id).install_saved(last, keyspace, clock).await;
         self.start(id, assignment.generation, assignment.copy, Start::Saved(last)).await;
     }
 
     /// Loads the saved items of a partition, if its leader can go on behind them.
-    async fn load_own(&self, id: PartitionId, kept: Arc<Kept>) -> Option<Loaded> {
+    async fn load_own(&self, id: PartitionId, kept: Arc<Kept>) -> Result<Loaded, Unfit> {
         // To find out what was saved may mean to repeat a long log.
         self.ask_leader(id, None).await?;
         let _turn = self.loads.acquire().await;
         let (partition, files) = (Arc::clone(self.partition(id)), Arc::clone(&kept));
-        let (file, section) = self.off_core(move || files.section(id)).await?.ok()??;
+        let found = self.off_core(move || files.section(id)).await.and_then(Result::ok).ok_or(Unfit::Unreadable)?;
+        let (file, section) = found.ok_or(Unfit::Nothing)?;
         let Position { generation, applied: (term, node_id, index), .. } = section.position;
         let last = LogId { leader_id: LeaderId { term, node_id }, index };
-        if section.early.is_some() || self.resumes(id)?.generation != generation {
-            return None;
+        if section.early.is_some() || self.resumes(id).is_none_or(|now| now.generation != generation) {
+            return Err(Unfit::Outdated);
         }
-        self.ask_leader(id, Some((last, section.shape()?))).await?;
+        self.ask_leader(id, Some((last, section.shape().ok_or(Unfit::Unreadable)?))).await?;
         let (clock, tick) = (section.clock, (self.host.world.tick)());
         let load = move || {
             let loaded = behind_clients(|| file.load(&section, partition.seed(), tick, |_| ()))?;
-            // What takes long is done before anybody needs the lock.
-            Some(loaded.map(|mut keyspace| {
-                keyspace.succeed(&partition.lock().keyspace);
-                keyspace
-            }))
-        };
-        match self.off_core(load).await?? {
-            Ok(keyspace) => Some((keyspace, clock, last)),
-            Err(error) => {
-                tracing::warn!(partition = id.0, %error, "the saved items cannot be loaded: they come from another node");
+            let failed = |error: &SaveError| {
+                tracing::warn!(partition = id.0, %error, "saved items cannot be loaded");
                 kept.keep_copy();
-                None
-            }
-        }
+            };
+            let mut keyspace = loaded.inspect_err(failed).ok()?;
+            // What takes long is done before anybody needs the lock.
+            keyspace.succeed(&partition.lock().keyspace);
+            Some(keyspace)
+        };
+        Ok((self.off_core(load).await.flatten().ok_or(Unfit::Unreadable)?, clock, last))
     }
 
-    /// `Some` if the leader says yes to [`Return::is_possible`].
-    async fn ask_leader(&self, id: PartitionId, saved: Option<(LogId, Shape)>) -> Option<()> {
+    /// Succeeds if the leader says yes to [`Return::is_possible`].
+    async fn ask_leader(&self, id: PartitionId, saved: Option<(LogId, Shape)>) -> Result<(), Unfit> {
         let begun = RT::Instant::now();
-        while begun.elapsed() < SEARCH_MAX {
-            let Assignment { generation, copy, voters, .. } = self.resumes(id)?;
+        while begun.elapsed() < SEARCH_MAX
+            && let Some(Assignment { generation, copy, voters, .. }) = self.resumes(id)
+        {
             let others: Vec<CopyId> = voters.into_iter().filter(|voter| voter.node != copy.node).collect();
             let question = Return { partition: id, generation, from: copy, others: &others };
             if let Some(yes) = question.is_possible(&self.host, saved).await {
-                if !yes {
-                    tracing::info!(
-                        partition = id.0,
-                        "the leader's log does not go on from the saved items: it sends all"
-                    );
-                }
-                return yes.then_some(());
+                return yes.then_some(()).ok_or(Unfit::Outdated);
             }
             RT::sleep(SEARCH_PAUSE).await;
         }
-        None
+        Err(Unfit::NoLeader)
     }
 
     /// What the directory wants of a partition, unless its saved items are not needed any more.
