@@ -47,7 +47,10 @@ fn users_are_the_same_on_every_node_and_stay() {
     let address = cluster[1].address().to_string();
     let status =
         |user: &str, password| run_larder(&["status", "--node", &address, "--user", user, "--password", password]);
-    assert!(status("default", "").unwrap().status.success());
+    wait_until("all is well", LIMIT, || match status("default", "").unwrap() {
+        output if output.status.success() => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
     let refused = String::from_utf8(status("app", "pw").unwrap().stderr).unwrap();
     assert!(refused.contains("User app has no permissions to run the 'larder|status' command"), "{refused}");
 

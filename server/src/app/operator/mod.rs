@@ -28,6 +28,9 @@ const PERIOD: Duration = Duration::from_millis(300);
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 /// The command gives up after so many failed polls in a row.
 const FAILURES_MAX: u32 = 20;
+/// How often `status` looks again, and after how long, if all nodes answer and yet not all is well.
+const HANDOVER_LOOKS: u32 = 4;
+const HANDOVER_PAUSE: Duration = Duration::from_millis(50);
 /// How long `remove` waits for partitions to be served again.
 const SERVED_WAIT: Duration = Duration::from_secs(5);
 /// A drain was called off if the node is an ordinary member so many times in a row.
@@ -170,7 +173,16 @@ impl Remote {
 }
 
 async fn status(remote: &mut Remote) -> Outcome {
-    let status = remote.status().await?;
+    let mut status = remote.status().await?;
+    for _ in 0..HANDOVER_LOOKS {
+        // While a leadership is handed over, a partition has no leader for some milliseconds. That is no reason for an alarm.
+        let is_leaderless = status.partitions.iter().any(|partition| !partition.served);
+        if !is_leaderless && status.ready || status.nodes.iter().any(|node| !node.connected) {
+            break;
+        }
+        tokio::time::sleep(HANDOVER_PAUSE).await;
+        status = remote.status().await?;
+    }
     match remote.json {
         true => say(serde_json::to_string_pretty(&status).map_err(failed)?),
         false => say(status.to_string().trim_end()),
