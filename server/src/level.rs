@@ -49,8 +49,13 @@ impl Level {
     pub const LATER_COMMANDS: Self = Self(2);
     /// From here on a small collection may have elements for which Redis would make a table.
     pub const WIDE_COLLECTIONS: Self = Self(2);
+    /// What version 0.2 understands.
+    pub const SECOND: Self = Self(2);
+    /// From here on a replica whose Raft state is on disk keeps its id over a restart, and a new generation takes no writes until a
+    /// majority of its replicas can acknowledge them.
+    pub const RESUMED_REPLICAS: Self = Self(3);
     /// The highest one that this program knows.
-    pub const NEWEST: Self = Self::RENEWED_COPIES;
+    pub const NEWEST: Self = Self(3);
 
     /// The highest level that a program of `version` understands, as far as this program knows. A later version understands
     /// everything that this one does.
@@ -58,6 +63,7 @@ impl Level {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u32>().unwrap_or(0));
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
             (0, 0 | 1) => Self::FIRST,
+            (0, 2) => Self::SECOND,
             _ => Self::NEWEST,
         }
     }
@@ -88,7 +94,7 @@ mod tests {
     fn this_program_understands_the_newest_level_and_the_first_release_the_first() {
         assert_eq!(Level::of_version(env!("CARGO_PKG_VERSION")), Level::NEWEST);
         for (version, level) in
-            [("0.1.0", Level::FIRST), ("0.2.0", Level(2)), ("0.10.3-rc.1", Level(2)), ("1.0.0", Level(2))]
+            [("0.1.0", Level::FIRST), ("0.2.0", Level(2)), ("0.10.3-rc.1", Level(3)), ("1.0.0", Level(3))]
         {
             assert_eq!(Level::of_version(version), level, "{version}");
         }
