@@ -1,7 +1,8 @@
 //! Tests that this version reads what released versions wrote, byte for byte.
 //!
 //! `tests/released/VERSION` has, for each version: `frames.bin`, frames as they went over a cluster's peer links, one or two of
-//! each kind and size; `directory.redb` and `identity` of a member that was stopped.
+//! each kind and size; `directory.redb` and `identity` of a member that was stopped. From 0.2.0 on it has a checkpoint and a
+//! write-ahead log as well, on which a test in `cluster-tests/tests/nodes/resuming.rs` starts a node.
 
 use crate::cluster::control::{ControlReply, ControlRequest};
 use crate::cluster::directory::{Directory, DirectoryTiming, PeerRpc, PeerUnreachable, Refused};
@@ -32,9 +33,15 @@ pub(crate) struct Frame {
     pub body: Bytes,
 }
 
-/// The frames of version 0.1.0.
+/// The frames of all released versions.
 pub(crate) fn frames() -> Vec<Frame> {
-    let mut wire = Bytes::from_static(include_bytes!("../tests/released/0.1.0/frames.bin"));
+    let mut wire = Bytes::from(
+        [
+            &include_bytes!("../tests/released/0.1.0/frames.bin")[..],
+            include_bytes!("../tests/released/0.2.0/frames.bin"),
+        ]
+        .concat(),
+    );
     let mut frames = Vec::new();
     while wire.has_remaining() {
         let mut frame = {
@@ -90,7 +97,11 @@ fn messages_of_groups() {
         reader.end().unwrap();
         assert_eq!(again, body, "what is read is written alike: kind {kind}");
     }
-    assert_eq!(seen.keys().copied().collect::<Vec<_>>(), (1..=8).collect::<Vec<u8>>(), "a message of each kind");
+    assert_eq!(
+        seen.keys().copied().collect::<Vec<_>>(),
+        [1, 2, 3, 4, 5, 6, 7, 8, 11, 12],
+        "the kinds that were recorded"
+    );
     assert!(found > 10, "{found}");
 }
 

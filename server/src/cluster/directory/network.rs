@@ -331,7 +331,7 @@ mod tests {
     use crate::cluster::service;
     use std::collections::BTreeSet;
 
-    /// Messages of version 0.1.0 can be read, and are still written in the same way.
+    /// Messages of released versions can be read, and are still written in the same way.
     #[test]
     fn messages_of_a_released_version() {
         let mut seen = BTreeSet::new();
