@@ -54,6 +54,8 @@ impl Level {
     /// From here on a replica whose Raft state is on disk keeps its id over a restart, and a new generation takes no writes until a
     /// majority of its replicas can acknowledge them.
     pub const RESUMED_REPLICAS: Self = Self(3);
+    /// From here on a leader may tell another node that it has refused a write for lack of disk space.
+    pub const FULL_DISK_REFUSAL: Self = Self(3);
     /// The highest one that this program knows.
     pub const NEWEST: Self = Self(3);
 

@@ -129,6 +129,20 @@ bugs! {
     OlderDiskWins: "older-disk-wins",
     /// A copy goes on from its saved items although they end with an entry that the leader has replaced.
     SavedItemsAreTrusted: "saved-items-are-trusted",
+    /// The only replica of a new generation acknowledges writes.
+    SoleSurvivorAcknowledges: "sole-survivor-acknowledges",
+    /// A replica with the effects of a lost script begins a generation, and applies the rest of its log to them.
+    DivergedSurvivorGoesOn: "diverged-survivor-goes-on",
+    /// The checkpoint of a clean shutdown counts as the replica's last state, although it has run since.
+    ShutdownMarkerStays: "shutdown-marker-stays",
+    /// A clean shutdown does not store the entries that are not applied yet.
+    TailIsNotStored: "tail-is-not-stored",
+    /// A replica resumes with entries applied that were not committed.
+    TailIsApplied: "tail-is-applied",
+    /// A replica resumes from a log that a power cut has left incomplete.
+    UnsyncedLogIsTrusted: "unsynced-log-is-trusted",
+    /// A replica resumes although another one knows that it has acknowledged more.
+    WitnessesAreIgnored: "witnesses-are-ignored",
     /// A node that may have missed changes does not tell clients that keep values.
     MissedChangesAreIgnored: "missed-changes-are-ignored",
     /// The same if a link was lost and made again at once.

@@ -10,7 +10,7 @@ use crate::level::Level;
 pub struct Assignment {
     /// The partition's generation: it grows when the group is begun anew.
     pub generation: u32,
-    /// The id of this node's copy, whether it exists already or not.
+    /// The id of this node's copy, whether it exists already or not. It is that of an earlier start if the replica resumes.
     pub copy: CopyId,
     /// The cluster's level.
     pub level: Level,
@@ -18,6 +18,8 @@ pub struct Assignment {
     pub voters: Vec<CopyId>,
     /// Whether so many of the voters are dead that the partition has to be begun anew.
     pub is_lost: bool,
+    /// Whether the generation has too few voters yet to acknowledge a write.
+    pub is_rebuilding: bool,
     /// Copies that may have become voters since, by a change that is under way.
     pub planned: Vec<CopyId>,
     /// The nodes that should hold copies.
@@ -27,15 +29,16 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// The assignments of all partitions, for the node that has started as `me`.
+    /// The assignments of all partitions, for the node that has started as `me`. The state must know of that start.
     pub fn all(state: &DirectoryState, me: CopyId) -> impl Iterator<Item = (PartitionId, Self)> {
         state.partitions.iter().enumerate().map(move |(index, record)| {
             let assignment = Self {
                 generation: record.generation,
-                copy: state.copy_on(record, me.node).unwrap_or(me).max(me),
+                copy: state.copy_on(record, me.node).unwrap_or(me),
                 level: state.level,
                 voters: record.voters.clone(),
                 is_lost: state.has_lost_quorum(record, &record.voters),
+                is_rebuilding: record.rebuilding,
                 target: record.target.clone(),
                 planned: record.planned.iter().flatten().copied().collect(),
                 layout: state.keys.settled(),

@@ -5,8 +5,6 @@
 //! that adds a second copy makes it a group. (Where each change is synced to the disk, it is a group from the beginning.)
 
 use super::assignment::Assignment;
-use super::directory::MembershipId;
-use super::orders::{Order, OrderKind, OrderReply};
 use super::resuming::Resuming;
 use super::routes::Routes;
 use crate::clock::UnixMs;
@@ -18,7 +16,7 @@ use crate::partition::{Partition, Role};
 use crate::planted::{Bug, planted};
 use crate::raft::BeatRuntime;
 use crate::raft::codec::Reader;
-use crate::raft::{Group, GroupHost, MembershipError, Origin, Recorder, Start, read_address, refusal};
+use crate::raft::{Group, GroupHost, Origin, Recorder, Start, read_address, refusal};
 use crate::saves::Kept;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -29,13 +27,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{self, AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, SetOnce, oneshot};
 
 /// Sends a message to all peers.
 pub type Hint = Arc<dyn Fn(&Bytes) + Send + Sync>;
 
-/// How long new copies may take to catch up before an order fails (the directory's leader then repeats it).
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Period of the lease samples.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(25);
 /// Upper bound of the recently used items that a node reports to its followers in one upkeep period. At some tenths of a
@@ -79,10 +75,12 @@ pub struct Copies<RT: AsyncRuntime = BeatRuntime> {
     /// How many partitions are loaded at the same time.
     pub(super) loads: Semaphore,
     /// The highest directory term of any order so far. Orders of earlier terms are refused.
-    directory_term: AtomicU64,
+    pub(super) directory_term: AtomicU64,
     /// Copies that have ended although this node should hold their partitions. Each needs a new id before it can begin again.
     over: Mutex<BTreeMap<PartitionId, CopyId>>,
     ended_changed: Notify,
+    /// Whether the node is stopping, so that no replica may start.
+    is_stopped: AtomicBool,
 }
 
 /// Starts a task on a certain core.
@@ -116,6 +114,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             directory_term,
             over,
             ended_changed,
+            is_stopped: AtomicBool::new(false),
         })
     }
 
@@ -128,7 +127,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
     }
 
     /// Runs `work` on the partition's core, where its group's tasks live. `None` if the task did not finish.
-    async fn on_core<T: Send + 'static>(
+    pub(super) async fn on_core<T: Send + 'static>(
         &self,
         id: PartitionId,
         work: impl Future<Output = T> + Send + 'static,
@@ -153,6 +152,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
     pub async fn follow(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
         let slot = &self.slots[id.index()];
         let _turn = slot.turn.lock().await;
+        if self.is_stopped() {
+            return;
+        }
         let known = slot.generation.swap(u64::from(assignment.generation), atomic::Ordering::AcqRel);
         if known > u64::from(assignment.generation) {
             // An older state of the directory.
@@ -168,14 +170,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             // Nobody has been chosen yet to begin the partition.
             return;
         }
-        if slot.level.swap(assignment.level.0, atomic::Ordering::Relaxed) != assignment.level.0 {
-            let level = assignment.level;
-            self.partition(id).soon(move |state| {
-                state.level = level;
-                let limits = state.keyspace.limits().at(level);
-                state.keyspace.set_limits(limits);
-            });
-        }
+        self.configure(id, assignment);
         let copy = assignment.copy;
         self.over.lock().retain(|over, old| *over != id || *old == copy);
         let alone = assignment.voters == [copy];
@@ -208,7 +203,11 @@ impl<RT: AsyncRuntime> Copies<RT> {
                     Some(survivor) => {
                         survivor.apply_rest().await;
                         let last = self.partition(id).last_applied();
-                        let mut origin = Origin::earlier(survivor.generation(), last);
+                        let mut origin = match self.partition(id).locked().await.has_uncommitted() {
+                            // The effects of a script are in no entry.
+                            true => Origin::Elsewhere,
+                            false => Origin::earlier(survivor.generation(), last),
+                        };
                         if last.is_none() {
                             // It had not got anything yet.
                             let shape = self.shape(id, assignment);
@@ -234,6 +233,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 }
             }
             None if self.partition(id).role() == Role::Solo => {}
+            // Under an id of an earlier start, a replica resumes or does not run at all.
+            None if copy < self.me => self.give_up(id, copy),
             None if alone => {
                 *slot.begun.lock() = Some((assignment.generation, copy));
                 let shape = self.shape(id, assignment);
@@ -251,6 +252,19 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
+    /// Gives a partition the cluster's level, and says whether it may acknowledge writes.
+    pub(super) fn configure(&self, id: PartitionId, assignment: &Assignment) {
+        let (partition, level) = (self.partition(id), assignment.level);
+        partition.set_rebuilding(assignment.is_rebuilding);
+        if self.slots[id.index()].level.swap(level.0, atomic::Ordering::Relaxed) != level.0 {
+            partition.soon(move |state| {
+                state.level = level;
+                let limits = state.keyspace.limits().at(level);
+                state.keyspace.set_limits(limits);
+            });
+        }
+    }
+
     /// Begins a partition of which this is the only copy, with these items and their clock, which came from there.
     pub(super) async fn begin_first(
         &self,
@@ -259,6 +273,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
         shape: Shape,
         items: Option<(Keyspace, UnixMs, Origin)>,
     ) {
+        // Only a group can hold writes back until it has more voters.
+        let is_group = self.partition(id).is_rebuilding();
         {
             let mut state = self.partition(id).locked().await;
             let origin = match items {
@@ -271,12 +287,16 @@ impl<RT: AsyncRuntime> Copies<RT> {
                     Origin::Empty(shape)
                 }
             };
-            state.role = Role::Solo;
+            state.role = if is_group { Role::Follower(None) } else { Role::Solo };
             if let Some(journal) = self.host.journal.get() {
-                let (first, log) = Recorder::new(Arc::clone(journal), id, generation).begin_solo(copy, origin);
+                let (first, log) = Recorder::new(Arc::clone(journal), id, generation, copy).begin_solo(origin);
                 (state.applied, state.solo_log) = (Some(first), Some(log));
             }
         }
+        if is_group {
+            return self.start(id, generation, copy, Start::Alone).await;
+        }
+        self.kept().inspect(|kept| kept.outlive(id));
         self.routes.hear_leader(id, 0, Some(self.me.node));
         tracing::debug!(partition = id.0, generation, "solo");
     }
@@ -323,6 +343,12 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.over.lock().iter().map(|(id, copy)| (*id, *copy)).collect()
     }
 
+    /// Asks for a new id in the place of one that the directory has kept, but whose state is not here.
+    pub(super) fn give_up(&self, id: PartitionId, copy: CopyId) {
+        self.over.lock().insert(id, copy);
+        self.ended_changed.notify_one();
+    }
+
     /// Resolves when there may be more copies in [`Copies::over`].
     pub async fn until_ended(&self) {
         self.ended_changed.notified().await;
@@ -344,24 +370,50 @@ impl<RT: AsyncRuntime> Copies<RT> {
     /// Begins a generation with what this node's copy holds now, which came from there.
     async fn begin_group(&self, id: PartitionId, generation: u32, copy: CopyId, origin: Origin) {
         if let Some(journal) = self.host.journal.get() {
-            Recorder::new(Arc::clone(journal), id, generation).begin(copy, origin);
+            Recorder::new(Arc::clone(journal), id, generation, copy).begin(origin);
         }
         self.start(id, generation, copy, Start::Alone).await;
     }
 
     pub(super) async fn start(&self, id: PartitionId, generation: u32, copy: CopyId, start: Start) {
         *self.slots[id.index()].begun.lock() = Some((generation, copy));
-        let begun =
-            Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, copy, start.clone());
+        let is_empty = matches!(start, Start::Empty);
+        self.kept().filter(|_| !is_empty).inspect(|kept| kept.outlive(id));
+        let begun = Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, copy, start);
         // On the partition's core, since the group's tasks stay where they are started.
         match self.on_core(id, begun).await {
             Some(Ok(group)) => {
-                tracing::debug!(partition = id.0, generation, ?start, "copy started");
+                tracing::debug!(partition = id.0, generation, is_empty, "copy started");
                 *self.slots[id.index()].group.write() = Some(group);
             }
             Some(Err(error)) => tracing::error!(partition = id.0, generation, error, "copy cannot be started"),
             None => tracing::error!(partition = id.0, generation, "copy cannot be started: its task has failed"),
         }
+    }
+
+    /// Stops all replicas for good. They keep their items and logs, for the last checkpoint.
+    pub async fn stop_all(&self) {
+        self.is_stopped.store(true, atomic::Ordering::SeqCst);
+        for slot in &self.slots {
+            let _turn = slot.turn.lock().await;
+            let group = slot.group.read().clone();
+            if let Some(group) = group {
+                group.stop().await;
+            }
+        }
+        for group in self.groups() {
+            group.until_machine_ends().await;
+        }
+    }
+
+    /// Whether [`Copies::stop_all`] was called.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.load(atomic::Ordering::SeqCst)
+    }
+
+    /// Has a value once a group lacks entries that this node has committed: see [`GroupHost::diverged`].
+    pub fn diverged(&self) -> &SetOnce<PartitionId> {
+        &self.host.diverged
     }
 
     async fn stop(&self, id: PartitionId, clear: bool) {
@@ -378,86 +430,6 @@ impl<RT: AsyncRuntime> Copies<RT> {
         if let Some(cleared) = cleared {
             // Dropping a large keyspace takes long, so it must not block this core.
             (self.host.world.work)(Box::new(move || drop(cleared)));
-        }
-    }
-
-    /// Carries out an order of the directory's leader, wholly, even if that does not wait for the outcome.
-    pub async fn order(self: Arc<Self>, order: Order) -> OrderReply {
-        let id = order.partition;
-        if id.index() >= self.slots.len() {
-            return OrderReply::Refused("no such partition".into());
-        }
-        let copies = Arc::clone(&self);
-        let done = self.on_core(id, copies.carry_out(order)).await;
-        done.unwrap_or_else(|| OrderReply::Again("the order was given up".into()))
-    }
-
-    async fn carry_out(self: Arc<Self>, order: Order) -> OrderReply {
-        let known = self.directory_term.fetch_max(order.directory_term, atomic::Ordering::AcqRel);
-        if order.directory_term < known {
-            return OrderReply::Refused(format!("directory term {} is over, {known} is known", order.directory_term));
-        }
-        if order.kind == OrderKind::Saved {
-            return OrderReply::Saved(self.saved_positions());
-        }
-        let id = order.partition;
-        if matches!(order.kind, OrderKind::Reshape { .. }) {
-            let slot = &self.slots[id.index()];
-            let _turn = slot.turn.lock().await;
-            if self.partition(id).role() == Role::Solo {
-                let copy = slot.begun.lock().map_or(self.me, |(_, copy)| copy);
-                self.start(id, order.generation, copy, Start::Alone).await;
-            }
-        }
-        let Some(group) = self.group(id) else { return OrderReply::NotLeader(self.routes.leader(id)) };
-        if group.generation() != order.generation {
-            return OrderReply::Refused(format!("generation {} is in force", group.generation()));
-        }
-        match order.kind {
-            OrderKind::Report => return OrderReply::Report(group.standing()),
-            OrderKind::Seal => return self.seal(id, group).await,
-            _ if group.is_sealed() => return OrderReply::Again("the copy waits for the next generation".into()),
-            _ => {}
-        }
-        let leader = group.leader();
-        let asked = Arc::clone(&group);
-        // On the group's core, where leases are sampled.
-        let done = self.on_core(id, async move {
-            match order.kind {
-                OrderKind::Reshape { expected, target, anew } => {
-                    let target: BTreeSet<CopyId> = target.into_iter().collect();
-                    let expected = (expected.term, expected.index);
-                    asked.change_voters(expected, &target, anew, CATCH_UP_TIMEOUT).await
-                }
-                OrderKind::Transfer { to } => asked.transfer_or_pass_on(to).await,
-                OrderKind::Report | OrderKind::Seal | OrderKind::Saved => Ok(()),
-            }
-        });
-        match done.await {
-            Some(Ok(()) | Err(MembershipError::Unexpected)) => match group.settled() {
-                Some((id, voters)) => OrderReply::Settled {
-                    membership: MembershipId { term: id.leader_id.term, index: id.index },
-                    voters: voters.into_iter().collect(),
-                },
-                None => OrderReply::Again("a change is under way".into()),
-            },
-            Some(Err(MembershipError::NotLeader)) => OrderReply::NotLeader(leader),
-            Some(Err(error)) => OrderReply::Again(error.to_string()),
-            None => OrderReply::Again("the order was given up".into()),
-        }
-    }
-
-    /// Ends this copy's part in its generation and reports the state of its log.
-    async fn seal(&self, id: PartitionId, group: Arc<Group<RT>>) -> OrderReply {
-        let _turn = self.slots[id.index()].turn.lock().await;
-        if !self.group(id).is_some_and(|held| Arc::ptr_eq(&held, &group)) {
-            return OrderReply::Again("the copy is another one now".into());
-        }
-        tracing::info!(partition = id.0, generation = group.generation(), "copy waits for the next generation");
-        let sealed = Arc::clone(&group);
-        match self.on_core(id, async move { sealed.seal().await }).await {
-            Some(true) => OrderReply::Report(group.standing()),
-            _ => OrderReply::Again("the copy is not at its end yet".into()),
         }
     }
 

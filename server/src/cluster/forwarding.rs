@@ -173,6 +173,7 @@ fn put_outcome(out: &mut BytesMut, outcome: &ShareOutcome) {
         ShareOutcome::Refused(Refusal::OutOfMemory) => out.put_u8(4),
         ShareOutcome::Refused(Refusal::NoCopy) => out.put_u8(5),
         ShareOutcome::Refused(Refusal::Unreachable) => out.put_u8(6),
+        ShareOutcome::Refused(Refusal::DiskFull) => out.put_u8(7),
     }
 }
 
@@ -213,6 +214,7 @@ fn read_outcome(reader: &mut Reader) -> Result<ShareOutcome, Malformed> {
         4 => ShareOutcome::Refused(Refusal::OutOfMemory),
         5 => ShareOutcome::Refused(Refusal::NoCopy),
         6 => ShareOutcome::Refused(Refusal::Unreachable),
+        7 => ShareOutcome::Refused(Refusal::DiskFull),
         _ => return Err(Malformed),
     })
 }

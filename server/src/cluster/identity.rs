@@ -216,7 +216,7 @@ fn read(path: &Path) -> Result<Option<Identity>, DataDirError> {
     Ok(Some(stored.identity))
 }
 
-fn replace(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
+pub(super) fn replace(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
     let beside = dir.join(format!("{name}.new"));
     let mut file = File::create(&beside)?;
     file.write_all(contents)?;

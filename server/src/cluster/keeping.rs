@@ -1,17 +1,17 @@
-//! Writes this node's copies to disk, and loads what an earlier start of the node has written (`saves`).
+//! Writes the checkpoint of this node's replicas (`saves`).
 
-use super::assignment::Assignment;
 use super::copies::Copies;
 use super::directory::DirectoryState;
-use super::resuming::Resuming;
+use super::marker::Marker;
 use crate::ids::PartitionId;
 use crate::journal::{Journal, remove, segments};
 use crate::keyspace::Shape;
-use crate::layout::Layout;
+use crate::level::Level;
 use crate::partition::view::View;
-use crate::partition::{Purpose, Role, Unsaved};
-use crate::raft::Origin;
-use crate::saves::{Adoption, FILE_NAME, Kept, Position, SaveError, SaveFile, SaveWriter, Section};
+use crate::partition::{Purpose, Unsaved};
+use crate::planted::{Bug, planted};
+use crate::raft::{RaftState, progress};
+use crate::saves::{Adoption, FILE_NAME, Kept, Metadata, Position, RaftPart, SaveError, SaveFile, SaveWriter, Section};
 use bytes::BytesMut;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
@@ -19,7 +19,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tokio::sync::oneshot;
 
 /// How much is read from a copy under one hold of its lock.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -54,8 +53,8 @@ pub enum Pace {
 
 /// What became of a partition.
 enum Saved {
-    /// It is in the file, with this layout.
-    Written(Layout),
+    /// It is in the file, with this shape.
+    Written(Shape),
     /// The file has what was saved earlier.
     Copied,
     /// There is nothing.
@@ -88,86 +87,6 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.kept.get().map_or(Some(Vec::new()), |kept| kept.positions(self.host.world.work))
     }
 
-    /// Begins a partition, of which this node has the only copy and no items, with those that were saved. Returns false if there are
-    /// none. Until they are loaded the partition has no leader.
-    pub(super) fn load(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, shape: Shape) -> bool {
-        let (generation, copy) = (assignment.generation, assignment.copy);
-        let loading = Some((generation, copy));
-        let slot = &self.slots[id.index()];
-        if *slot.loading.lock() == loading {
-            return true;
-        }
-        let Some(kept) = self.kept.get().cloned() else { return false };
-        match kept.position(id) {
-            // What was saved in this generation is older than what the node has lost of it.
-            Ok(position) if position.is_none_or(|position| position.generation >= generation) => return false,
-            Ok(_) => {}
-            // Whoever looks at the partition next tries again.
-            Err(_) => return true,
-        }
-        *slot.loading.lock() = loading;
-        *slot.begun.lock() = loading;
-        let origin = match kept.position_as(id, shape) {
-            Some(position) => Origin::Earlier((position.generation, position.applied)),
-            None => Origin::Elsewhere,
-        };
-        let partition = Arc::clone(self.partition(id));
-        partition.set_loading(true);
-        let copies = Arc::clone(self);
-        (self.cores[self.core_of(id)])(Box::pin(async move {
-            let turn = copies.loads.acquire().await;
-            let (done, loaded) = oneshot::channel();
-            let (partitions, tick, asleep) =
-                (copies.slots.len() as u16, copies.host.world.tick, Arc::clone(&partition));
-            partition.run_off_core(move || {
-                let loaded = kept.load(id, partitions, shape, asleep.seed(), tick());
-                let ready = loaded.map(|items| {
-                    items.map(|(mut keyspace, clock)| {
-                        // What takes long is done before anybody needs the lock.
-                        keyspace.succeed(&asleep.lock().keyspace);
-                        (keyspace, clock)
-                    })
-                });
-                let _ = done.send(ready);
-            });
-            let loaded = loaded.await;
-            drop(turn);
-            let slot = &copies.slots[id.index()];
-            let _turn = slot.turn.lock().await;
-            let is_current = slot.loading.lock().take_if(|now| Some(*now) == loading).is_some();
-            partition.set_loading(false);
-            if !is_current || partition.role() != Role::Absent {
-                if let (Ok(Ok(Some((keyspace, _)))), Some(kept)) = (loaded, copies.kept()) {
-                    kept.give_back(id, keyspace);
-                }
-                return;
-            }
-            let items = match loaded {
-                Ok(Ok(items)) => items,
-                Ok(Err(error)) => {
-                    // The file was whole before: the disk has failed since.
-                    tracing::error!(partition = id.0, %error, "the partition begins without its items");
-                    copies.kept().inspect(|kept| kept.keep_copy());
-                    None
-                }
-                Err(_) => None,
-            };
-            if let Some((keyspace, _)) = &items {
-                tracing::info!(partition = id.0, keys = keyspace.total_len(), "loaded the saved items");
-            }
-            let items = items.map(|(keyspace, clock)| (keyspace, clock, origin));
-            copies.begin_first(id, (generation, copy), shape, items).await;
-            copies.kept().inspect(|kept| kept.end(id));
-        }));
-        true
-    }
-
-    /// Forgets that a partition is being loaded, since something else was decided.
-    pub(super) fn call_off_loading(&self, id: PartitionId) {
-        *self.slots[id.index()].loading.lock() = None;
-        *self.slots[id.index()].resuming.lock() = Resuming::Over;
-    }
-
     /// Says whether nodes save their items when they stop. Then leaders keep the entries that a node misses while it restarts.
     pub fn set_saves_at_stop(&self, saves: bool) {
         self.host.saves_at_stop.store(saves, Ordering::Relaxed);
@@ -191,29 +110,25 @@ impl<RT: AsyncRuntime> Copies<RT> {
         let path = directory.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
         for _ in 0..ATTEMPTS {
-            let changes = self.host.journal.get().map(|journal| Changes::begin(journal, self.slots.len()));
             let mut writer = SaveWriter::create(&path, cluster)?;
+            let changes = self.host.journal.get().map(|journal| Changes::begin(journal, self.slots.len())).transpose();
+            let changes = changes.map_err(|source| SaveError::Io { path: path.clone(), source })?;
+            writer.set_log_from(changes.as_ref().map_or(0, |changes| changes.next));
+            writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.clone() });
             if pace == Pace::Gentle {
                 writer.be_gentle();
             }
-            let (mut layout, mut is_whole, mut is_copied) = (None, true, false);
-            for id in (0..self.slots.len() as u16).map(PartitionId) {
-                match self.save_one(&mut writer, state, id, pace)? {
-                    Saved::Written(its) => is_whole &= *layout.get_or_insert(its) == its,
-                    Saved::Copied => is_copied = true,
-                    Saved::Nothing => {}
-                    Saved::Interrupted => is_whole = false,
-                }
-                if !is_whole {
-                    break;
-                }
-            }
-            if !is_whole {
-                // In a file of two layouts a key could be missing, or be there twice.
+            let Some(is_copied) = self.save_all(&mut writer, state, pace)? else {
                 std::thread::sleep(LOOK_PERIOD * 10);
                 continue;
-            }
-            let saved = writer.sections().iter().map(|section| (section.partition, section.position)).collect();
+            };
+            // Version 0.2 needs the write-ahead log for entries that are not applied.
+            let has_tails = state.level >= Level::RESUMED_REPLICAS;
+            let reach = |section: &Section| {
+                let last = section.raft.filter(|_| has_tails).map_or(section.position.applied, |raft| raft.usable);
+                (section.partition, (section.position.generation, last.2))
+            };
+            let saved = writer.sections().iter().map(reach).collect();
             let mut bytes = 0;
             let finish = || {
                 bytes = writer.finish()?;
@@ -230,10 +145,36 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 // That of an earlier start, which kept one. If it cannot be listed, the next save removes it.
                 None => remove(segments(directory).unwrap_or_default().into_iter()),
             }
+            if pace == Pace::Last {
+                let checkpoint = SaveFile::open(&path)?.map(|file| file.checksum());
+                let marker = Marker::read(directory)?.unwrap_or_default();
+                Marker { checkpoint, is_clean_shutdown: true, ..marker }.write(directory)?;
+            }
             return Ok(bytes);
         }
         let source = std::io::Error::other("keys were joined or spread all the time");
         Err(SaveError::Io { path, source })
+    }
+
+    /// Writes all partitions. Returns whether any was copied from the file before; `None` if keys were joined or spread meanwhile,
+    /// so that one could be missing, or be there twice.
+    fn save_all(&self, writer: &mut SaveWriter, state: &DirectoryState, pace: Pace) -> Result<Option<bool>, SaveError> {
+        let (mut shapes, mut is_copied) = (Vec::<(PartitionId, Shape)>::new(), false);
+        for id in (0..self.slots.len() as u16).map(PartitionId) {
+            match self.save_one(writer, state, id, pace)? {
+                // Replicas that have stopped in the middle of this resume there.
+                Saved::Written(shape)
+                    if pace == Pace::Last || shapes.iter().all(|(_, it)| it.layout == shape.layout) =>
+                {
+                    shapes.push((id, shape));
+                }
+                Saved::Written(_) | Saved::Interrupted => return Ok(None),
+                Saved::Copied => is_copied = true,
+                Saved::Nothing => {}
+            }
+        }
+        let has_changed = |(id, shape): &(PartitionId, Shape)| self.partition(*id).lock().keyspace.shape() != *shape;
+        Ok((pace != Pace::Last || !shapes.iter().any(has_changed)).then_some(is_copied))
     }
 
     fn save_one(
@@ -259,23 +200,33 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 }
                 Err(Unsaved::Busy | Unsaved::NotHere) => return self.copy_earlier(writer, state, id),
             };
-            let Some((generation, _)) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun) else {
+            let Some((generation, copy)) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun) else {
                 // The copy was replaced by another one.
                 continue;
             };
-            let layout = view.shape().layout;
-            let applied = applied.map_or((0, 0, 0), |id| (id.leader_id.term, id.leader_id.node_id, id.index));
+            self.kept().inspect(|kept| kept.outlive(id));
             let is_final = pace == Pace::Last;
+            let group = self.group(id).filter(|group| (group.generation(), group.copy()) == (generation, copy));
+            let captured =
+                group.zip(applied).map(|(group, last)| group.capture((last, view.membership().clone()), is_final));
+            // Otherwise a snapshot is about to replace the items, and another checkpoint has to follow.
+            let is_complete = captured.as_ref().is_none_or(Option::is_some);
+            self.journal().filter(|_| !is_complete).inspect(|journal| journal.note_gap(id));
+            let mut raft = captured.flatten();
+            if let Some(raft) = raft.as_mut().filter(|_| is_final && planted(Bug::TailIsNotStored)) {
+                raft.entries.retain(|entry| entry.log_id <= raft.applied);
+            }
             let position = Position {
-                layout,
+                layout: view.shape().layout,
                 generation,
-                applied,
+                applied: progress(generation, applied).1,
                 saved_ms: self.host.world.unix_ms(),
-                is_final,
-                is_logged: false,
-                has_gap: false,
+                is_final: is_final && is_complete,
+                is_logged: self.journal().is_some() && is_complete,
+                has_gap: !is_complete,
             };
-            let is_whole = write_view(writer, id, position, &mut view, |work, waited| {
+            let replica = Replica { id, position, raft: raft.as_ref() };
+            let is_whole = write_replica(writer, replica, &mut view, |work, waited| {
                 if pace == Pace::Gentle
                     && self.partition(id).lock().keyspace.view_backlog_bytes() < BACKLOG_BYTES_GENTLE
                 {
@@ -284,7 +235,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 }
                 self.may_go_on(pace)
             })?;
-            return Ok(if is_whole { Saved::Written(layout) } else { Saved::Interrupted });
+            return Ok(if is_whole { Saved::Written(view.shape()) } else { Saved::Interrupted });
         }
     }
 
@@ -301,6 +252,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
         id: PartitionId,
     ) -> Result<Saved, SaveError> {
         let me = self.me.node;
+        if self.partition(id).last_applied().is_some() {
+            self.kept().inspect(|kept| kept.outlive(id));
+        }
         let should_be_here = |record: &super::directory::PartitionRecord| {
             record.voters.is_empty() || record.target.contains(&me) || record.copies().any(|copy| copy.node == me)
         };
@@ -319,12 +273,25 @@ impl<RT: AsyncRuntime> Copies<RT> {
     }
 }
 
-/// Writes what a view shows as a section. `pause` is called after each piece, with the time that went into work and into waiting for the
-/// disk. Returns false if the keys have gone elsewhere meanwhile.
-pub(super) fn write_view(
+/// What a section has beside its items.
+pub(super) struct Replica<'a> {
+    pub id: PartitionId,
+    pub position: Position,
+    pub raft: Option<&'a RaftState>,
+}
+
+/// Reads the Raft state of a section, if it has one.
+pub(super) fn raft_state(file: &SaveFile, section: &Section) -> Result<Option<RaftState>, SaveError> {
+    let decoded = file.raft_bytes(section)?.map(|bytes| RaftState::decode(bytes.into())).transpose();
+    decoded
+        .map_err(|_| SaveError::Damaged { path: file.path().to_owned(), reason: "a Raft log does not decode".into() })
+}
+
+/// Writes a replica, with the items that a view shows, as a section. `pause` is called after each piece, with the time that went into
+/// work and into waiting for the disk. Returns false if the keys have gone elsewhere meanwhile.
+pub(super) fn write_replica(
     writer: &mut SaveWriter,
-    id: PartitionId,
-    position: Position,
+    Replica { id, position, raft }: Replica<'_>,
     view: &mut View,
     pause: impl Fn(Duration, Duration) -> Result<(), SaveError>,
 ) -> Result<bool, SaveError> {
@@ -338,38 +305,42 @@ pub(super) fn write_view(
         let Some(more) = view.read_at_once(PIECE_BYTES, BACKLOG_BYTES_MAX, &mut piece) else { return Ok(false) };
         writer.frame(&piece)?;
         if !more {
-            return Ok(true);
+            break;
         }
         let waited = writer.take_waited();
         pause(step.elapsed().saturating_sub(waited), waited)?;
     }
+    if let Some(raft) = raft {
+        let last = raft.applicable(view.early()).last().map_or(raft.applied, |entry| entry.log_id);
+        let (usable, is_all_usable) = (progress(position.generation, Some(last)).1, last == raft.last());
+        writer.raft(RaftPart { copy: raft.copy, usable, is_all_usable, bytes: 0 }, raft.encode())?;
+    }
+    Ok(true)
 }
 
 /// The log of changes up to the moment at which saving has begun.
 struct Changes<'a> {
     journal: &'a Journal,
     /// The first file that has later changes.
-    next: Option<u64>,
+    next: u64,
     /// For each partition, how often its items had come from elsewhere.
     gaps: Vec<u64>,
 }
 
 impl<'a> Changes<'a> {
-    fn begin(journal: &'a Journal, partitions: usize) -> Self {
+    fn begin(journal: &'a Journal, partitions: usize) -> std::io::Result<Self> {
         let gaps = (0..partitions as u16).map(|id| journal.gaps_of(PartitionId(id))).collect();
-        Self { journal, next: journal.begin_file(), gaps }
+        Ok(Self { journal, next: journal.begin_file().ok_or(std::io::ErrorKind::StorageFull)?, gaps })
     }
 
     /// Removes what is saved. Of a partition that this node has nothing of, no changes are needed either.
-    fn forget(self, saved: &BTreeMap<PartitionId, Position>, has_nothing: impl Fn(PartitionId) -> bool) {
+    fn forget(self, saved: &BTreeMap<PartitionId, (u32, u64)>, has_nothing: impl Fn(PartitionId) -> bool) {
         for (id, gaps) in (0..).map(PartitionId).zip(self.gaps) {
             self.journal.mend(id, gaps);
         }
-        if let Some(next) = self.next {
-            self.journal.forget(next, |id, generation, index| match saved.get(&id) {
-                Some(position) => (generation, index) <= (position.generation, position.applied.2),
-                None => has_nothing(id),
-            });
-        }
+        self.journal.forget(self.next, |id, generation, index| match saved.get(&id) {
+            Some(reach) => (generation, index) <= *reach,
+            None => has_nothing(id),
+        });
     }
 }

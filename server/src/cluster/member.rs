@@ -5,7 +5,7 @@
 //! other members --GROUP, ORDER--> Copies --> groups
 //!               --LEADERS-------> Routes
 //!               --CLOCK---------> Skew, Reach
-//! directory --states--> follow: links, copies
+//! directory --states--> follow: links; run_replicas: copies
 //!                       refresh_topology, keep_pace, renewal
 //! directory's leader -> reconciler
 //! ```
@@ -108,6 +108,8 @@ impl<RT: AsyncRuntime> Member<RT> {
             roles_changed: Notify::new(),
             journal: OnceLock::new(),
             saves_at_stop: false.into(),
+            full_disks: Default::default(),
+            diverged: Default::default(),
             room: Arc::clone(&room),
             pace: Pace::default(),
         });
@@ -138,6 +140,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         self.copies.run(Arc::new(move |hints: &Bytes| links.tell_all(service::LEADERS, hints)));
         let spawn = self.world.spawn;
         spawn(Box::pin(Arc::clone(self).follow()));
+        spawn(Box::pin(Arc::clone(self).run_replicas()));
+        spawn(Box::pin(Arc::clone(self).report_resumed()));
         spawn(Box::pin(Arc::clone(self).refresh_topology()));
         spawn(Box::pin(reconciler::run(Arc::clone(self))));
         spawn(Box::pin(skew::run(Arc::clone(self))));
@@ -145,7 +149,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         spawn(Box::pin(renewal::run(Arc::clone(self), take_number)));
     }
 
-    /// Keeps links and copies in line with the directory.
+    /// Keeps links in line with the directory.
     async fn follow(self: Arc<Self>) {
         let mut was = None;
         loop {
@@ -167,6 +171,15 @@ impl<RT: AsyncRuntime> Member<RT> {
                 }
                 was = now;
             }
+            self.directory.changed(&state).await;
+        }
+    }
+
+    /// Resumes the replicas of the last start, and then keeps all in line with the directory.
+    async fn run_replicas(self: Arc<Self>) {
+        self.copies.resume_all(&self.directory.state()).await;
+        loop {
+            let state = self.directory.state();
             for (id, assignment) in Assignment::all(&state, self.me) {
                 self.copies.follow(id, &assignment).await;
             }

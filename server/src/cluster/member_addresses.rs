@@ -190,6 +190,7 @@ mod tests {
             peer: at(host),
             weight: 1,
             zone: None,
+            resumes: Vec::new(),
             version: env!("CARGO_PKG_VERSION").into(),
         };
         state.apply(DirectoryCommand::RegisterNode(registration)).unwrap();

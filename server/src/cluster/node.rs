@@ -308,12 +308,7 @@ impl ClusterNode {
 
     /// Stops the groups and the directory. The process ends after this.
     pub async fn stop(&self) {
-        for group in self.member.copies.groups() {
-            group.stop().await;
-            if self.member.copies.journal().is_some() {
-                group.apply_logged().await;
-            }
-        }
+        self.member.copies.stop_all().await;
         if let Err(error) = self.directory.shutdown().await {
             tracing::warn!(%error, "the directory did not close cleanly");
         }

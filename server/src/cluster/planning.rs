@@ -171,6 +171,7 @@ fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecord {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         replaced: false,
         away: false,
+        resuming: false,
     }
 }
 

@@ -1,21 +1,16 @@
-//! Brings the file of saved items up to what the log on disk says, after a node has ended without saving.
+//! Replays the write-ahead log on top of the checkpoint, after a node has ended without writing one.
 
-use super::directory::Settings;
-use super::keeping::write_view;
-use crate::clock::Tick;
+use super::keeping::{Replica, raft_state, write_replica};
 use crate::ids::PartitionId;
-use crate::journal::{Journal, JournalError, Record, Segment, remove, segments};
-use crate::keyspace::{HashSeed, Keyspace, Shape};
+use crate::journal::{Ending, Journal, Record, Segment, remove};
+use crate::keyspace::{HashSeed, Shape};
 use crate::partition::Role;
-use crate::raft::{Progress, Replay};
-use crate::saves::{
-    Adoption, FILE_NAME, Kept, Position, Progress as LoadProgress, SaveError, SaveFile, SaveWriter, Section,
-};
+use crate::raft::{Replay, Replayed};
+use crate::saves::{Adoption, FILE_NAME, Kept, Position, Progress, SaveError, SaveFile, SaveWriter, Section};
 use crate::world::World;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -23,107 +18,55 @@ use std::time::Instant;
 /// The name of the file while it is not in its place yet.
 const RECOVERED: &str = "items.recovered";
 
-/// What a node that starts has on its disk, and its new log of changes if `open_log` begins one.
-///
-/// # Errors
-/// If a node that `is_alone` cannot have all of its items back, or if no log can be begun.
-pub fn find(
-    data_dir: &Path,
-    membership: (&[u8; 20], &Settings),
-    origin: (bool, bool),
-    world: World,
-    progress: &Arc<LoadProgress>,
-    open_log: impl FnOnce(&Path) -> Result<Option<Arc<Journal>>, JournalError>,
-) -> Result<(Kept, Option<Arc<Journal>>), SaveError> {
-    let ((cluster, settings), (is_alone, is_member)) = (membership, origin);
-    if !is_member {
-        if ["dump.rdb", "appendonlydir"].iter().any(|name| data_dir.join(name).exists()) {
-            tracing::warn!(
-                "the data directory has files of Redis, which are not read: `larder import` takes them over"
-            );
-        }
-        // It is not from this cluster.
-        segments(data_dir)?.iter().try_for_each(Segment::put_aside)?;
-    }
-    let journal = open_log(data_dir)?;
-    let recovery = Recovery {
-        data_dir: data_dir.to_owned(),
-        cluster: *cluster,
-        partitions: settings.partitions,
-        seed: HashSeed(settings.hash_seed),
-        before: journal.as_ref().map_or(u64::MAX, |journal| journal.first()),
-        expects_log: is_member && journal.is_some(),
-        is_alone,
-        world,
-        progress: Arc::clone(progress),
-    };
-    let kept = match is_alone {
-        true => {
-            let file = recovery.run()?;
-            if let Some(other) = file.as_ref().map(SaveFile::cluster).filter(|other| !is_member && other != cluster) {
-                let noted = Adoption::of(data_dir).note(other);
-                noted.map_err(|source| SaveError::Io { path: data_dir.to_owned(), source })?;
-            }
-            match file {
-                Some(copies) if copies.is_in_memory() => {
-                    let again = Recovery { is_alone: false, ..recovery };
-                    Kept::of_repeated(copies, data_dir, Box::new(move || again.run_or_put_aside()))
-                }
-                file => Kept::of_alone(file, *cluster, !is_member)?,
-            }
-        }
-        false => {
-            let has_files = data_dir.join(FILE_NAME).exists() || !recovery.log()?.is_empty();
-            Kept::find(data_dir, *cluster, has_files, Box::new(move || recovery.run_or_put_aside()))
-        }
-    };
-    Ok((kept, journal))
-}
-
-/// What is needed to repeat the log of an earlier start.
+/// What is needed to replay the log of earlier starts.
 #[derive(Clone)]
-pub struct Recovery {
+pub(super) struct Recovery {
     pub data_dir: PathBuf,
     pub cluster: [u8; 20],
     pub partitions: u16,
     pub seed: HashSeed,
-    /// The first file of the log that belongs to this start of the node.
-    pub before: u64,
-    /// Whether the node logs, and has run before.
-    pub expects_log: bool,
+    pub log: Vec<Segment>,
+    /// Whether it has every acknowledged record, as far as is known before it is read.
+    pub is_log_complete: bool,
+    /// Whether parts of it are missing that no crash explains.
+    pub is_log_missing: bool,
+    pub is_clean_shutdown: bool,
+    /// Whether replicas of this node keep their ids.
+    pub resumes: bool,
     /// Whether no other node has the same items.
     pub is_alone: bool,
+    /// The log of this start.
+    pub journal: Option<Arc<Journal>>,
     pub world: World,
-    pub progress: Arc<LoadProgress>,
+    pub progress: Arc<Progress>,
 }
 
-/// What the log says beyond the file of saved items.
-#[derive(Default)]
-struct Beyond {
-    /// Partitions with later changes.
-    partitions: BTreeSet<PartitionId>,
-    /// Whether nothing can be missing that was ever answered.
+/// What the first pass over the log finds.
+struct Scan {
+    /// Whether it adds anything to the checkpoint.
+    is_beyond: bool,
+    /// Whether nothing can be missing that was ever acknowledged.
     is_whole: bool,
     is_damaged: bool,
 }
 
 impl Recovery {
     /// Like [`run`](Self::run). The log that leads to nothing is kept under other names.
-    fn run_or_put_aside(&self) -> Result<Option<SaveFile>, SaveError> {
+    pub fn run_or_put_aside(&self) -> Result<Option<SaveFile>, SaveError> {
         self.run().inspect_err(|error| {
             if !error.may_pass() {
-                let failed = self.log().and_then(|log| Ok(log.iter().try_for_each(Segment::put_aside)?));
-                failed.unwrap_or_else(|error| tracing::error!(%error, "the log of changes cannot be put aside"));
+                let failed = self.log().try_for_each(Segment::put_aside);
+                failed.unwrap_or_else(|error| tracing::error!(%error, "the write-ahead log cannot be put aside"));
             }
         })
     }
 
-    /// The files of earlier starts.
-    fn log(&self) -> Result<Vec<Segment>, SaveError> {
-        Ok(segments(&self.data_dir)?.into_iter().filter(|segment| segment.number < self.before).collect())
+    /// The segments that are still there.
+    fn log(&self) -> impl Iterator<Item = &Segment> {
+        self.log.iter().filter(|segment| segment.path.exists())
     }
 
-    /// Returns the file of saved items, with all changes that this node had been told of. `None` if nothing was ever saved.
+    /// Returns the checkpoint, with all changes that this node had logged. `None` if nothing was ever saved.
     ///
     /// # Errors
     /// If a file cannot be read, or the new one not be written.
@@ -136,33 +79,68 @@ impl Recovery {
             }
             other.adopt();
         }
-        let log = self.log()?;
-        if log.is_empty() {
-            self.note_missing_log(file.as_mut());
-            return Ok(file);
-        }
-        let mut replay = Replay::new(self.world, self.seed, self.partitions);
-        let beyond = self.look(&log, file.as_ref(), &mut replay)?;
-        if beyond.partitions.is_empty() {
-            if let Some(file) = &mut file {
-                file.mark_logged(beyond.is_whole, beyond.is_damaged);
+        file.iter_mut().filter(|_| !self.is_clean_shutdown).for_each(SaveFile::mark_outlived);
+        let mut replay = Replay::new(self.world, self.seed, self.partitions, self.resumes);
+        let scan = self.scan(file.as_ref(), &mut replay)?;
+        file.iter_mut().for_each(|file| file.mark_logged(scan.is_whole, scan.is_damaged || self.is_log_missing));
+        if !scan.is_beyond {
+            if scan.is_damaged {
+                self.log().try_for_each(Segment::put_aside)?;
             }
             return Ok(file);
         }
         let begun = Instant::now();
-        let bytes = log.iter().filter_map(|segment| fs::metadata(&segment.path).ok()).map(|file| file.len()).sum();
         // Until the end, so that it counts as one load.
         let _whole = self.progress.begin(0);
-        let has_file = file.is_some();
-        let is_adopted = file.as_ref().is_some_and(SaveFile::is_adopted);
+        let (has_file, is_adopted) = (file.is_some(), file.as_ref().is_some_and(SaveFile::is_adopted));
         match file {
-            Some(file) if file.is_adopted() => self.load_adopted(file, &mut replay)?,
+            Some(file) if is_adopted => self.load_adopted(file, &mut replay)?,
             Some(file) => self.load(&file, &mut replay)?,
             None => {}
         }
-        replay.begin_again();
+        self.replay(&mut replay)?;
+        let has_gap = replay.has_gap();
+        if has_gap && self.is_alone && !has_file {
+            return Err(SaveError::Missing { path });
+        }
+        // What is on the disk leads to the same again, until the next checkpoint.
+        let stays_in_memory = self.is_alone && !is_adopted && replay.is_settled();
+        let replicas = replay.end().map_err(|error| self.damage(&error))?;
+        let file = match stays_in_memory {
+            true => Some(self.take(replicas, &scan)),
+            false => {
+                if !self.write(replicas, &scan)? || scan.is_damaged || has_gap && self.is_alone {
+                    self.log().try_for_each(Segment::put_aside)?;
+                }
+                match &self.journal {
+                    Some(journal) => journal.forget(journal.first(), |_, _, _| false),
+                    None => remove(self.log().cloned()),
+                }
+                SaveFile::open(&path)?
+            }
+        };
+        let seconds = format!("{:.1}", begun.elapsed().as_secs_f64());
+        match (has_gap, scan.is_whole) {
+            (true, _) => tracing::warn!(
+                seconds,
+                "the write-ahead log builds on items that are not saved here: part of it is of no use"
+            ),
+            (false, true) => tracing::info!(seconds, "replayed the write-ahead log: the items are complete again"),
+            (false, false) => tracing::warn!(seconds, "replayed the write-ahead log, which may lack its last writes"),
+        }
+        Ok(file)
+    }
+
+    fn damage(&self, reason: &impl ToString) -> SaveError {
+        SaveError::Damaged { path: self.data_dir.join("changes.log"), reason: reason.to_string() }
+    }
+
+    /// The second pass.
+    fn replay(&self, replay: &mut Replay) -> Result<(), SaveError> {
+        replay.begin_again().map_err(|error| self.damage(&error))?;
+        let bytes = self.log().filter_map(|segment| fs::metadata(&segment.path).ok()).map(|file| file.len()).sum();
         let progress = self.progress.begin(bytes);
-        for segment in &log {
+        for segment in self.log() {
             for record in segment.records()? {
                 let record = record?;
                 progress.add(record.body.len() as u64);
@@ -171,47 +149,7 @@ impl Recovery {
                     .map_err(|error| SaveError::Damaged { path: segment.path.clone(), reason: error.to_string() })?;
             }
         }
-        let has_gap = replay.has_gap();
-        if has_gap && self.is_alone && !has_file {
-            return Err(SaveError::Missing { path });
-        }
-        let told = || {
-            let seconds = format!("{:.1}", begun.elapsed().as_secs_f64());
-            if has_gap {
-                tracing::warn!(
-                    seconds,
-                    "the log of changes builds on items that are not saved here: part of it is of no use"
-                );
-            } else {
-                tracing::info!(seconds, "the log of changes went on after the last save: the items are complete again");
-            }
-        };
-        if self.is_alone && !is_adopted && replay.is_settled() {
-            // What is on the disk leads to the same again, until it is saved.
-            log.iter().try_for_each(Segment::sync)?;
-            told();
-            return Ok(Some(self.take(replay, beyond.is_whole)));
-        }
-        let is_written = self.write(replay, &beyond)?;
-        if beyond.is_damaged || !is_written || has_gap && self.is_alone {
-            log.iter().try_for_each(Segment::put_aside)?;
-        } else {
-            remove(log.into_iter());
-        }
-        told();
-        SaveFile::open(&path)
-    }
-
-    /// A node that logs has a file of the log from its start on. Whether it logged before this start is not known.
-    fn note_missing_log(&self, file: Option<&mut SaveFile>) {
-        let has_all = file.as_ref().is_some_and(|file| file.sections().iter().all(|section| section.position.is_final));
-        if self.expects_log && !has_all {
-            file.into_iter().for_each(|file| file.mark_logged(false, true));
-            tracing::warn!(
-                directory = %self.data_dir.display(),
-                "there is no changes.log.N, and the node has not saved at its end: what was written after its last save is not on this disk"
-            );
-        }
+        Ok(())
     }
 
     /// Loads the file, on all cores.
@@ -222,7 +160,8 @@ impl Recovery {
         let next = || sections.lock().next();
         let work = || {
             while let Some(section) = next() {
-                let items = self.load_one(file, section, tick);
+                let progress = self.progress.begin(section.bytes);
+                let items = file.load(section, self.seed, tick, |bytes| progress.add(bytes));
                 loaded.lock().push((section, items));
             }
         };
@@ -232,15 +171,9 @@ impl Recovery {
             work();
         });
         for (section, items) in loaded.into_inner() {
-            let progress = (section.position.generation, section.position.applied);
-            replay.begin(section.partition, progress, section.early, (items?, section.clock));
+            replay.begin(section, raft_state(file, section)?, (items?, section.clock));
         }
         Ok(())
-    }
-
-    fn load_one(&self, file: &SaveFile, section: &Section, tick: Tick) -> Result<Keyspace, SaveError> {
-        let progress = self.progress.begin(section.bytes);
-        file.load(section, self.seed, tick, |bytes| progress.add(bytes))
     }
 
     /// Loads the backup that this node has begun with, as it did then.
@@ -248,38 +181,51 @@ impl Recovery {
         let kept = Kept::of_alone(Some(file), self.cluster, false)?;
         for id in (0..self.partitions).map(PartitionId) {
             if let Some(items) = kept.load(id, self.partitions, Shape::FIRST, self.seed, (self.world.tick)())? {
-                replay.begin(id, (0, (0, 0, 0)), None, items);
+                replay.begin(&Section::new(id, Position::default(), items.1, Shape::FIRST), None, items);
             }
         }
         Ok(())
     }
 
-    /// The copies as they are in memory.
-    fn take(&self, replay: Replay, is_logged: bool) -> SaveFile {
-        let copies = replay.end().into_iter().map(|(partition, (generation, applied), _)| {
-            let mut state = partition.lock();
+    fn position(&self, replica: &Replayed, shape: Shape, scan: &Scan) -> Position {
+        let (generation, applied) = replica.progress;
+        Position {
+            layout: shape.layout,
+            generation,
+            applied,
+            saved_ms: self.world.unix_ms(),
+            is_final: replica.is_final && replica.is_complete,
+            is_logged: scan.is_whole && replica.is_complete && replica.is_logged,
+            has_gap: !replica.is_complete || !replica.is_final && (scan.is_damaged || self.is_log_missing),
+        }
+    }
+
+    /// The replicas as they are in memory.
+    fn take(&self, replicas: Vec<Replayed>, scan: &Scan) -> SaveFile {
+        let copies = replicas.into_iter().map(|replica| {
+            let mut state = replica.partition.lock();
             let shape = state.keyspace.shape();
-            let saved_ms = self.world.unix_ms();
-            let position =
-                Position { layout: shape.layout, generation, applied, saved_ms, is_logged, ..Position::default() };
-            (Section::new(partition.id(), position, state.clock, shape), state.reset())
+            let section =
+                Section::new(replica.partition.id(), self.position(&replica, shape, scan), state.clock, shape);
+            (section, state.reset())
         });
         SaveFile::of_copies(&self.data_dir.join(FILE_NAME), self.cluster, copies.collect())
     }
 
-    /// Returns whether the file has all copies. One may lack keys that were on their way to it, which other nodes have.
-    fn write(&self, replay: Replay, beyond: &Beyond) -> Result<bool, SaveError> {
+    /// Returns whether the file has all replicas. One may lack keys that were on their way to it, which other nodes have.
+    fn write(&self, replicas: Vec<Replayed>, scan: &Scan) -> Result<bool, SaveError> {
         // Under a name of its own, since the node may be saving what it has got from others.
-        let path = self.data_dir.join(RECOVERED);
+        let (path, checkpoint) = (self.data_dir.join(RECOVERED), self.data_dir.join(FILE_NAME));
         let mut writer = SaveWriter::create_with(&path, self.cluster, 0)?;
+        writer.set_log_from(self.journal.as_ref().map_or(0, |journal| journal.first()));
+        SaveFile::open(&checkpoint)?.into_iter().for_each(|file| writer.set_metadata(file.metadata().clone()));
         let mut has_all = true;
-        for (partition, (generation, applied), is_complete) in replay.end() {
-            // Nobody else uses it.
+        for replica in replicas {
+            let partition = &replica.partition;
             partition.lock().role = Role::Solo;
-            let Ok((_, mut view)) = partition.view_to_save(true) else {
-                let reason = format!("it ends while keys come to partition {}", partition.id());
-                let path = self.data_dir.join("changes.log");
-                let error = SaveError::Damaged { path, reason };
+            let view = partition.view_to_save(true).ok().map(|(_, view)| view);
+            let Some(mut view) = view.filter(|view| self.resumes || !view.shape().extent.is_between()) else {
+                let error = self.damage(&format!("it ends while keys come to partition {}", partition.id()));
                 if self.is_alone {
                     return Err(error);
                 }
@@ -287,65 +233,58 @@ impl Recovery {
                 has_all = false;
                 continue;
             };
-            let position = Position {
-                layout: view.shape().layout,
-                generation,
-                applied,
-                saved_ms: self.world.unix_ms(),
-                is_final: false,
-                is_logged: beyond.is_whole && is_complete,
-                has_gap: !is_complete || beyond.is_damaged,
-            };
-            write_view(&mut writer, partition.id(), position, &mut view, |_, _| Ok(()))?;
+            let position = self.position(&replica, view.shape(), scan);
+            let written = Replica { id: partition.id(), position, raft: replica.raft.as_ref() };
+            write_replica(&mut writer, written, &mut view, |_, _| Ok(()))?;
         }
         writer.finish()?;
-        let renamed = fs::rename(&path, self.data_dir.join(FILE_NAME));
         // The log is removed next: the new name has to be on the disk before.
-        renamed
+        fs::rename(&path, checkpoint)
             .and_then(|()| File::open(&self.data_dir)?.sync_all())
             .map_err(|source| SaveError::Io { path, source })?;
         Ok(has_all)
     }
 
-    /// Reads the log once: which partitions it takes further than the file, and which entries were taken back.
-    fn look(&self, log: &[Segment], file: Option<&SaveFile>, replay: &mut Replay) -> Result<Beyond, SaveError> {
-        let saved: BTreeMap<PartitionId, Progress> = file
-            .into_iter()
-            .flat_map(|file| file.sections())
-            .map(|section| (section.partition, (section.position.generation, section.position.applied)))
-            .collect();
+    /// The first pass: whether the log adds anything to the checkpoint, which entries were replaced, and how each segment ends.
+    fn scan(&self, file: Option<&SaveFile>, replay: &mut Replay) -> Result<Scan, SaveError> {
         let is_beyond = |record: &Record<Vec<u8>>| {
-            Replay::is_beyond(record, saved.get(&record.partition).copied().unwrap_or_default())
+            let section = file.and_then(|file| file.section(record.partition));
+            let position = section.map_or_else(Position::default, |section| section.position);
+            match section.and_then(|section| section.raft) {
+                Some(_) if position.is_final => false,
+                // A vote counts, too.
+                _ if self.resumes => record.generation >= position.generation,
+                _ => Replay::is_beyond(record, (position.generation, position.applied)),
+            }
         };
-        let mut beyond = Beyond { is_whole: true, ..Beyond::default() };
-        for segment in log {
+        let mut scan = Scan { is_beyond: false, is_whole: self.is_log_complete, is_damaged: false };
+        for segment in self.log() {
             let mut records = segment.records()?;
             for record in records.by_ref() {
                 let record = record?;
                 replay.look(&record);
-                if is_beyond(&record) {
-                    beyond.partitions.insert(record.partition);
-                }
+                scan.is_beyond = scan.is_beyond || is_beyond(&record);
             }
-            beyond.is_whole &= records.is_whole;
-            if records.is_damaged {
-                let at = records.at();
-                if self.is_alone {
-                    let reason = match at > 0 {
-                        true => format!("`truncate -s {at}` leaves what comes before the damage"),
-                        false => {
-                            "its first bytes are not those of a log; without this file the node starts with what is \
-                                  older"
-                                .into()
-                        }
+            let (file, at) = (segment.path.display(), records.at());
+            match records.ending() {
+                Ending::Clean => {}
+                Ending::Torn { is_lossy } => {
+                    tracing::warn!(%file, at, "the write-ahead log ends in a torn write, as after a crash: the rest of this file is skipped");
+                    scan.is_whole &= !is_lossy;
+                }
+                Ending::Damaged if self.is_alone => {
+                    let reason = match at {
+                        0 => "its first bytes are not those of a log; without this file the node starts with what is older".into(),
+                        at => format!("`truncate -s {at}` leaves what comes before the damage"),
                     };
                     return Err(SaveError::Damaged { path: segment.path.clone(), reason });
                 }
-                let file = segment.path.display();
-                tracing::error!(%file, at, "the log of changes is damaged: what comes later in this file is lost");
-                (beyond.is_whole, beyond.is_damaged) = (false, true);
+                Ending::Damaged => {
+                    tracing::error!(%file, at, "the write-ahead log is damaged: what comes later in this file is lost");
+                    (scan.is_whole, scan.is_damaged) = (false, true);
+                }
             }
         }
-        Ok(beyond)
+        Ok(scan)
     }
 }

@@ -1,13 +1,13 @@
 //! Replaces copies that have ended by new ones with other ids.
 //!
-//! A copy's log and vote are in memory, so Raft's guarantees hold only for one life of it. If a node should hold a partition that
-//! it gave up before, or if a fault has ended its copy, a new copy begins, empty and under an id that was never used. For that
-//! the node takes the next number of its sequence, which is on disk before anybody hears of it, and the directory records which
+//! Raft's guarantees hold only while a replica has its log and vote. If a node should hold a partition that it gave up before, if a
+//! fault has ended its replica, or if that cannot resume after a restart, a new one begins under an id that was never used.
+//! For that the node takes the next number of its sequence, which is on disk before anybody hears of it, and the directory records which
 //! copies use this number.
 
 use super::directory::{DirectoryCommand, DirectoryError};
 use super::member::Member;
-use crate::ids::Incarnation;
+use crate::ids::{CopyId, Incarnation, PartitionId};
 use crate::level::Level;
 use openraft::AsyncRuntime;
 use std::sync::Arc;
@@ -47,7 +47,9 @@ async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -
     };
     let over: Vec<_> = member.copies.over().into_iter().map(|(id, copy)| (id.0, copy)).collect();
     let partitions = over.len();
-    match member.directory.propose(DirectoryCommand::RenewCopies { number, over }).await {
+    let is_lost = |(id, copy): &&(u16, CopyId)| *copy < member.me && member.copies.group(PartitionId(*id)).is_none();
+    let lost = over.iter().filter(is_lost).map(|(id, _)| *id).collect();
+    match member.directory.propose(DirectoryCommand::RenewCopies { number, over, lost }).await {
         Ok(_) => tracing::info!(partitions, number = number.0, "copies begin again under another id"),
         Err(DirectoryError::Refused(reason)) => tracing::warn!(%reason, "copies cannot be begun again yet"),
         Err(error) => tracing::debug!(%error, "copies cannot be begun again yet"),

@@ -1,17 +1,21 @@
-//! After a restart, begins this node's copies with the items that it has saved, where their leaders still have the entries since.
+//! After a restart, starts this node's replicas from its disk, so that they need only the entries since (decision 0037).
 //!
-//! Such a copy has a new id and votes only once it has caught up, like one that begins empty (decision 0037). Whatever goes wrong
-//! here, it begins empty after all.
+//! A replica whose Raft state is whole resumes as itself, once the directory has kept its id. Any other one gets a new id. It still
+//! begins with the stored items and log if its leader can go on from there, and otherwise empty.
 
 use super::assignment::Assignment;
 use super::copies::Copies;
-use crate::clock::UnixMs;
+use super::directory::{DirectoryCommand, DirectoryState};
+use super::keeping::raft_state;
+use super::member::Member;
 use crate::ids::{CopyId, PartitionId};
 use crate::keyspace::{Keyspace, Shape, reclaim};
 use crate::level::Level;
-use crate::partition::entry::{LeaderId, LogId};
-use crate::raft::{Return, Start};
-use crate::saves::{Kept, Position, SaveError};
+use crate::partition::Role;
+use crate::partition::entry::{LogId, SnapshotMeta};
+use crate::raft::{RaftState, Return, Start, early_entry, log_id};
+use crate::saves::{SaveError, SaveFile, Section};
+use futures::future::join_all;
 use openraft::{AsyncRuntime, Instant};
 use std::sync::Arc;
 use std::thread;
@@ -22,10 +26,14 @@ use tokio::sync::oneshot;
 const SEARCH_MAX: Duration = Duration::from_secs(3);
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 
+/// A replica that needs a snapshot holds its items twice for a while. It rather begins empty if they take more than this, and more
+/// than a quarter of the memory limit.
+const DOUBLED_BYTES_MAX: usize = 64 << 20;
+
 /// How much less the system prefers the threads that load items (nice(2)).
 const NICENESS: i32 = 10;
 
-/// It is tried once for each partition in the life of a process.
+/// The attempt to begin a replica with a new id from the disk. There is one for each partition in the life of a process.
 #[derive(Default)]
 pub(super) enum Resuming {
     #[default]
@@ -35,30 +43,114 @@ pub(super) enum Resuming {
     Over,
 }
 
-/// Why a copy begins empty.
+/// Why the disk is of no use to a replica.
 #[derive(Debug, thiserror::Error)]
 enum Unfit {
-    #[error("none of them are saved here")]
+    #[error("none of its items are saved here")]
     Nothing,
-    #[error("those saved here cannot be read")]
+    #[error("the items saved here cannot be read")]
     Unreadable,
-    #[error(
-        "since those here were saved, too much was written, keys were joined or spread, or their last writes were taken back"
-    )]
+    #[error("the disk lacks some of its votes or entries")]
+    Incomplete,
+    #[error("another replica knows of votes or acknowledgements that the disk lacks: it was rolled back")]
+    RolledBack,
+    #[error("since the checkpoint, too much was written, keys were joined or spread, or its last writes were replaced")]
     Outdated,
-    #[error("no leader has said whether those saved here are of use")]
+    #[error("no leader has said whether the items saved here are of use")]
     NoLeader,
 }
 
-fn tell(id: PartitionId, reason: Unfit) {
+fn log_empty_start(id: PartitionId, reason: Unfit) {
     tracing::info!(partition = id.0, %reason, "the copy gets all items from its leader");
 }
 
-/// Saved items, the partition's clock then, and their last entry.
-type Loaded = (Keyspace, UnixMs, LogId);
+/// A section of the checkpoint, in memory.
+struct Loaded {
+    section: Section,
+    keyspace: Keyspace,
+    raft: RaftState,
+}
 
 impl<RT: AsyncRuntime> Copies<RT> {
-    /// Sets out to begin a copy with saved items. Returns false if it has to begin empty now.
+    /// Resumes the replicas whose ids the directory has kept, or gives these ids up. No other replica may start meanwhile.
+    pub(super) async fn resume_all(&self, state: &DirectoryState) {
+        let own: Vec<_> = Assignment::all(state, self.me).filter(|(_, assignment)| assignment.copy < self.me).collect();
+        if own.is_empty() {
+            return;
+        }
+        // A replica may have confirmed a leader's lease just before the restart, and must not vote until that has ended.
+        let votes_from = RT::Instant::now() + Duration::from_millis(self.host.timing.election_ms.1);
+        own.iter().for_each(|(id, _)| self.partition(*id).set_loading(true));
+        let loaded = join_all(own.iter().map(|(id, assignment)| self.load_whole(*id, assignment, votes_from))).await;
+        let mut turns = Vec::new();
+        for slot in &self.slots {
+            turns.push(slot.turn.lock().await);
+        }
+        if self.is_stopped() {
+            return reclaim::later(loaded);
+        }
+        // Entries that join or spread keys need the replicas beside them, so all are in place before the first one runs.
+        let mut starts = Vec::new();
+        for ((id, assignment), loaded) in own.iter().zip(loaded) {
+            self.configure(*id, assignment);
+            match loaded {
+                Ok(loaded) => {
+                    tracing::info!(
+                        partition = id.0,
+                        keys = loaded.keyspace.total_len(),
+                        "the replica resumes from its disk"
+                    );
+                    starts.push((*id, assignment, self.install(*id, loaded).await));
+                }
+                Err(reason) => {
+                    tracing::warn!(partition = id.0, %reason, "the replica cannot resume, and gets a new id");
+                    self.give_up(*id, assignment.copy);
+                }
+            }
+        }
+        for (id, assignment, start) in starts {
+            self.start(id, assignment.generation, assignment.copy, start).await;
+        }
+        own.iter().for_each(|(id, _)| self.partition(*id).set_loading(false));
+    }
+
+    /// Loads a replica if the disk has everything that it has promised.
+    async fn load_whole(
+        &self,
+        id: PartitionId,
+        assignment: &Assignment,
+        votes_from: RT::Instant,
+    ) -> Result<Loaded, Unfit> {
+        let (file, section) = self.find_section(id).await?;
+        let (position, copy) = (section.position, assignment.copy);
+        let is_own = section.raft.is_some_and(|raft| raft.copy == copy) && position.generation == assignment.generation;
+        if !is_own || !(position.is_final || position.is_logged) {
+            return Err(Unfit::Incomplete);
+        }
+        let loaded = self.load_section(file, section, copy).await?;
+        RT::sleep_until(votes_from).await;
+        let voters = assignment.voters.iter().chain(&assignment.planned);
+        let others: Vec<CopyId> = voters.copied().filter(|other| other.node != copy.node).collect();
+        if loaded.raft.is_contradicted::<RT>(&self.host, (id, position.generation), &others).await {
+            return Err(Unfit::RolledBack);
+        }
+        let limit_bytes = self.host.room.limit_bytes();
+        if limit_bytes > 0
+            && others.len() > 1
+            && loaded.keyspace.memory_bytes() > DOUBLED_BYTES_MAX.max(limit_bytes / 4)
+        {
+            let question = Return { partition: id, generation: position.generation, from: copy, others: &others };
+            if question.is_possible(&self.host, Some((loaded.raft.applied, loaded.keyspace.shape()))).await
+                == Some(false)
+            {
+                reclaim::later(loaded);
+                return Err(Unfit::Outdated);
+            }
+        }
+        Ok(loaded)
+    }
+
+    /// Sets out to begin a replica with a new id from the disk. Returns false if it has to begin empty now.
     pub(super) fn resume(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) -> bool {
         let slot = &self.slots[id.index()];
         let is_former = |voter: &CopyId| voter.node == self.me.node && *voter < assignment.copy;
@@ -67,66 +159,100 @@ impl<RT: AsyncRuntime> Copies<RT> {
             && assignment.voters.iter().any(is_former)
             && slot.begun.lock().is_none();
         let mut resuming = slot.resuming.lock();
-        match (std::mem::replace(&mut *resuming, Resuming::Over), self.kept()) {
-            (Resuming::Untried, Some(kept)) if is_promising && kept.may_have_items() => {
-                (self.cores[self.core_of(id)])(Box::pin(Arc::clone(self).try_to_resume(id, Arc::clone(kept))));
+        match std::mem::replace(&mut *resuming, Resuming::Over) {
+            Resuming::Untried if is_promising && self.kept().is_some_and(|kept| kept.may_have_items()) => {
+                (self.cores[self.core_of(id)])(Box::pin(Arc::clone(self).try_to_resume(id)));
             }
-            (Resuming::Untried, _) if is_promising => {
-                tell(id, Unfit::Nothing);
+            Resuming::Untried if is_promising => {
+                log_empty_start(id, Unfit::Nothing);
                 return false;
             }
-            (Resuming::UnderWay(_), _) if is_promising => {}
+            Resuming::UnderWay(_) if is_promising => {}
             _ => return false,
         }
         *resuming = Resuming::UnderWay(assignment.clone());
         true
     }
 
-    async fn try_to_resume(self: Arc<Self>, id: PartitionId, kept: Arc<Kept>) {
-        let loaded = self.load_own(id, kept).await;
+    async fn try_to_resume(self: Arc<Self>, id: PartitionId) {
+        let loaded = self.load_vouched(id).await;
         let slot = &self.slots[id.index()];
         let _turn = slot.turn.lock().await;
         let resuming = std::mem::replace(&mut *slot.resuming.lock(), Resuming::Over);
-        let Resuming::UnderWay(assignment) = resuming else { return reclaim::later(loaded) };
-        let (keyspace, clock, last) = match loaded {
-            Ok(loaded) => loaded,
-            Err(reason) => {
-                tell(id, reason);
-                return self.begin_empty(id, &assignment).await;
-            }
+        let (Resuming::UnderWay(assignment), false) = (resuming, self.is_stopped()) else {
+            return reclaim::later(loaded);
         };
-        tracing::info!(partition = id.0, keys = keyspace.total_len(), "the copy goes on from the saved items");
-        self.partition(id).install_saved(last, keyspace, clock).await;
-        self.start(id, assignment.generation, assignment.copy, Start::Saved(last)).await;
+        match loaded {
+            Ok(mut loaded) => {
+                tracing::info!(
+                    partition = id.0,
+                    keys = loaded.keyspace.total_len(),
+                    "the copy goes on from the saved items"
+                );
+                // The vote was that of its predecessor.
+                loaded.raft.vote = None;
+                let start = self.install(id, loaded).await;
+                self.start(id, assignment.generation, assignment.copy, start).await;
+            }
+            Err(reason) => {
+                log_empty_start(id, reason);
+                self.begin_empty(id, &assignment).await;
+            }
+        }
     }
 
-    /// Loads the saved items of a partition, if its leader can go on behind them.
-    async fn load_own(&self, id: PartitionId, kept: Arc<Kept>) -> Result<Loaded, Unfit> {
-        // To find out what was saved may mean to repeat a long log.
+    /// Loads the stored state of a partition, if its leader can go on behind it.
+    async fn load_vouched(&self, id: PartitionId) -> Result<Loaded, Unfit> {
+        // To find out what was saved may mean to replay a long log.
         self.ask_leader(id, None).await?;
-        let _turn = self.loads.acquire().await;
-        let (partition, files) = (Arc::clone(self.partition(id)), Arc::clone(&kept));
-        let found = self.off_core(move || files.section(id)).await.and_then(Result::ok).ok_or(Unfit::Unreadable)?;
-        let (file, section) = found.ok_or(Unfit::Nothing)?;
-        let Position { generation, applied: (term, node_id, index), .. } = section.position;
-        let last = LogId { leader_id: LeaderId { term, node_id }, index };
-        if section.early.is_some() || self.resumes(id).is_none_or(|now| now.generation != generation) {
-            return Err(Unfit::Outdated);
-        }
+        let (file, section) = self.find_section(id).await?;
+        let now =
+            self.resumes(id).filter(|now| now.generation == section.position.generation && section.early.is_none());
+        let (now, last) = now.zip(log_id(section.position.applied)).ok_or(Unfit::Outdated)?;
         self.ask_leader(id, Some((last, section.shape().ok_or(Unfit::Unreadable)?))).await?;
-        let (clock, tick) = (section.clock, (self.host.world.tick)());
+        self.load_section(file, section, now.copy).await
+    }
+
+    async fn find_section(&self, id: PartitionId) -> Result<(Arc<SaveFile>, Section), Unfit> {
+        let kept = Arc::clone(self.kept().ok_or(Unfit::Nothing)?);
+        let _turn = self.loads.acquire().await;
+        self.off_core(move || kept.section(id))
+            .await
+            .and_then(Result::ok)
+            .ok_or(Unfit::Unreadable)?
+            .ok_or(Unfit::Nothing)
+    }
+
+    /// Loads a section for the replica `copy`. One without a Raft state gets an empty log.
+    async fn load_section(&self, file: Arc<SaveFile>, section: Section, copy: CopyId) -> Result<Loaded, Unfit> {
+        let applied = log_id(section.position.applied).ok_or(Unfit::Outdated)?;
+        let (partition, kept) = (Arc::clone(self.partition(section.partition)), self.kept().cloned());
+        let _turn = self.loads.acquire().await;
+        let tick = (self.host.world.tick)();
         let load = move || {
-            let loaded = behind_clients(|| file.load(&section, partition.seed(), tick, |_| ()))?;
+            let kept = kept?;
+            let read =
+                || Ok((kept.load_section(&file, &section, partition.seed(), tick)?, raft_state(&file, &section)?));
             let failed = |error: &SaveError| {
-                tracing::warn!(partition = id.0, %error, "saved items cannot be loaded");
+                tracing::warn!(partition = section.partition.0, %error, "saved items cannot be loaded");
                 kept.keep_copy();
             };
-            let mut keyspace = loaded.inspect_err(failed).ok()?;
-            // What takes long is done before anybody needs the lock.
+            let (mut keyspace, raft) = behind_clients(read)?.inspect_err(failed).ok()?;
+            // What takes long is done before the lock is needed.
             keyspace.succeed(&partition.lock().keyspace);
-            Some(keyspace)
+            let (membership, entries) = Default::default();
+            let raft = raft.unwrap_or(RaftState { copy, vote: None, applied, membership, purged: applied, entries });
+            Some(Loaded { section, keyspace, raft })
         };
-        Ok((self.off_core(load).await.flatten().ok_or(Unfit::Unreadable)?, clock, last))
+        self.off_core(load).await.flatten().ok_or(Unfit::Unreadable)
+    }
+
+    /// Puts the items into their partition, and returns what its group starts with.
+    async fn install(&self, id: PartitionId, Loaded { section, keyspace, raft }: Loaded) -> Start {
+        let meta = SnapshotMeta { last_log_id: Some(raft.applied), last_membership: raft.membership.clone() };
+        self.partition(id).install(&meta, keyspace, section.clock, early_entry(&section)).await;
+        self.partition(id).locked().await.role = Role::Follower(None);
+        Start::Stored(Box::new(raft))
     }
 
     /// Succeeds if the leader says yes to [`Return::is_possible`].
@@ -160,7 +286,29 @@ impl<RT: AsyncRuntime> Copies<RT> {
     }
 }
 
-/// Does work that no client waits for with the processor time that clients leave. `None` if there is no thread for it.
+impl<RT: AsyncRuntime> Member<RT> {
+    /// Tells the directory when all replicas that have kept their ids have caught up. Until then no other node may stop.
+    pub(super) async fn report_resumed(self: Arc<Self>) {
+        let CopyId { node: no, incarnation } = self.me;
+        loop {
+            let state = self.directory.state();
+            if !state.nodes.get(&no).is_some_and(|node| node.resuming) {
+                return;
+            }
+            let lags = |(id, assignment): (PartitionId, Assignment)| {
+                assignment.copy < self.me
+                    && assignment.voters.contains(&assignment.copy)
+                    && !self.copies.group(id).is_some_and(|group| group.is_caught_up_voter())
+            };
+            if !Assignment::all(&state, self.me).any(lags) {
+                let _ = self.directory.propose(DirectoryCommand::Resumed { no, incarnation }).await;
+            }
+            (self.world.sleep)(SEARCH_PAUSE).await;
+        }
+    }
+}
+
+/// Does work that no client waits for with the CPU time that clients leave. `None` if there is no thread for it.
 fn behind_clients<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
     let gently = || {
         // A thread cannot get its priority back, so this is one of its own.

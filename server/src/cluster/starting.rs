@@ -8,23 +8,25 @@
 
 use super::copies::Spawn;
 use super::directory::{Directory, DirectoryCommand, DirectoryState, DirectoryTiming, Registration, Settings};
+use super::figures;
 use super::founding::ClusterlessService;
 use super::gate::Gate;
 use super::identity::{ClusterMembership, DataDir, DataDirError};
+use super::inspection::{Inspection, Opening};
 use super::joining::{confirmed, ensure_one_cluster, join, register, until_state};
 use super::member::{Member, Surroundings};
 use super::member_addresses::{MemberAddresses, PeerLinks, Place};
 use super::node::{ClusterConfig, ClusterError, ClusterNode, DirectoryLink, GroupLink, hex};
 use super::returning::Returning;
 use super::waiting::Stage;
-use super::{figures, recovery};
 use crate::ids::{CopyId, NodeNo};
-use crate::journal::Journal;
+use crate::libraries::Libraries;
 use crate::links::{PeerIdentity, PeerService, Peers};
+use crate::saves::Metadata;
 use crate::topology::NodeState;
+use crate::users::Users;
 use crate::world::World;
 use parking_lot::Mutex;
-use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
@@ -73,8 +75,11 @@ impl Starting {
             version: env!("CARGO_PKG_VERSION").into(),
             process: u64::from_le_bytes(random()?),
         };
+        let cluster = identity.membership.map(|membership| membership.cluster);
+        let disk = Inspection::take(config.data_dir.path(), cluster, who.process)?;
         let registration = Registration {
-            cluster: identity.membership.map(|membership| membership.cluster),
+            cluster,
+            resumes: disk.resumes(),
             name: identity.name,
             incarnation: identity.incarnation,
             token: who.process,
@@ -100,7 +105,7 @@ impl Starting {
         starting.config.waiting.set_directory(&directory);
         let (gate, returning) = starting.meet_the_others(origin, membership, &directory).await?;
         starting.config.waiting.enter(Stage::Following);
-        starting.complete(origin, membership, directory, &gate, returning).await
+        starting.complete((origin, disk), membership, directory, &gate, returning).await
     }
 
     /// The cluster that the node belongs to: its own, one that admits it, or a new one.
@@ -198,7 +203,7 @@ impl Starting {
     /// Builds the complete node as soon as the cluster's settings are known.
     async fn complete(
         self,
-        origin: Origin,
+        (origin, disk): (Origin, Inspection),
         membership: ClusterMembership,
         directory: Directory,
         gate: &Gate,
@@ -211,20 +216,18 @@ impl Starting {
             state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
         };
         let state = until_state(&directory, is_registered).await;
-        let path = config.data_dir.path().to_owned();
         let is_alone = !state
             .nodes
             .values()
             .any(|node| node.no != me.node && !matches!(node.state, NodeState::Down | NodeState::Left));
-        let (log, seen) = (config.log, Arc::clone(&state));
-        let loading = Arc::clone(&config.waiting.loading);
+        let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
         let kept = tokio::task::spawn_blocking(move || {
-            let settings = &seen.cluster.as_ref().expect("a registered node has a cluster").settings;
-            let open_log = |path: &Path| log.map(|sync| Journal::open(path, sync)).transpose();
-            let origin = (is_alone, origin == Origin::Member);
-            recovery::find(&path, (&membership.cluster, settings), origin, World::default(), &loading, open_log)
+            disk.open(Opening { state: &state, me, is_alone, log, world: World::default(), progress })
         });
         let (kept, journal) = kept.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??;
+        if let Some(metadata) = kept.adopted_metadata() {
+            adopt(&directory, metadata).await?;
+        }
         let cores =
             config.cores.into_iter().map(|core| Box::new(move |task| drop(core.spawn(task))) as Spawn).collect();
         let member = Member::new(
@@ -262,11 +265,36 @@ impl Starting {
         // Leaked on purpose: the data directory stays locked as long as the process lives.
         let data_dir: &'static Mutex<DataDir> = Box::leak(Box::new(Mutex::new(config.data_dir)));
         member.run(|| data_dir.lock().take_number().map_err(|error| error.to_string()));
+        tokio::spawn(stop_on_divergence(member));
         tokio::spawn(figures::run(Arc::clone(&node)));
         tokio::spawn(Arc::clone(&node).until_ready());
         tokio::spawn(returning.stay_in_touch());
         Ok(node)
     }
+}
+
+/// Gives a cluster that has begun with a checkpoint of another one the functions and users of that, unless it has its own by now.
+async fn adopt(directory: &Directory, Metadata { libraries, users }: Metadata) -> Result<(), ClusterError> {
+    if directory.state().libraries.is_default() && !libraries.is_default() {
+        directory.propose(DirectoryCommand::SetLibraries(Libraries { version: 1, ..libraries })).await?;
+    }
+    if directory.state().users.is_default() && !users.is_default() {
+        directory.propose(DirectoryCommand::SetUsers(Users { version: 1, ..users })).await?;
+        until_state(directory, |state| !state.users.is_default()).await;
+    }
+    Ok(())
+}
+
+/// Ends the process if a group lacks entries that are committed here.
+async fn stop_on_divergence(member: Arc<Member>) {
+    let partition = member.copies.diverged().wait().await.0;
+    tracing::error!(
+        partition,
+        "this node has committed writes that the partition's leader lacks, as after another node's disk was rolled back: stopping. \
+         Its files are unchanged; copy them, then empty the data directory to join as a new node"
+    );
+    #[expect(clippy::disallowed_methods, reason = "a clean shutdown would replace the checkpoint")]
+    std::process::exit(1);
 }
 
 fn random<const N: usize>() -> Result<[u8; N], ClusterError> {

@@ -20,7 +20,7 @@ any node.
 The file may also be a `redis.conf`, as it is (`larder serve /etc/redis/redis.conf`). The log names its settings that have no
 effect here. A setting that would promise what Larder does not do, such as `replicaof 10.0.0.1 6379`, stops the start with the reason.
 
-The flag `--persist none|snapshot|log` is short for values of `save` and `appendonly`: see [keeping data](operations.md#keeping-data).
+The flag `--persist none|snapshot|log` is short for values of `save` and `appendonly`: see [keeping data](persistence.md).
 
 Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG also accept Redis's other names, such as
 `hash-max-ziplist-entries`, `dir` (`data-dir`) and `shutdown-timeout` (`shutdown-grace`).

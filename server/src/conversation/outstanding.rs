@@ -145,7 +145,7 @@ fn write(dispatcher: &Dispatcher, hole: &ReplyPlace, settled: &Settled, out: &mu
         Settled::Failed(failure) => {
             let rejection = dispatcher.rejection(*failure, hole.slot);
             match (hole.part, failure) {
-                (Part::First(_), Failure::OutOfMemory | Failure::KeysSpread) => {
+                (Part::First(_), Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread) => {
                     Rejection::ExecRefused(Box::new(rejection))
                 }
                 _ => rejection,

@@ -64,7 +64,10 @@ impl Conversation {
 
 /// Whether a share with transactions was refused because not all of it could be carried out.
 pub(super) fn is_divisible(settled: &Settled) -> bool {
-    matches!(settled, Settled::Failed(Failure::OutOfMemory | Failure::KeysSpread | Failure::KeysMoved))
+    matches!(
+        settled,
+        Settled::Failed(Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread | Failure::KeysMoved)
+    )
 }
 
 /// Delivers the pieces of a share of which nothing was carried out, and lets the places of its replies refer to what comes of them.

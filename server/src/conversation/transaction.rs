@@ -446,7 +446,7 @@ impl Conversation {
                 Ok(Some(replies))
             }
             Settled::Dirty => Ok(None),
-            Settled::Failed(failure @ (Failure::OutOfMemory | Failure::KeysSpread)) => {
+            Settled::Failed(failure @ (Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread)) => {
                 Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot))))
             }
             Settled::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),

@@ -100,6 +100,7 @@ impl Conversation {
                 },
                 ShareOutcome::Refused(Refusal::Unreachable) if there.is_some() && here.is_some() => there = None,
                 ShareOutcome::Refused(Refusal::OutOfMemory) => return Settled::Failed(Failure::OutOfMemory),
+                ShareOutcome::Refused(Refusal::DiskFull) => return Settled::Failed(Failure::DiskFull),
                 ShareOutcome::Refused(Refusal::NotLeader(_)) => {}
                 // Nobody knows any more whether the keys have changed.
                 ShareOutcome::Dirty | ShareOutcome::Refused(_) => return Settled::Dirty,

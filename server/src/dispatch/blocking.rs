@@ -110,6 +110,7 @@ impl Dispatcher {
             }
             hint = match (refusal, wait.port) {
                 (Refusal::OutOfMemory, _) => return (Settled::Failed(Failure::OutOfMemory), None),
+                (Refusal::DiskFull, _) => return (Settled::Failed(Failure::DiskFull), None),
                 (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != me => {
                     return (Settled::Failed(Failure::Elsewhere(leader)), None);
                 }

@@ -16,7 +16,7 @@ use crate::partition::{Fate, Partition, Refusal, Replies, Role, ShareOutcome};
 use crate::planted::{Bug, planted};
 use bytes::BytesMut;
 use futures::future::join_all;
-use larder_protocol::{Args, ReplyBuffer, Slot};
+use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -113,6 +113,8 @@ pub(crate) enum Failure {
     KeysSpread,
     /// The leader has no memory for it.
     OutOfMemory,
+    /// It cannot be logged.
+    DiskFull,
     /// Appended or sent; the outcome is unknown.
     Uncertain,
 }
@@ -234,11 +236,12 @@ impl Dispatcher {
 
     async fn settle_independent(&self, routed: &RoutedBlock, sent: Sent, moment: Moment) -> Settled {
         let settled = self.settle(routed, sent, moment).await;
-        let Settled::Failed(Failure::OutOfMemory) = settled else { return settled };
-        if routed.whole {
-            return settled;
-        }
-        let Ok((rest, refused)) = routed.block.without_denyoom() else { return settled };
+        let (flag, rejection) = match settled {
+            Settled::Failed(Failure::OutOfMemory) if !routed.whole => (Flags::DENYOOM, Rejection::OutOfMemory),
+            Settled::Failed(Failure::DiskFull) if !routed.whole => (Flags::WRITE, Rejection::DiskFull),
+            settled => return settled,
+        };
+        let Ok((rest, refused)) = routed.block.without(flag) else { return settled };
         if rest.count == 0 {
             return settled;
         }
@@ -247,7 +250,7 @@ impl Dispatcher {
             .deliver(&RoutedBlock { partition, block: rest, port: routed.port, whole: routed.whole }, self.moment())
             .await
         {
-            Settled::Applied(replies) => Settled::Applied(fill_in(&replies, &refused)),
+            Settled::Applied(replies) => Settled::Applied(fill_in(&replies, &refused, &rejection)),
             settled => settled,
         }
     }
@@ -290,6 +293,7 @@ impl Dispatcher {
             };
             let hint = match (refusal, routed.port) {
                 (Refusal::OutOfMemory, _) => return Settled::Failed(Failure::OutOfMemory),
+                (Refusal::DiskFull, _) => return Settled::Failed(Failure::DiskFull),
                 (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != self.routes.topology().me => {
                     return Settled::Failed(Failure::Elsewhere(leader));
                 }
@@ -392,6 +396,7 @@ impl Dispatcher {
             Failure::KeysMoved => Rejection::KeysMoved,
             Failure::KeysSpread => Rejection::CrossSlot,
             Failure::OutOfMemory => Rejection::OutOfMemory,
+            Failure::DiskFull => Rejection::DiskFull,
             Failure::Uncertain => Rejection::Uncertain,
         }
     }
@@ -407,13 +412,13 @@ impl Dispatcher {
 }
 
 /// Merges the replies of a block from which some commands were left out: those that were `refused` get the OOM error.
-fn fill_in(replies: &Replies, refused: &[bool]) -> Replies {
+fn fill_in(replies: &Replies, refused: &[bool], rejection: &Rejection) -> Replies {
     let mut all = Replies::default();
     let mut out = ReplyBuffer::default();
     let mut next = 0;
     for refused in refused {
         if *refused {
-            Rejection::OutOfMemory.write(Args::new(&[], &[]), &mut out);
+            rejection.write(Args::new(&[], &[]), &mut out);
         } else {
             out.raw(replies.get(next));
             next += 1;

@@ -193,14 +193,14 @@ impl Block {
         (self.count == 1 && command.spec.lists_keys).then(|| Keys::new(command.options, &command.args[1]))
     }
 
-    /// The block without the commands that need memory, and for each command whether it was left out.
-    pub fn without_denyoom(&self) -> Result<(Self, Vec<bool>), BlockError> {
+    /// The block without the commands that have this flag, and for each command whether it was left out.
+    pub fn without(&self, flag: Flags) -> Result<(Self, Vec<bool>), BlockError> {
         let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
         let mut rest =
             Self { bytes: Bytes::new(), count: 0, writes: false, denyoom: false, keys: SmallVec::new(), ..*self };
         let mut reader = BlockReader::new(&self.bytes);
         while let Some(command) = reader.next_command()? {
-            let needs = command.spec.flags.contains(Flags::DENYOOM);
+            let needs = command.spec.flags.contains(flag);
             refused.push(needs);
             if !needs {
                 block::encode(&mut bytes, command.spec, command.options, command.args);
@@ -389,7 +389,7 @@ mod tests {
         }
         let all = Block::inspect(bytes.freeze(), HashSeed::default()).unwrap();
         assert_eq!((all.count, all.writes, all.denyoom), (3, true, true));
-        let (rest, refused) = all.without_denyoom().unwrap();
+        let (rest, refused) = all.without(Flags::DENYOOM).unwrap();
         assert_eq!(refused, [false, true, false]);
         let rest = Block::inspect(rest.bytes, HashSeed::default()).unwrap();
         assert_eq!((rest.count, rest.writes, rest.denyoom), (2, false, false));

@@ -7,14 +7,18 @@
 //! All copies of a node share one log, so that one sync serves them all. It is a row of files: each save of the items begins a new
 //! one, and removes those whose changes it has. What a record means is up to `raft`.
 
+mod bounds;
 mod gaps;
 mod noting;
 mod reserve;
 mod segment;
+mod survey;
 mod writer;
 
+pub use bounds::remove_bounds;
 pub use reserve::release_earlier;
-pub use segment::{Record, RecordKind, Records, Segment, segments};
+pub use segment::{Ending, Record, RecordKind, Records, Segment, segments};
+pub use survey::Survey;
 pub use writer::{Done, Journal, SyncMode, remove};
 
 use std::io;

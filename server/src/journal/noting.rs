@@ -60,7 +60,7 @@ impl Journal {
             return true;
         }
         let mut queue = self.queue.lock();
-        if tail.left.is_some() || queue.mode == SyncMode::Always || queue.is_for_thread {
+        if tail.left.is_some() || queue.mode == SyncMode::Always || tail.is_synced || queue.is_for_thread {
             return false;
         }
         let mut batch = queue.take(std::mem::take(&mut tail.spare));

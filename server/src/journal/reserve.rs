@@ -9,16 +9,19 @@
 
 use super::segment::segments;
 use super::writer::{Journal, Tail, is_full};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::retry_on_intr;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 /// How much is reserved at once.
 const RESERVED_BYTES: u64 = 4 << 20;
 /// With less than that, more is reserved.
 const LEAST_BYTES: u64 = RESERVED_BYTES / 2;
+/// What writes leave of it, for votes and the first entries of new leaders.
+const RAFT_BYTES: u64 = 256 * 1024;
 
 impl Tail {
     fn has_room(&self) -> bool {
@@ -44,12 +47,35 @@ impl Journal {
         if !tail.has_room() || self.is_full() {
             self.find_room(tail);
         }
+        self.headroom_bytes.store(tail.reserved_up_to.saturating_sub(tail.length), Ordering::Relaxed);
+    }
+
+    /// Whether so many bytes of writes can be logged without a wait for room, during which no replica would answer heartbeats.
+    #[inline]
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        let lacking = (bytes as u64 + RAFT_BYTES).saturating_sub(self.headroom_bytes.load(Ordering::Relaxed));
+        lacking == 0 || !self.is_full() && self.free_bytes() >= lacking
+    }
+
+    /// Notes that so many bytes were refused. The disk counts as full until it has room for them.
+    pub fn note_refusal(&self, bytes: usize) {
+        self.refused_bytes.store(bytes as u64, Ordering::Relaxed);
+        self.note_full(&io::ErrorKind::StorageFull.into());
+    }
+
+    #[cold]
+    fn free_bytes(&self) -> u64 {
+        statvfs(&self.directory).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
     #[cold]
     fn find_room(&self, tail: &mut Tail) {
         match if tail.has_room() { Ok(()) } else { tail.reserve() } {
-            Ok(()) => self.note_room(),
+            Ok(()) if self.free_bytes() < self.refused_bytes.load(Ordering::Relaxed) => {}
+            Ok(()) => {
+                self.refused_bytes.store(0, Ordering::Relaxed);
+                self.note_room();
+            }
             Err(error) => self.note_full(&error),
         }
     }

@@ -1,18 +1,22 @@
 //! The files of the log.
 //!
 //! ```text
-//! file:   "LARDLOG", format (u8), whether each record was synced before it was answered (u8), id of the machine's start (16 bytes),
+//! file:   "LARDLOG", format (u8), whether each record was synced before it was answered (u8), boot id (16 bytes),
 //!         records
 //! record: length of the rest (u32), checksum of the rest (u64), kind (u8), partition (u16), generation (u32), index (u64), body
 //! ```
-//! Integers are little-endian. A power cut may leave a part of the last records. Nobody was told that these were written, so the log
-//! ends before the first that is not whole.
+//! Integers are little-endian. Version 0.2 knows the kinds up to `Solo`. A record of a later kind is the body of an entry of partition
+//! 65,535, which that version skips.
+//!
+//! A crash may leave a torn tail: records that were never acknowledged as durable. An unreadable record is damage instead if it lies
+//! within the length that the segment is known to have had (`bounds`), or if valid records follow although there was no reboot.
 
 use super::JournalError;
 use crate::ids::PartitionId;
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8; 7] = b"LARDLOG";
@@ -23,6 +27,12 @@ const NAME: &str = "changes.log";
 const FIXED_BYTES: usize = 15;
 /// A longer record is damage.
 const RECORD_BYTES_MAX: u32 = 2 << 30;
+/// Length and checksum.
+const PREFIX_BYTES: usize = 12;
+/// What precedes the fixed part of a record that version 0.2 has to skip.
+const ENVELOPE: [u8; FIXED_BYTES] = [RecordKind::Entry as u8, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+/// How much is read at once in the search for a valid record.
+const SEARCH_BYTES: usize = 1 << 20;
 
 /// What a record says of a partition's copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,11 +48,19 @@ pub enum RecordKind {
     Gap = 4,
     /// What a partition without a group has changed, as its entry with this index. Shorter than an `Entry`.
     Solo = 5,
+    /// A replica begins to take part in its Raft group.
+    Start = 6,
+    /// A replica's vote.
+    Vote = 7,
+    /// The entries up to the one in the body are committed.
+    Commit = 8,
 }
 
 impl RecordKind {
     fn from_number(number: u8) -> Option<Self> {
-        [Self::Entry, Self::Truncate, Self::Begin, Self::Gap, Self::Solo].into_iter().find(|kind| *kind as u8 == number)
+        [Self::Entry, Self::Truncate, Self::Begin, Self::Gap, Self::Solo, Self::Start, Self::Vote, Self::Commit]
+            .into_iter()
+            .find(|kind| *kind as u8 == number)
     }
 }
 
@@ -61,6 +79,9 @@ impl<B: AsRef<[u8]>> Record<B> {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&[0; 12]);
+        if self.kind as u8 > RecordKind::Solo as u8 {
+            out.extend_from_slice(&ENVELOPE);
+        }
         out.push(self.kind as u8);
         out.extend_from_slice(&self.partition.0.to_le_bytes());
         out.extend_from_slice(&self.generation.to_le_bytes());
@@ -73,15 +94,15 @@ impl<B: AsRef<[u8]>> Record<B> {
     }
 }
 
-/// A number that the machine gets at each of its starts. While it stays, no power cut has taken what was written.
-pub(super) fn machine_start() -> [u8; 16] {
+/// The kernel's boot id. If it is unchanged, unsynced writes were not lost.
+fn boot_id() -> [u8; 16] {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
     u128::from_str_radix(&digits, 16).map_or([0; 16], u128::to_be_bytes)
 }
 
 pub(super) fn head(is_synced: bool) -> Vec<u8> {
-    [&MAGIC[..], &[FORMAT, is_synced.into()], &machine_start()].concat()
+    [&MAGIC[..], &[FORMAT, is_synced.into()], &boot_id()].concat()
 }
 
 pub(super) fn path_of(directory: &Path, number: u64) -> PathBuf {
@@ -93,6 +114,32 @@ pub(super) fn path_of(directory: &Path, number: u64) -> PathBuf {
 pub struct Segment {
     pub number: u64,
     pub path: PathBuf,
+    /// Up to here it is known to have had valid records.
+    pub(super) valid_bytes: u64,
+}
+
+/// What the beginning and the length of a segment say.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Header {
+    pub file_bytes: u64,
+    pub is_valid: bool,
+    /// Whether each record was synced before it was acknowledged.
+    pub is_synced: bool,
+    pub is_of_this_boot: bool,
+}
+
+/// How a segment ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    /// After a record.
+    Clean,
+    /// In what a crash has left of unsynced writes.
+    Torn {
+        /// Whether records that were acknowledged may be among them.
+        is_lossy: bool,
+    },
+    /// At a record that was valid once.
+    Damaged,
 }
 
 /// The files of the log in a data directory, oldest first.
@@ -107,7 +154,7 @@ pub fn segments(directory: &Path) -> Result<Vec<Segment>, JournalError> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let number = name.strip_prefix(NAME).and_then(|rest| rest.strip_prefix('.')).and_then(|n| n.parse().ok());
         if let Some(number) = number {
-            found.push(Segment { number, path });
+            found.push(Segment { number, path, valid_bytes: 0 });
         }
     }
     found.sort_by_key(|segment| segment.number);
@@ -120,11 +167,11 @@ pub struct Records {
     input: BufReader<File>,
     /// Where the next record begins.
     at: u64,
-    length: u64,
-    /// Whether nothing is missing that was ever answered: each record was synced, or there was no power cut since.
-    pub is_whole: bool,
-    /// Whether something that was whole once cannot be read. A record that was being written at the end does not count.
-    pub is_damaged: bool,
+    header: Header,
+    valid_bytes: u64,
+    /// Whether the last record that was tried goes beyond the end of the file.
+    is_partial: bool,
+    ending: Option<Ending>,
 }
 
 impl Segment {
@@ -147,69 +194,129 @@ impl Segment {
         synced.map_err(|source| JournalError::Io { path: self.path.clone(), source })
     }
 
+    pub(super) fn header(&self) -> Result<Header, JournalError> {
+        let io = |source| JournalError::Io { path: self.path.clone(), source };
+        let file = File::open(&self.path).map_err(io)?;
+        let file_bytes = file.metadata().map_err(io)?.len();
+        let mut head = [0; HEAD_BYTES as usize];
+        if file_bytes >= HEAD_BYTES {
+            file.read_exact_at(&mut head, 0).map_err(io)?;
+        }
+        let is_valid = &head[..7] == MAGIC;
+        if is_valid && head[7] != FORMAT {
+            return Err(JournalError::Later { path: self.path.clone(), format: head[7].into() });
+        }
+        // A system without a boot id cannot tell a crash from a power cut.
+        let is_of_this_boot = is_valid && head[9..] == boot_id() && head[9..] != [0; 16];
+        Ok(Header { file_bytes, is_valid, is_synced: is_valid && head[8] == 1, is_of_this_boot })
+    }
+
     /// Opens the file for reading.
     ///
     /// # Errors
     /// If it cannot be read, or has another format.
     pub fn records(&self) -> Result<Records, JournalError> {
         let io = |source| JournalError::Io { path: self.path.clone(), source };
-        let file = File::open(&self.path).map_err(io)?;
-        let length = file.metadata().map_err(io)?.len();
-        let mut input = BufReader::with_capacity(1 << 20, file);
-        let mut head = [0; HEAD_BYTES as usize];
-        let is_begun = match input.read_exact(&mut head) {
-            // A file of zeros was being made when the power was cut.
-            Ok(()) => head != [0; HEAD_BYTES as usize],
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => false,
-            Err(error) => return Err(io(error)),
-        };
-        let is_damaged = is_begun && &head[..7] != MAGIC;
-        if is_begun && !is_damaged && head[7] != FORMAT {
-            return Err(JournalError::Later { path: self.path.clone(), format: head[7].into() });
-        }
-        let is_whole = head[8] == 1 || head[9..] == machine_start();
-        let (at, length) = if is_begun && !is_damaged { (HEAD_BYTES, length) } else { (0, 0) };
-        Ok(Records { path: self.path.clone(), input, at, length, is_whole, is_damaged })
+        let header = self.header()?;
+        let mut input = BufReader::with_capacity(1 << 20, File::open(&self.path).map_err(io)?);
+        let at = if header.is_valid { HEAD_BYTES } else { 0 };
+        input.seek_relative(at as i64).map_err(io)?;
+        let (path, valid_bytes) = (self.path.clone(), self.valid_bytes);
+        Ok(Records { path, input, at, header, valid_bytes, is_partial: false, ending: None })
     }
 }
 
+/// The length and the checksum of the rest of a record.
+fn prefix(bytes: &[u8]) -> (u32, u64) {
+    (number(&bytes[..4]) as u32, number(&bytes[4..PREFIX_BYTES]))
+}
+
+fn number(bytes: &[u8]) -> u64 {
+    bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// Decodes what follows the prefix. `None` if it is not valid.
+fn decode(mut rest: Vec<u8>, sum: u64) -> Option<Record<Vec<u8>>> {
+    if SipHasher13::new().hash(&rest) != sum {
+        return None;
+    }
+    let start = if rest.starts_with(&ENVELOPE) { FIXED_BYTES } else { 0 };
+    let fixed = rest.get(start..start + FIXED_BYTES)?;
+    let (kind, partition) = (RecordKind::from_number(fixed[0])?, PartitionId(number(&fixed[1..3]) as u16));
+    let (generation, index) = (number(&fixed[3..7]) as u32, number(&fixed[7..]));
+    Some(Record { kind, partition, generation, index, body: rest.split_off(start + FIXED_BYTES) })
+}
+
 impl Records {
-    /// Where the next record would begin; 0 if the file has none.
+    /// Where the next record would begin; 0 if the file has no valid header.
     pub fn at(&self) -> u64 {
         self.at
     }
 
+    /// How the segment ends, once all records were read.
+    pub fn ending(&self) -> Ending {
+        self.ending.unwrap_or(Ending::Damaged)
+    }
+
     fn read(&mut self) -> io::Result<Option<Record<Vec<u8>>>> {
-        let mut head = [0; 12];
-        if self.length - self.at < (head.len() + FIXED_BYTES) as u64 {
+        let left = self.header.file_bytes - self.at;
+        self.is_partial = left < (PREFIX_BYTES + FIXED_BYTES) as u64;
+        if self.is_partial || !self.header.is_valid {
             return Ok(None);
         }
+        let mut head = [0; PREFIX_BYTES];
         self.input.read_exact(&mut head)?;
-        let (length, sum) = head.split_at(4);
-        let length = u32::from_le_bytes(length.try_into().unwrap_or_default());
-        let sum = u64::from_le_bytes(sum.try_into().unwrap_or_default());
-        let end = self.at + 12 + u64::from(length);
-        // After a power cut the end of a file may be zeros.
-        if end > self.length || length == 0 && sum == 0 {
-            return Ok(None);
-        }
-        self.is_damaged = !(FIXED_BYTES as u32..=RECORD_BYTES_MAX).contains(&length);
-        if self.is_damaged {
+        let (length, sum) = prefix(&head);
+        self.is_partial = PREFIX_BYTES as u64 + u64::from(length) > left;
+        if self.is_partial || length > RECORD_BYTES_MAX {
             return Ok(None);
         }
         let mut rest = vec![0; length as usize];
         self.input.read_exact(&mut rest)?;
-        let Some(kind) = RecordKind::from_number(rest[0]).filter(|_| SipHasher13::new().hash(&rest) == sum) else {
-            self.is_damaged = true;
-            return Ok(None);
-        };
-        self.at = end;
-        let number = |range: std::ops::Range<usize>| {
-            rest[range].iter().rev().fold(0u64, |number, byte| number << 8 | u64::from(*byte))
-        };
-        let (partition, generation, index) = (number(1..3) as u16, number(3..7) as u32, number(7..15));
-        let body = rest.split_off(FIXED_BYTES);
-        Ok(Some(Record { kind, partition: PartitionId(partition), generation, index, body }))
+        Ok(decode(rest, sum).inspect(|_| self.at += PREFIX_BYTES as u64 + u64::from(length)))
+    }
+
+    /// Tells a torn tail from damage. No valid record begins at `at`.
+    fn judge(&self) -> io::Result<Ending> {
+        let Header { file_bytes, is_valid, is_synced, is_of_this_boot } = self.header;
+        if self.at == file_bytes {
+            return Ok(Ending::Clean);
+        }
+        let is_followed = self.is_followed()?;
+        // A file that was truncated is reported by its length, and keeps no node from starting.
+        let was_valid = self.at < self.valid_bytes && (file_bytes >= self.valid_bytes || is_followed);
+        // Only a power cut writes later pages without earlier ones, and the header is synced before any record.
+        if was_valid || is_followed && (is_of_this_boot || !is_valid) {
+            return Ok(Ending::Damaged);
+        }
+        Ok(Ending::Torn { is_lossy: is_followed || is_valid && !is_synced && !self.is_partial })
+    }
+
+    /// Whether a valid record begins anywhere after `at`.
+    fn is_followed(&self) -> io::Result<bool> {
+        const LEAST_BYTES: usize = PREFIX_BYTES + FIXED_BYTES;
+        let (file, end) = (self.input.get_ref(), self.header.file_bytes);
+        for start in (self.at + 1..end).step_by(SEARCH_BYTES) {
+            let mut chunk = vec![0; (end - start).min((SEARCH_BYTES + LEAST_BYTES) as u64) as usize];
+            file.read_exact_at(&mut chunk, start)?;
+            for (at, head) in (start + PREFIX_BYTES as u64..).zip(chunk.windows(LEAST_BYTES)) {
+                let fixed = &head[PREFIX_BYTES..];
+                // Generations stay below 2^24 and indexes below 2^48. That spares almost all checksums.
+                if fixed[6] != 0 || fixed[13..] != [0, 0] || RecordKind::from_number(fixed[0]).is_none() {
+                    continue;
+                }
+                let (length, sum) = prefix(head);
+                // Small integers in a user's value look like a prefix, but are hardly ever a checksum.
+                if sum >> 32 != 0 && length <= RECORD_BYTES_MAX && at + u64::from(length) <= end {
+                    let mut rest = vec![0; length as usize];
+                    file.read_exact_at(&mut rest, at)?;
+                    if decode(rest, sum).is_some() {
+                        return Ok(true);
+                    }
+                }
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -217,20 +324,16 @@ impl Iterator for Records {
     type Item = Result<Record<Vec<u8>>, JournalError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.at >= self.length {
+        if self.ending.is_some() {
             return None;
         }
-        match self.read() {
-            Ok(Some(record)) => Some(Ok(record)),
-            Ok(None) => {
-                self.length = self.at;
-                None
-            }
-            Err(source) => {
-                self.length = self.at;
-                Some(Err(JournalError::Io { path: self.path.clone(), source }))
-            }
-        }
+        let ending = match self.read() {
+            Ok(Some(record)) => return Some(Ok(record)),
+            Ok(None) => self.judge(),
+            Err(error) => Err(error),
+        };
+        self.ending = Some(*ending.as_ref().unwrap_or(&Ending::Damaged));
+        ending.err().map(|source| Err(JournalError::Io { path: self.path.clone(), source }))
     }
 }
 
@@ -246,7 +349,7 @@ mod tests {
     fn write(directory: &Path, records: &[Record<Vec<u8>>]) -> Segment {
         let mut bytes = head(false);
         records.iter().for_each(|record| record.write(&mut bytes));
-        let segment = Segment { number: 3, path: path_of(directory, 3) };
+        let segment = Segment { number: 3, path: path_of(directory, 3), valid_bytes: 0 };
         fs::write(&segment.path, bytes).unwrap();
         segment
     }
@@ -254,7 +357,7 @@ mod tests {
     fn read(segment: &Segment) -> (Vec<Record<Vec<u8>>>, bool) {
         let mut records = segment.records().unwrap();
         let read = records.by_ref().collect::<Result<_, _>>().unwrap();
-        (read, records.is_damaged)
+        (read, records.ending() == Ending::Damaged)
     }
 
     /// Wherever the file ends, the whole records before are read, and nothing is called damaged.
@@ -264,7 +367,6 @@ mod tests {
         let records: Vec<_> = (0..6).map(|index| record(index, index as usize * 7)).collect();
         let segment = write(dir.path(), &records);
         assert_eq!(read(&segment), (records.clone(), false));
-        assert!(segment.records().unwrap().is_whole, "the machine has not started anew");
         let whole = fs::read(&segment.path).unwrap();
         let (mut ends, mut at) = (Vec::new(), HEAD_BYTES as usize);
         for record in &records {
@@ -279,27 +381,40 @@ mod tests {
                 // Zeros that complete a record by chance are its own.
                 let (found, is_damaged) = read(&segment);
                 assert!(found.len() >= count && found[..count] == records[..count], "{length} bytes");
-                assert!(!is_damaged || rest > 0, "{length} bytes");
+                assert!(!is_damaged, "{length} bytes");
             }
         }
     }
 
     #[test]
-    fn a_changed_byte_is_damage_and_ends_the_log() {
+    fn a_changed_byte_is_damage_if_records_follow_or_the_record_was_synced() {
         let dir = tempfile::tempdir().unwrap();
         let records: Vec<_> = (0..4).map(|index| record(index, 20)).collect();
         let segment = write(dir.path(), &records);
         let whole = fs::read(&segment.path).unwrap();
+        let synced = Segment { valid_bytes: whole.len() as u64, ..segment.clone() };
         for at in HEAD_BYTES as usize..whole.len() {
             let mut bytes = whole.clone();
             bytes[at] ^= 0x41;
-            fs::write(&segment.path, bytes).unwrap();
+            fs::write(&segment.path, &bytes).unwrap();
             let place = (at - HEAD_BYTES as usize) / 47;
-            let (found, is_damaged) = read(&segment);
-            assert_eq!(found, records[..place], "byte {at}");
-            // A length that goes beyond the end looks like a record that was being written.
-            assert!(is_damaged || (at - HEAD_BYTES as usize) % 47 < 4, "byte {at}");
+            assert_eq!(read(&segment), (records[..place].to_vec(), place < 3), "byte {at}");
+            // After a reboot, unsynced pages may be missing anywhere.
+            bytes[9] ^= 1;
+            fs::write(&segment.path, &bytes).unwrap();
+            assert_eq!((read(&segment).1, read(&synced).1), (false, true), "byte {at}");
         }
+        fs::write(&segment.path, [&[0; 60], &whole[60..]].concat()).unwrap();
+        assert_eq!(read(&segment), (Vec::new(), true), "without a header");
+    }
+
+    #[test]
+    fn later_kinds_look_like_entries_of_no_partition() {
+        let dir = tempfile::tempdir().unwrap();
+        let records = vec![Record { kind: RecordKind::Vote, ..record(1, 9) }];
+        let segment = write(dir.path(), &records);
+        assert_eq!(read(&segment), (records, false));
+        assert_eq!(fs::read(&segment.path).unwrap()[HEAD_BYTES as usize + PREFIX_BYTES..][..3], [1, 0xff, 0xff]);
     }
 
     #[test]

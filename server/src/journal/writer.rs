@@ -1,8 +1,9 @@
 //! The thread that writes the log, and the queue to it.
 
+use super::bounds::{Bound, BoundsFile};
 use super::reserve::release;
 use super::segment::{Record, head, path_of, segments};
-use super::{JournalError, Segment};
+use super::{JournalError, Segment, Survey};
 use crate::ids::PartitionId;
 use crate::planted::{Bug, planted};
 use parking_lot::{Condvar, Mutex};
@@ -28,6 +29,8 @@ const SIBLINGS_MIN: usize = 8;
 const GATHERING: Duration = Duration::from_micros(20);
 /// Room that is kept for the next records.
 const SPARE_BYTES_MAX: usize = 1 << 20;
+/// After so many unsynced bytes, the lower bound of the segment's length is raised.
+const BOUND_STEP_BYTES: u64 = 32 * 1024;
 
 /// When records are synced to the disk, as `appendfsync` says. In any mode they are with the operating system before they count, so
 /// the end of a process loses nothing.
@@ -57,7 +60,8 @@ type Reach = BTreeMap<PartitionId, (u32, u64)>;
 
 /// The log of this node.
 pub struct Journal {
-    directory: PathBuf,
+    pub(super) directory: PathBuf,
+    bounds: BoundsFile,
     pub(super) queue: Mutex<Queue>,
     arrived: Condvar,
     /// The last number that a file was given. None is given twice: that would empty a file that is in use.
@@ -67,8 +71,10 @@ pub struct Journal {
     /// The first file of this start.
     first: u64,
     pub(super) tail: Mutex<Tail>,
-    /// The file that is written to.
-    current: Mutex<Arc<File>>,
+    /// How much of the reserved room is left.
+    pub(super) headroom_bytes: AtomicU64,
+    /// See [`Journal::note_refusal`].
+    pub(super) refused_bytes: AtomicU64,
     /// Whether threads of the log write and sync it.
     pub(super) is_attended: bool,
     bytes: AtomicU64,
@@ -100,8 +106,8 @@ pub(super) struct Queue {
 pub(super) struct Turn {
     /// The file, if it is there already, and how its records are to be synced.
     next: Option<(SyncMode, Tail)>,
-    /// Gets the number of the file, and the one before it, which may have to be synced.
-    begun: mpsc::Sender<(u64, Arc<File>)>,
+    /// Gets the number of the file, and the one before it, which has to be closed.
+    begun: mpsc::Sender<(u64, Tail)>,
 }
 
 impl Queue {
@@ -123,6 +129,10 @@ pub(super) struct Tail {
     number: u64,
     pub(super) file: Arc<File>,
     pub(super) length: u64,
+    /// The length as last noted in the bounds.
+    bound: u64,
+    /// Whether its header promises that each record is synced.
+    pub(super) is_synced: bool,
     /// Up to where the file has room on the disk.
     pub(super) reserved_up_to: u64,
     /// For the next records.
@@ -136,37 +146,44 @@ impl Journal {
     ///
     /// # Errors
     /// If the file cannot be made.
+    #[cfg(test)]
     pub fn open(directory: &Path, mode: SyncMode) -> Result<Arc<Self>, JournalError> {
-        let io = |source| JournalError::Io { path: directory.to_owned(), source };
-        let journal = Arc::new(Self::begin(directory, mode, true)?);
-        let writer = Arc::clone(&journal);
-        thread::Builder::new().name("changes".into()).spawn(move || writer.run()).map_err(io)?;
-        let syncer = Arc::clone(&journal);
-        thread::Builder::new().name("changes-sync".into()).spawn(move || syncer.sync_each_second()).map_err(io)?;
-        Ok(journal)
+        Self::open_after(&Survey::take(directory, Some(0), None)?, mode, true)
     }
 
-    /// The same without threads: whoever has it calls [`Journal::write`].
+    /// Begins a new file behind those of the survey. Unless `is_attended`, no threads are started, and the caller has to call
+    /// [`Journal::write`].
     ///
     /// # Errors
     /// If the file cannot be made.
-    pub fn open_unattended(directory: &Path, mode: SyncMode) -> Result<Arc<Self>, JournalError> {
-        Self::begin(directory, mode, false).map(Arc::new)
+    pub fn open_after(survey: &Survey, mode: SyncMode, is_attended: bool) -> Result<Arc<Self>, JournalError> {
+        let io = |source| JournalError::Io { path: survey.directory.clone(), source };
+        let journal = Arc::new(Self::begin(survey, mode, is_attended)?);
+        if is_attended {
+            let writer = Arc::clone(&journal);
+            thread::Builder::new().name("changes".into()).spawn(move || writer.run()).map_err(io)?;
+            let syncer = Arc::clone(&journal);
+            thread::Builder::new().name("changes-sync".into()).spawn(move || syncer.sync_each_second()).map_err(io)?;
+        }
+        Ok(journal)
     }
 
-    fn begin(directory: &Path, mode: SyncMode, is_attended: bool) -> Result<Self, JournalError> {
-        let first = segments(directory)?.last().map_or(1, |last| last.number + 1);
-        let tail = create(directory, first, mode)
-            .map_err(|source| JournalError::Io { path: path_of(directory, first), source })?;
+    fn begin(survey: &Survey, mode: SyncMode, is_attended: bool) -> Result<Self, JournalError> {
+        let (directory, first) = (&survey.directory, survey.next);
+        let io = |source| JournalError::Io { path: path_of(directory, first), source };
+        let bounds = BoundsFile::open(directory, survey.close()?).map_err(io)?;
+        let tail = create(directory, &bounds, first, mode).map_err(io)?;
         let (bytes, reach, done, turns) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let journal = Self {
             directory: directory.to_owned(),
+            bounds,
             queue: Mutex::new(Queue { mode, bytes, reach, done, turns, noted: 0, is_for_thread: false }),
             arrived: Condvar::new(),
             last: AtomicU64::new(first),
             files: Mutex::new(BTreeMap::from([(first, Reach::new())])),
             first,
-            current: Mutex::new(Arc::clone(&tail.file)),
+            headroom_bytes: AtomicU64::new(0),
+            refused_bytes: AtomicU64::new(0),
             tail: Mutex::new(tail),
             is_attended,
             bytes: AtomicU64::new(0),
@@ -204,6 +221,11 @@ impl Journal {
         self.arrived.notify_one();
     }
 
+    /// Appends a record that may be lost. It is written with the next one that may not.
+    pub fn hint<B: AsRef<[u8]>>(&self, record: &Record<B>) {
+        record.write(&mut self.queue.lock().bytes);
+    }
+
     /// Begins a new file and returns its number. Whatever was appended before is in earlier ones. Blocks; `None` if the disk is full.
     pub fn begin_file(&self) -> Option<u64> {
         // The file is made on this thread, since others write to the present one meanwhile.
@@ -224,7 +246,8 @@ impl Journal {
             match begun.recv_timeout(FULL_PAUSE) {
                 Ok((number, before)) => {
                     // Not by the thread of the log: those who write to the new file would have to wait.
-                    return self.sync(&before).map(|()| number).inspect_err(bear).ok();
+                    self.close(&before);
+                    return Some(number);
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) if !self.is_full() => {}
                 Err(_) => return None,
@@ -232,16 +255,24 @@ impl Journal {
         }
     }
 
-    /// Removes files before `number` whose changes are all `saved`. Those of earlier starts must be saved as well.
+    /// Notes that a checkpoint was begun with the segment `number`. Removes the segments of earlier starts, and then those before
+    /// `number` up to the first one with changes that are not `saved`.
     pub fn forget(&self, number: u64, saved: impl Fn(PartitionId, u32, u64) -> bool) {
-        let mut files = self.files.lock();
         let is_saved = |reach: &Reach| reach.iter().all(|(id, (generation, index))| saved(*id, *generation, *index));
-        let gone: Vec<u64> =
-            files.iter().filter(|(file, reach)| **file < number && is_saved(reach)).map(|(file, _)| *file).collect();
-        gone.iter().for_each(|file| drop(files.remove(file)));
-        let old = segments(&self.directory).unwrap_or_default().into_iter();
-        let old = old.filter(|segment| segment.number < self.first || gone.contains(&segment.number));
-        remove(old);
+        let kept = {
+            let mut files = self.files.lock();
+            let kept = files.range(..number).find(|(_, reach)| !is_saved(reach)).map_or(number, |(file, _)| *file);
+            files.retain(|file, _| *file >= kept);
+            kept
+        };
+        let unlisted = self.bounds.change(|bounds| {
+            bounds.checkpoint = bounds.checkpoint.max(number);
+            bounds.segments.retain(|file, _| *file >= kept);
+        });
+        match unlisted {
+            Ok(()) => remove(segments(&self.directory).unwrap_or_default().into_iter().filter(|it| it.number < kept)),
+            Err(error) => tracing::warn!(%error, "segments of the write-ahead log that are no longer needed stay"),
+        }
         self.bytes.store(self.length_of_files(), Ordering::Relaxed);
     }
 
@@ -325,8 +356,13 @@ impl Journal {
             // At its place, so that a part of an earlier attempt does no harm.
             self.attempt(|| tail.file.write_all_at(&batch.bytes, tail.length));
             // If the mode has changed, this is still a file of the mode before.
-            if batch.mode == SyncMode::Always {
-                self.attempt(|| tail.file.sync_data());
+            if batch.mode == SyncMode::Always || tail.is_synced {
+                if let Err(error) = tail.file.sync_data() {
+                    // The page cache would show the next start records that the disk lacks. None of them was acknowledged.
+                    self.end_after_failed_sync(&error, tail.is_synced && tail.file.set_len(tail.length).is_ok());
+                }
+                tail.bound = tail.length + batch.bytes.len() as u64;
+                self.bounds.raise(tail.number, Bound { synced_bytes: tail.bound, ..Bound::default() });
             }
         }
         self.wrote(tail, batch);
@@ -337,36 +373,50 @@ impl Journal {
     fn begin_next(&self, tail: &mut Tail, mode: SyncMode, turn: Turn) {
         if mode == SyncMode::Always {
             // What counts must not stand behind something that is missing.
-            self.attempt(|| tail.file.sync_data());
+            self.close(tail);
         }
-        let before = Arc::clone(&tail.file);
-        match turn.next.filter(|(its, next)| *its == mode && next.number > tail.number) {
-            Some((_, next)) => *tail = next,
-            None => self.attempt(|| {
-                *tail = self.create_next(mode)?;
-                Ok(())
-            }),
+        let mut next = turn.next.filter(|(its, next)| *its == mode && next.number > tail.number).map(|(_, next)| next);
+        if next.is_none() {
+            self.attempt(|| self.create_next(mode).map(|created| next = Some(created)));
         }
-        release(&before);
-        let number = tail.number;
-        *self.current.lock() = Arc::clone(&tail.file);
-        self.files.lock().entry(number).or_default();
-        if turn.begun.send((number, Arc::clone(&before))).is_err() {
-            // Nobody waits any more.
-            self.attempt(|| before.sync_data());
+        let Some(next) = next else { return };
+        let before = std::mem::replace(tail, next);
+        release(&before.file);
+        self.files.lock().entry(tail.number).or_default();
+        if let Err(mpsc::SendError((_, before))) = turn.begun.send((tail.number, before)) {
+            // The thread that asked for the file does not wait for it.
+            self.close(&before);
         }
     }
 
     fn create_next(&self, mode: SyncMode) -> io::Result<Tail> {
-        create(&self.directory, self.last.fetch_add(1, Ordering::Relaxed) + 1, mode)
+        create(&self.directory, &self.bounds, self.last.fetch_add(1, Ordering::Relaxed) + 1, mode)
     }
 
-    /// Syncs a file. Meanwhile, no thread that serves clients writes to one.
-    fn sync(&self, file: &File) -> io::Result<()> {
+    /// Syncs a segment that gets no more records.
+    fn close(&self, tail: &Tail) {
+        self.sync(&tail.file, tail.number, Bound { synced_bytes: tail.length, written_bytes: 0, is_closed: true });
+    }
+
+    /// Syncs a segment, and then its new bound. Meanwhile, no thread that serves clients writes to one.
+    fn sync(&self, file: &File, number: u64, bound: Bound) {
         self.syncing.fetch_add(1, Ordering::Relaxed);
-        let synced = file.sync_data();
+        if let Err(error) = file.sync_data() {
+            self.end_after_failed_sync(&error, false);
+        }
+        self.bounds.raise(number, bound);
+        // If this fails, the earlier bound holds.
+        let _ = self.bounds.sync();
         self.syncing.fetch_sub(1, Ordering::Relaxed);
-        synced
+    }
+
+    /// Ends the process. After a failed sync the kernel has marked the pages clean, so the next one would succeed without writing
+    /// them. Unless the log `is_complete` all the same, the next start learns that it is not.
+    fn end_after_failed_sync(&self, error: &io::Error, is_complete: bool) -> ! {
+        if !is_complete {
+            let _ = self.bounds.change(|bounds| bounds.incomplete_below = u64::MAX);
+        }
+        end_process(error)
     }
 
     /// Takes note of what is in the file now.
@@ -374,6 +424,10 @@ impl Journal {
         if !batch.bytes.is_empty() {
             tail.length += batch.bytes.len() as u64;
             self.bytes.fetch_add(batch.bytes.len() as u64, Ordering::Relaxed);
+            if tail.length - tail.bound >= if self.is_attended { BOUND_STEP_BYTES } else { 1 } {
+                tail.bound = tail.length;
+                self.bounds.raise(tail.number, Bound { written_bytes: tail.length, ..Bound::default() });
+            }
             let mut files = self.files.lock();
             let reach = files.entry(tail.number).or_default();
             for (partition, generation, index) in batch.reach.drain(..) {
@@ -411,34 +465,44 @@ impl Journal {
     }
 
     fn sync_each_second(&self) {
-        let mut synced = 0;
+        let mut noted = (0, 0);
         loop {
             thread::sleep(SYNC_PERIOD);
             // What was noted without anybody who waits for it. On a full disk, this looks for room.
             if self.is_full() || self.written.load(Ordering::Acquire) < self.noted.load(Ordering::Acquire) {
                 self.append([] as [Record<&[u8]>; 0], None);
             }
-            let (written, file) = (self.bytes(), Arc::clone(&self.current.lock()));
-            if written != synced && self.mode() == SyncMode::EverySecond {
-                match self.sync(&file) {
-                    Ok(()) => synced = written,
-                    Err(error) => bear(&error),
+            // The thread of the log holds the lock while it waits for room.
+            let Some(tail) = self.tail.try_lock_for(SYNC_PERIOD) else { continue };
+            let (number, length, file) = (tail.number, tail.length, Arc::clone(&tail.file));
+            drop(tail);
+            if std::mem::replace(&mut noted, (number, length)) != (number, length) {
+                match self.mode() {
+                    SyncMode::Always => drop(self.bounds.sync()),
+                    SyncMode::EverySecond => {
+                        self.sync(&file, number, Bound { synced_bytes: length, ..Bound::default() })
+                    }
+                    SyncMode::Never => self.bounds.raise(number, Bound { written_bytes: length, ..Bound::default() }),
                 }
             }
         }
     }
 }
 
-/// Returns if there is no room. Any other failure ends the process, since nobody can say any more what is on the disk.
+/// Returns if a write has failed for lack of room. Any other failure ends the process: what is on the disk is unknown.
 pub(super) fn bear(error: &io::Error) {
     if !is_full(error) {
-        tracing::error!(%error, "the log of changes cannot be written: stopping");
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "an orderly stop would save and hand over as if nothing had happened"
-        )]
-        std::process::exit(1);
+        end_process(error);
     }
+}
+
+fn end_process(error: &io::Error) -> ! {
+    tracing::error!(%error, "the write-ahead log cannot be written: stopping");
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a clean shutdown would save and hand over as if nothing had happened"
+    )]
+    std::process::exit(1);
 }
 
 pub(super) fn is_full(error: &io::Error) -> bool {
@@ -454,17 +518,21 @@ pub fn remove(files: impl Iterator<Item = Segment>) {
     }
 }
 
-fn create(directory: &Path, number: u64, mode: SyncMode) -> io::Result<Tail> {
+fn create(directory: &Path, bounds: &BoundsFile, number: u64, mode: SyncMode) -> io::Result<Tail> {
     let path = path_of(directory, number);
     let (file, head) = (File::create(&path)?, head(mode == SyncMode::Always));
     let begun =
         file.write_all_at(&head, 0).and_then(|()| file.sync_all()).and_then(|()| File::open(directory)?.sync_all());
     // A file without a beginning would be damage.
     begun.inspect_err(|_| drop(fs::remove_file(&path)))?;
+    let length = head.len() as u64;
+    bounds.change(|bounds| _ = bounds.segments.insert(number, Bound { synced_bytes: length, ..Bound::default() }))?;
     Ok(Tail {
         number,
         file: Arc::new(file),
-        length: head.len() as u64,
+        length,
+        bound: length,
+        is_synced: mode == SyncMode::Always,
         reserved_up_to: 0,
         spare: Vec::new(),
         left: None,

@@ -5,7 +5,7 @@
 
 use super::applying::Applying;
 use super::arrange;
-use super::entry::{Applied, Entry, LogId, Payload, SnapshotMeta};
+use super::entry::{Applied, Entry, Payload, SnapshotMeta};
 use super::guarded::{Partition, PartitionGuard};
 use super::scripted::{EarlyEntry, Settled};
 use super::state::PartitionState;
@@ -84,8 +84,11 @@ impl Partition {
     /// Applies one entry, without handing it to another thread, to a copy that nobody else uses.
     fn apply_at_once(&self, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
         let mut state = self.lock();
-        if let Settled::Done(applied) = state.settle(entry) {
-            return Ok(applied);
+        match state.settle(entry) {
+            Settled::Done(applied) => return Ok(applied),
+            Settled::Diverged if !planted(Bug::DivergedSurvivorGoesOn) => return Err(BlockError::OtherItems),
+            Settled::Diverged => state.uncommitted = None,
+            Settled::Other => {}
         }
         match Applying::begin(&mut state, entry, reply) {
             Ok(mut applying) => {
@@ -103,19 +106,15 @@ impl Partition {
             if entry.log_id.index != next {
                 return Ok(false);
             }
-            if arrange::due(entry).is_some_and(|layout| !self.arrange_now(Some(entry), layout)) {
-                return Ok(false);
+            if let Some(layout) = arrange::due(entry) {
+                // Such an entry is never that of a script.
+                if self.lock().has_uncommitted() || !self.arrange_now(Some(entry), layout) {
+                    return Ok(false);
+                }
             }
             self.apply_at_once(entry, false)?;
         }
         Ok(true)
-    }
-
-    /// Begins a copy that has nothing yet with saved items, as they were after the entry `last`. Who the members are, it hears with
-    /// the entry that makes it one of them.
-    pub(crate) async fn install_saved(&self, last: LogId, keyspace: Keyspace, clock: UnixMs) {
-        let meta = SnapshotMeta { last_log_id: Some(last), last_membership: Default::default() };
-        self.install(&meta, keyspace, clock, None).await;
     }
 
     /// Takes over a received snapshot and returns the keyspace that it replaces.
@@ -153,7 +152,7 @@ mod tests {
     use crate::keyspace::ValueRef;
     use crate::level::Level;
     use crate::partition::Role;
-    use crate::partition::entry::{LeaderId, Mutations, Payload};
+    use crate::partition::entry::{LeaderId, LogId, Mutations, Payload};
     use crate::partition::testing::{encode, partition};
     use crate::telemetry::Stats;
     use std::sync::atomic::Ordering;

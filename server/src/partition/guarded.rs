@@ -98,6 +98,8 @@ pub struct Partition {
     grouped: AtomicBool,
     /// Whether this node is loading what it had saved of it.
     loading: AtomicBool,
+    /// See [`Partition::is_rebuilding`].
+    rebuilding: AtomicBool,
     /// Whether somebody who saves waits for the end of another view.
     pub(super) view_wanted: [AtomicBool; 2],
     /// All partitions of this node, in order.
@@ -200,6 +202,7 @@ impl Partition {
             copies: RwLock::new(None),
             grouped: AtomicBool::new(false),
             loading: AtomicBool::new(false),
+            rebuilding: AtomicBool::new(false),
             view_wanted: Default::default(),
             siblings: OnceLock::new(),
             lock_use: LockUse::default(),
@@ -369,6 +372,15 @@ impl Partition {
 
     pub fn set_loading(&self, loading: bool) {
         self.loading.store(loading, Ordering::Relaxed);
+    }
+
+    /// Whether its generation has too few voters yet to acknowledge a write.
+    pub fn is_rebuilding(&self) -> bool {
+        self.rebuilding.load(Ordering::Acquire)
+    }
+
+    pub fn set_rebuilding(&self, rebuilding: bool) {
+        self.rebuilding.store(rebuilding, Ordering::Release);
     }
 
     /// Notes what another copy's node reported about its memory.

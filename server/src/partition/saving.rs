@@ -35,7 +35,7 @@ impl Partition {
         if !is_here {
             return Err(Unsaved::NotHere);
         }
-        if state.keyspace.extent().is_between() || state.view_index.is_some() {
+        if state.keyspace.extent().is_between() && !is_last || state.view_index.is_some() {
             return Err(Unsaved::Busy);
         }
         match state.early_entry() {

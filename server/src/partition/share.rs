@@ -54,6 +54,8 @@ pub enum Refusal {
     NotLeader(Option<NodeNo>),
     /// Memory is over the limit and nothing can be evicted.
     OutOfMemory,
+    /// Too many of the replicas' disks have no room for the write-ahead log.
+    DiskFull,
     /// The node holds no copy of the partition.
     NoCopy,
     /// The peer could not be reached; nothing was sent.

@@ -1,5 +1,6 @@
 //! Views: the items of a copy as they were at one moment, to be sent or saved while commands go on.
 
+use super::entry::StoredMembership;
 use super::guarded::Partition;
 use super::scripted::EarlyEntry;
 use super::state::PartitionState;
@@ -17,6 +18,7 @@ pub struct View {
     clock: UnixMs,
     shape: Shape,
     early: Option<EarlyEntry>,
+    membership: StoredMembership,
     /// See [`View::backlog_bytes`].
     backlog_bytes: usize,
     /// For [`Bug::SnapshotOfAnotherInstant`].
@@ -32,7 +34,8 @@ impl View {
         partition.view_wanted.iter().for_each(|wanted| wanted.store(false, Ordering::Relaxed));
         state.view_index = Some(state.applied.map_or(0, |id| id.index));
         let (clock, shape, early) = (state.clock, state.keyspace.shape(), state.early_entry());
-        Self { partition: Arc::clone(partition), clock, shape, early, backlog_bytes: 0, opened: false }
+        let membership = state.membership.clone();
+        Self { partition: Arc::clone(partition), clock, shape, early, membership, backlog_bytes: 0, opened: false }
     }
 
     /// The partition's clock when the view was opened.
@@ -43,6 +46,11 @@ impl View {
     /// What the receiver's empty keyspace has to be like.
     pub fn shape(&self) -> Shape {
         self.shape
+    }
+
+    /// The membership as of the last entry in the view.
+    pub fn membership(&self) -> &StoredMembership {
+        &self.membership
     }
 
     /// An entry that the snapshot does not count as applied, although its changes are there.

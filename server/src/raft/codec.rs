@@ -77,6 +77,10 @@ impl Reader {
         Ok(Vote { leader_id, committed: self.u8()? != 0 })
     }
 
+    pub(super) fn optional_vote(&mut self) -> Decoded<Option<Vote>> {
+        (self.u8()? != 0).then(|| self.vote()).transpose()
+    }
+
     pub fn log_id(&mut self) -> Decoded<LogId> {
         Ok(LogId { leader_id: self.leader_id()?, index: self.u64()? })
     }
@@ -205,6 +209,11 @@ pub trait WriteMessage: BufMut {
         self.put_u64_le(vote.leader_id.term);
         self.put_u64_le(vote.leader_id.node_id);
         self.put_u8(u8::from(vote.committed));
+    }
+
+    fn put_optional_vote(&mut self, vote: Option<&Vote>) {
+        self.put_u8(u8::from(vote.is_some()));
+        vote.into_iter().for_each(|vote| self.put_vote(vote));
     }
 
     fn put_log_id(&mut self, id: &LogId) {

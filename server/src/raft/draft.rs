@@ -186,8 +186,11 @@ impl Draft {
 
     /// Refuses the shares that may not be appended in `term` any more, or whose node has given them up.
     pub(super) fn refuse_outdated(&mut self, term: u64, fences: &Fences) {
-        let may_enter = |share: &Share| share.term_max >= term && !fences.shut_out_any_of(share);
-        if self.shares.iter().all(may_enter) {
+        self.refuse_unless(|share| share.term_max >= term && !fences.shut_out_any_of(share), Refusal::NotLeader(None));
+    }
+
+    pub(super) fn refuse_unless(&mut self, may_enter: impl Fn(&Share) -> bool, refusal: Refusal) {
+        if self.shares.iter().all(&may_enter) {
             return;
         }
         for share in std::mem::take(&mut self.shares) {
@@ -196,7 +199,7 @@ impl Draft {
             } else {
                 self.commands -= share.count;
                 self.bytes -= share.block.len();
-                let _ = share.done.send(ShareOutcome::Refused(Refusal::NotLeader(None)));
+                let _ = share.done.send(ShareOutcome::Refused(refusal));
             }
         }
     }

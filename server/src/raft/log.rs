@@ -1,15 +1,17 @@
 //! A group's log, which is kept in memory.
 //!
-//! A copy that restarts gets a new Raft id (see [`CopyId`](crate::ids::CopyId)), so losing log and vote with the process is as if
-//! the copy had been removed. The log's bytes count against the node's memory limit.
-//!
-//! With `appendonly`, a [`Recorder`] writes each entry to disk as well before it counts, for the case that all copies are lost.
+//! Its bytes count against the node's memory limit. A checkpoint stores it with the vote ([`RaftState`]), and with `appendonly` a
+//! [`Recorder`] writes each entry and vote to the write-ahead log before it counts. A replica that has lost either comes back under a
+//! new Raft id (see [`CopyId`]).
 
 use super::recorder::Recorder;
 use super::ring::Ring;
+use super::stored::RaftState;
 use super::types::{GroupTypes, Vote};
-use crate::partition::entry::{Entry, LogId, Payload};
+use crate::ids::CopyId;
+use crate::partition::entry::{Entry, LogId, Payload, StoredMembership};
 use openraft::entry::RaftEntry;
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{AsyncRuntime, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
@@ -18,14 +20,14 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Bytes of entries that go to a follower in one message, unless one entry is longer.
 const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// How long a vote waits for entries that are being written.
-const VOTE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How often a wait for the disk looks whether the replica is being stopped.
+const CLOSE_LOOK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The log of one copy. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -39,6 +41,7 @@ struct Inner {
     /// Bytes of the entries. The partition shares this counter.
     bytes: Arc<AtomicUsize>,
     recorder: Option<Recorder>,
+    is_closed: AtomicBool,
 }
 
 impl Drop for Inner {
@@ -55,11 +58,20 @@ struct State {
     /// Entries without a gap; the first has index `purged + 1`.
     entries: VecDeque<Entry>,
     committed: Option<LogId>,
+    /// What the write-ahead log was last told of `committed`.
+    hinted: Option<LogId>,
     /// Memory of the entries' short blocks.
     ring: Ring,
 }
 
 impl State {
+    fn id_at(&self, index: u64) -> Option<LogId> {
+        match index.checked_sub(self.first()) {
+            Some(at) => self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.log_id),
+            None => self.purged.filter(|purged| purged.index == index),
+        }
+    }
+
     /// Index of the first entry that is or would be held.
     fn first(&self) -> u64 {
         self.purged.map_or(0, |id| id.index + 1)
@@ -75,7 +87,7 @@ pub(super) fn entry_bytes(entry: &Entry) -> usize {
 impl MemoryLog {
     /// An empty log that counts its bytes in `account`.
     pub fn new(account: Arc<AtomicUsize>, recorder: Option<Recorder>) -> Self {
-        Self { inner: Arc::new(Inner { state: Mutex::default(), bytes: account, recorder }) }
+        Self { inner: Arc::new(Inner { state: Mutex::default(), bytes: account, recorder, is_closed: false.into() }) }
     }
 
     /// A log that begins after `purged`, as if everything up to there had been applied and cut.
@@ -83,6 +95,79 @@ impl MemoryLog {
         let log = Self::new(account, recorder);
         log.inner.state.lock().purged = Some(purged);
         log
+    }
+
+    /// The log that a replica had before a restart.
+    pub fn restored(stored: RaftState, account: Arc<AtomicUsize>, recorder: Option<Recorder>) -> Self {
+        let log = Self::starting_after(stored.purged, account, recorder);
+        log.inner.bytes.fetch_add(stored.entries.iter().map(entry_bytes).sum(), Ordering::Relaxed);
+        let mut state = log.inner.state.lock();
+        (state.vote, state.committed, state.entries) = (stored.vote, Some(stored.applied), stored.entries.into());
+        drop(state);
+        log
+    }
+
+    /// The state to store with items that end with the entry `applied`; with `has_applied`, also the entries up to that one. `None`
+    /// if entries after it were cut: a snapshot is about to replace the items.
+    pub(super) fn capture(
+        &self,
+        copy: CopyId,
+        (applied, membership): (LogId, StoredMembership),
+        has_applied: bool,
+    ) -> Option<RaftState> {
+        let state = self.inner.state.lock();
+        let applied_count = usize::try_from((applied.index + 1).checked_sub(state.first())?).ok()?;
+        let (purged, from) = match state.purged {
+            // The items came from another replica, and are ahead of this log.
+            _ if state.id_at(applied.index) != Some(applied) => (applied, state.entries.len()),
+            Some(purged) if has_applied => (purged, 0),
+            _ => (applied, applied_count),
+        };
+        let entries = state.entries.range(from..).cloned().collect();
+        Some(RaftState { copy, vote: state.vote, applied, membership, purged, entries })
+    }
+
+    /// Whether a leader that this replica would follow has replaced an entry that is committed here.
+    pub(super) fn is_contradicted_by<RT: AsyncRuntime>(&self, request: &AppendEntriesRequest<GroupTypes<RT>>) -> bool {
+        let state = self.inner.state.lock();
+        let Some(committed) = state.committed else { return false };
+        let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        ids.take_while(|id| id.index <= committed.index).any(|id| id > committed)
+            && state.vote.is_none_or(|vote| vote.leader_id <= request.vote.leader_id)
+    }
+
+    /// Writes the vote and the membership with which the replica begins. Unless it `continues` what is on the disk, it begins empty.
+    pub(super) fn record_start(&self, membership: &StoredMembership, continues: bool) {
+        if let Some(recorder) = &self.inner.recorder {
+            recorder.start(self.inner.state.lock().vote, membership, continues);
+        }
+    }
+
+    /// Tells the write-ahead log what is committed, so that a replay holds few entries back.
+    pub(super) fn record_commit(&self) {
+        let Some(recorder) = &self.inner.recorder else { return };
+        let mut state = self.inner.state.lock();
+        if let Some(committed) = state.committed.filter(|id| state.hinted != Some(*id)) {
+            state.hinted = Some(committed);
+            recorder.commit(committed);
+        }
+    }
+
+    /// Ends any wait for the disk: the replica stops.
+    pub(super) fn close(&self) {
+        self.inner.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Resolves when the write-ahead log has all records so far.
+    pub(super) async fn until_written<RT: AsyncRuntime>(&self) -> io::Result<()> {
+        let Some(recorder) = &self.inner.recorder else { return Ok(()) };
+        let mut written = std::pin::pin!(recorder.until_written());
+        while RT::timeout(CLOSE_LOOK_PERIOD, &mut written).await.is_err() {
+            if self.inner.is_closed.load(Ordering::Relaxed) {
+                return Err(io::Error::other("the replica has stopped while it waited for the disk"));
+            }
+        }
+        Ok(())
     }
 
     pub fn bytes(&self) -> usize {
@@ -99,12 +184,8 @@ impl MemoryLog {
     /// The id of the entry with this index, and whether `is_sought` holds for any later one. `None` unless all later ones are here.
     pub(super) fn look_from(&self, index: u64, is_sought: impl Fn(&Entry) -> bool) -> Option<(LogId, bool)> {
         let state = self.inner.state.lock();
-        let later = usize::try_from(index.checked_add(1)?.checked_sub(state.first())?).ok()?;
-        let id = match later.checked_sub(1) {
-            Some(at) => state.entries.get(at)?.log_id,
-            None => state.purged?,
-        };
-        Some((id, state.entries.range(later..).any(is_sought)))
+        let id = state.id_at(index)?;
+        Some((id, state.entries.range((index + 1 - state.first()) as usize..).any(is_sought)))
     }
 
     /// Index of the last entry to cut so that at most `bytes` of the log stay.
@@ -194,11 +275,10 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.inner.state.lock().vote = Some(*vote);
         if let Some(recorder) = &self.inner.recorder {
-            // openraft takes what it wrote earlier for written, too, once this returns. A full disk must not keep the copy from
-            // stopping.
-            let _ = RT::timeout(VOTE_WAIT_MAX, recorder.until_written()).await;
+            recorder.vote(vote);
         }
-        Ok(())
+        // openraft takes what it wrote earlier for written, too, once this returns.
+        self.until_written::<RT>().await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

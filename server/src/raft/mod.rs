@@ -21,17 +21,21 @@ mod refill;
 mod replay;
 mod ring;
 mod runtime;
+mod stored;
 pub mod types;
 mod watch;
+mod write_gate;
 
 pub use group::{
     CopyProgress, Group, GroupHost, MembershipError, Return, Standing, Start, Timing, read_address, refusal,
 };
 pub use network::{GroupRpc, Lane, PeerUnreachable};
 pub use pace::{MISSING_SHARE, Pace};
-pub use recorder::{Origin, Progress, Recorder};
-pub use replay::Replay;
+pub use recorder::{Origin, Progress, Recorder, progress};
+pub use replay::{Replay, Replayed, early_entry, log_id};
 pub use runtime::BeatRuntime;
+pub use stored::RaftState;
+pub use write_gate::FullDisks;
 
 #[cfg(test)]
 mod alike_tests;

@@ -106,6 +106,8 @@ pub(super) enum Kind {
     Unsaved = 11,
     /// Asks a leader whether its log goes on from what a node has saved.
     Return = 12,
+    /// Asks what the receiver knows of the sender's votes and acknowledgements.
+    Witness = 13,
 }
 
 impl Kind {
@@ -123,6 +125,7 @@ impl Kind {
             Self::ItemsEnd,
             Self::Unsaved,
             Self::Return,
+            Self::Witness,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -417,6 +420,8 @@ impl<RT: AsyncRuntime> Way<RT> for CopyClient<RT> {
                 ReportedMemory { free, demand },
                 (self.host.world.boot_ns)(),
             );
+            // Version 0.2 does not say.
+            self.host.full_disks.note(self.address.to.node, answer.u8().is_ok_and(|is_full| is_full != 0));
             if demand > 0 {
                 self.host.room.press();
             }

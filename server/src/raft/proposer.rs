@@ -14,6 +14,7 @@ use super::group::GroupHost;
 use super::handover::Handover;
 use super::machine::Machine;
 use super::types::{GroupTypes, ShareResponder};
+use super::write_gate;
 use crate::clock::{Tick, UnixMs, tick_of, ticks_in};
 use crate::keyspace::collections::limits::Limits;
 use crate::partition::entry::{LeaderId, Mutations};
@@ -161,6 +162,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
     let Proposer { raft, partition, inbox, host, seed } = proposer;
     let (room, tick, boot_ns) = (Arc::clone(&host.room), host.world.tick, host.world.boot_ns);
     partition.settle_proposer();
+    let me = *raft.node_id();
     let mut clock = EntryClock { last: 0, at: RT::Instant::now() };
     let mut number = 0u64;
     let mut queue = Queue::default();
@@ -221,6 +223,11 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
             }
             let Some(mut draft) = queue.next(&inbox) else { break };
             draft.refuse_outdated(leader.term, &partition.fences);
+            if leader.node_id == me
+                && let Some(refusal) = write_gate::refusal::<RT>(&host, &raft, &partition, draft.bytes).await
+            {
+                draft.refuse_unless(|share| !write_gate::writes(&share.block), refusal);
+            }
             if draft.shares.is_empty() {
                 continue;
             }

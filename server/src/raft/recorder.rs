@@ -1,12 +1,13 @@
 //! What copies write to the log on the node's disk (`journal`), and how it is read.
 
 use super::codec::{Decoded, Malformed, Reader, WriteMessage};
+use super::types::Vote;
 use crate::ids::{CopyId, PartitionId};
 use crate::journal::{Done, Journal, Record, RecordKind};
 use crate::keyspace::collections::limits::Limits;
 use crate::keyspace::{Extent, Shape};
 use crate::layout::Layout;
-use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload};
+use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload, SnapshotMeta, StoredMembership};
 use crate::partition::solo_log::{EntryWriter, SoloEntry, SoloLog, seed_of_entry};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::fmt;
@@ -35,6 +36,15 @@ pub(super) enum Change {
     Begin(LogId, Origin),
     /// With the leader of the last entry among the items that have come.
     Gap(Option<LeaderId>),
+    Start {
+        copy: CopyId,
+        vote: Option<Vote>,
+        membership: StoredMembership,
+        /// Whether the replica begins with the items and entries that the disk has at this point.
+        continues: bool,
+    },
+    Vote(CopyId, Vote),
+    Commit(LogId),
 }
 
 /// Writes what happens to the log of one copy.
@@ -43,6 +53,7 @@ pub struct Recorder {
     journal: Arc<Journal>,
     partition: PartitionId,
     generation: u32,
+    copy: CopyId,
 }
 
 impl fmt::Debug for Recorder {
@@ -56,7 +67,7 @@ pub(super) fn first_log_id(me: CopyId) -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: me.pack() }, index: 1 }
 }
 
-pub(super) fn progress(generation: u32, applied: Option<LogId>) -> Progress {
+pub fn progress(generation: u32, applied: Option<LogId>) -> Progress {
     (generation, applied.map_or((0, 0, 0), |id| (id.leader_id.term, id.leader_id.node_id, id.index)))
 }
 
@@ -68,8 +79,8 @@ impl Origin {
 }
 
 impl Recorder {
-    pub fn new(journal: Arc<Journal>, partition: PartitionId, generation: u32) -> Self {
-        Self { journal, partition, generation }
+    pub fn new(journal: Arc<Journal>, partition: PartitionId, generation: u32, copy: CopyId) -> Self {
+        Self { journal, partition, generation, copy }
     }
 
     fn record(&self, kind: RecordKind, index: u64, body: Bytes) -> Record<Bytes> {
@@ -98,6 +109,28 @@ impl Recorder {
         let _ = written.await;
     }
 
+    pub(super) fn start(&self, vote: Option<Vote>, membership: &StoredMembership, continues: bool) {
+        let mut body = BytesMut::new();
+        body.put_u64_le(self.copy.pack());
+        body.put_optional_vote(vote.as_ref());
+        body.put_snapshot_meta(&SnapshotMeta { last_log_id: None, last_membership: membership.clone() });
+        body.put_u8(continues.into());
+        self.journal.append([self.record(RecordKind::Start, 0, body.freeze())], None);
+    }
+
+    pub(super) fn vote(&self, vote: &Vote) {
+        let mut body = BytesMut::new();
+        body.put_u64_le(self.copy.pack());
+        body.put_vote(vote);
+        self.journal.append([self.record(RecordKind::Vote, 0, body.freeze())], None);
+    }
+
+    pub(super) fn commit(&self, committed: LogId) {
+        let mut body = BytesMut::new();
+        body.put_log_id(&committed);
+        self.journal.hint(&self.record(RecordKind::Commit, 0, body.freeze()));
+    }
+
     /// The entries after `index` are void.
     pub(super) fn truncate(&self, index: u64) {
         self.journal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
@@ -112,12 +145,12 @@ impl Recorder {
     }
 
     /// This node's copy begins a generation, as the only one.
-    pub fn begin(&self, me: CopyId, origin: Origin) {
+    pub fn begin(&self, origin: Origin) {
         if origin == Origin::Elsewhere {
             self.journal.note_gap(self.partition);
         }
         let mut body = BytesMut::new();
-        body.put_u64_le(me.pack());
+        body.put_u64_le(self.copy.pack());
         match origin {
             Origin::Empty(shape) => {
                 body.put_u8(0);
@@ -148,9 +181,9 @@ const KEPT_BYTES_MAX: usize = 16 * 1024;
 
 impl Recorder {
     /// The log of a partition that begins here and is in no group.
-    pub(crate) fn begin_solo(self, me: CopyId, origin: Origin) -> (LogId, Box<SoloLog>) {
-        self.begin(me, origin);
-        let first = first_log_id(me);
+    pub(crate) fn begin_solo(self, origin: Origin) -> (LogId, Box<SoloLog>) {
+        self.begin(origin);
+        let first = first_log_id(self.copy);
         (first, SoloLog::new(Box::new(SoloWriter { recorder: self, body: BytesMut::new() }), first))
     }
 }
@@ -175,7 +208,7 @@ impl EntryWriter for SoloWriter {
                 RecordKind::Solo
             }
         };
-        let Recorder { journal, partition, generation } = &self.recorder;
+        let Recorder { journal, partition, generation, .. } = &self.recorder;
         let index = entry.log_id.index;
         journal.note(&Record { kind, partition: *partition, generation: *generation, index, body: &self.body });
         self.body.clear();
@@ -206,6 +239,14 @@ impl Change {
             RecordKind::Truncate => Self::Truncate,
             RecordKind::Gap if body.0.is_empty() => Self::Gap(None),
             RecordKind::Gap => Self::Gap(Some(body.log_id()?.leader_id)),
+            RecordKind::Start => Self::Start {
+                copy: CopyId::unpack(body.u64()?),
+                vote: body.optional_vote()?,
+                membership: body.snapshot_meta()?.last_membership,
+                continues: body.u8()? != 0,
+            },
+            RecordKind::Vote => Self::Vote(CopyId::unpack(body.u64()?), body.vote()?),
+            RecordKind::Commit => Self::Commit(body.log_id()?),
             RecordKind::Begin => {
                 let first = first_log_id(CopyId::unpack(body.u64()?));
                 let origin = match body.u8()? {

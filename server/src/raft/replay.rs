@@ -1,24 +1,34 @@
-//! Repeats what the log on a node's disk says about its copies, behind the items that were saved before.
+//! Replays the write-ahead log of a node on top of its checkpoint.
 //!
-//! What the last entries of a copy changed may never have been committed. They count nevertheless, as they would if the copy were
-//! elected: somebody may have been answered.
+//! If replicas are to resume as themselves, entries that are not known to be committed stay in their logs. Otherwise all are applied,
+//! as if the replica had been elected: they may have been acknowledged.
 
+use super::log::entry_bytes;
 use super::recorder::{Change, Origin, Progress, progress};
+use super::stored::RaftState;
+use super::types::Vote;
 use crate::clock::UnixMs;
 use crate::commands::block::BlockError;
-use crate::ids::PartitionId;
+use crate::ids::{CopyId, PartitionId};
 use crate::journal::{Record, RecordKind};
 use crate::keyspace::{HashSeed, Keyspace};
-use crate::partition::entry::{Entry, LeaderId, LogId};
+use crate::partition::entry::{Entry, LeaderId, LogId, StoredMembership};
 use crate::partition::{EarlyEntry, Partition, Role};
+use crate::planted::{Bug, planted};
+use crate::saves::Section;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+
+/// So many bytes of applied entries are kept for replicas that lag.
+const APPLIED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Copies without groups, of all partitions of a node.
 pub struct Replay {
     partitions: Arc<[Arc<Partition>]>,
     copies: Vec<Copy>,
+    /// Whether entries that are not known to be committed stay unapplied.
+    keeps_tails: bool,
     /// For each copy and generation, up to which entry each truncation went, with the number of its record.
     truncations: BTreeMap<(PartitionId, u32), Vec<(u64, u64)>>,
     /// Copies whose next entry exchanges keys with others that are not ready.
@@ -34,36 +44,102 @@ struct Copy {
     generation: u32,
     /// Whether it cannot be followed further, since something is missing.
     is_broken: bool,
-    /// Entries that wait for the copies of other partitions, which they exchange keys with.
+    /// Whether its checkpoint is that of a clean shutdown, so that the log adds nothing.
+    is_final: bool,
+    /// Whether all changes since its checkpoint were logged.
+    is_logged: bool,
+    /// The replica that wrote the latest records. `None` for a partition without a group, and in files of version 0.2.
+    id: Option<CopyId>,
+    /// Whether that replica began empty, so that the items are those of its predecessor.
+    is_foreign: bool,
+    vote: Option<Vote>,
+    /// Index of the last entry that is known to be committed.
+    committed: u64,
+    /// Entries that wait until they are committed, or for the copies that they exchange keys with.
     waiting: VecDeque<Entry>,
+    /// The last entries that were applied, their size, and the entry before them.
+    applied: VecDeque<Entry>,
+    applied_bytes: usize,
+    purged: Option<LogId>,
+}
+
+/// A replica after the replay.
+pub struct Replayed {
+    pub partition: Arc<Partition>,
+    pub progress: Progress,
+    /// Whether it has everything that its log says.
+    pub is_complete: bool,
+    pub is_final: bool,
+    pub is_logged: bool,
+    /// With this, the replica can resume as itself.
+    pub raft: Option<RaftState>,
+}
+
+impl Copy {
+    /// Takes a vote of the replica `id`. Records may be older than the checkpoint.
+    fn note_vote(&mut self, id: CopyId, vote: Option<Vote>) {
+        if Some(id) > self.id {
+            (self.id, self.vote, self.is_foreign) = (Some(id), None, true);
+        }
+        let rank = |vote: Option<Vote>| vote.map(|vote| (vote.leader_id, vote.committed));
+        if Some(id) == self.id && rank(vote) > rank(self.vote) {
+            self.vote = vote;
+        }
+    }
+
+    fn keep_applied(&mut self, entry: Entry, before: Option<LogId>) {
+        if self.applied.is_empty() {
+            self.purged = before;
+        }
+        self.applied_bytes += entry_bytes(&entry);
+        self.applied.push_back(entry);
+        while self.applied_bytes > APPLIED_BYTES_MAX
+            && let Some(oldest) = self.applied.pop_front()
+        {
+            self.applied_bytes -= entry_bytes(&oldest);
+            self.purged = Some(oldest.log_id);
+        }
+    }
+
+    fn can_resume(&self) -> bool {
+        self.id.is_some() && !self.is_broken && !self.is_foreign
+    }
 }
 
 impl Replay {
-    pub fn new(world: World, seed: HashSeed, partitions: u16) -> Self {
+    pub fn new(world: World, seed: HashSeed, partitions: u16, keeps_tails: bool) -> Self {
         let partition = |index| Arc::new(Partition::within(world, PartitionId(index), seed, Role::Follower(None)));
         let partitions: Arc<[Arc<Partition>]> = (0..partitions).map(partition).collect();
         partitions.iter().for_each(|partition| partition.set_siblings(&partitions));
         let copies = partitions.iter().map(|_| Copy::default()).collect();
-        Self { partitions, copies, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
+        Self { partitions, copies, keeps_tails, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
     }
 
-    /// Begins a partition with what was saved of it. The items may have the changes of an `early` entry: term, leader and seed.
-    pub fn begin(
-        &mut self,
-        id: PartitionId,
-        (generation, applied): Progress,
-        early: Option<(u64, u64, u64)>,
-        (keyspace, clock): (Keyspace, UnixMs),
-    ) {
+    /// Begins a partition with its section of the checkpoint. To be called after the first pass.
+    pub fn begin(&mut self, section: &Section, raft: Option<RaftState>, (keyspace, clock): (Keyspace, UnixMs)) {
+        let (id, position) = (section.partition, section.position);
         let Some(copy) = self.copies.get_mut(id.index()) else { return };
-        (copy.is_here, copy.generation) = (true, generation);
+        (copy.is_here, copy.generation) = (true, position.generation);
+        (copy.is_final, copy.is_logged) = (position.is_final && raft.is_some(), position.is_logged);
         let mut state = self.partitions[id.index()].lock();
         state.begin_with_items(keyspace, clock);
-        let (term, node_id, index) = applied;
-        state.applied = (index > 0).then_some(LogId { leader_id: LeaderId { term, node_id }, index });
-        state.expect_early(
-            early.map(|(term, node_id, seed)| EarlyEntry { leader_id: LeaderId { term, node_id }, seed }),
-        );
+        state.applied = log_id(position.applied);
+        state.expect_early(early_entry(section));
+        let Some(raft) = raft else { return };
+        (copy.id, copy.vote, copy.committed) = (Some(raft.copy), raft.vote, raft.applied.index);
+        state.membership = raft.membership;
+        // Entries that came after a truncation are in the log.
+        let truncations = self.truncations.get(&(id, position.generation)).filter(|_| !copy.is_final);
+        let kept = truncations.into_iter().flatten().map(|(_, after)| *after).min().unwrap_or(u64::MAX);
+        let mut before = raft.purged;
+        for entry in raft.entries {
+            let before = std::mem::replace(&mut before, entry.log_id);
+            match entry.log_id.index {
+                index if index <= raft.applied.index => copy.keep_applied(entry, Some(before)),
+                index if index <= kept => copy.waiting.push_back(entry),
+                _ => break,
+            }
+        }
     }
 
     /// First pass: takes note of what a record says about others.
@@ -83,9 +159,13 @@ impl Replay {
             || record.kind == RecordKind::Gap && record.generation == generation && is_replaced()
     }
 
-    /// Ends the first pass.
-    pub fn begin_again(&mut self) {
+    /// Begins the second pass.
+    ///
+    /// # Errors
+    /// If an entry of the checkpoint does not decode.
+    pub fn begin_again(&mut self) -> Result<(), BlockError> {
         self.next = 0;
+        (0..self.copies.len() as u16).try_for_each(|index| self.go_on(PartitionId(index)))
     }
 
     /// Second pass, over the same records: applies one to the copies.
@@ -96,31 +176,30 @@ impl Replay {
         let (id, generation, index, number) = (record.partition, record.generation, record.index, self.next);
         self.next += 1;
         let Some(copy) = self.copies.get_mut(id.index()) else { return Ok(()) };
-        if generation < copy.generation || copy.is_broken && record.kind != RecordKind::Begin {
+        if generation < copy.generation || copy.is_final || copy.is_broken && record.kind != RecordKind::Begin {
             return Ok(());
         }
-        let now = progress(copy.generation, self.partitions[id.index()].last_applied());
-        let last = copy.waiting.back().map_or(now.1.2, |entry| entry.log_id.index);
-        let leader_id =
-            copy.waiting.back().map_or(LeaderId { term: now.1.0, node_id: now.1.1 }, |entry| entry.log_id.leader_id);
+        let applied = self.partitions[id.index()].last_applied();
+        let (term, node_id, last) = progress(generation, copy.waiting.back().map(|entry| entry.log_id).or(applied)).1;
+        let leader_id = LeaderId { term, node_id };
+        let is_current = copy.is_here && generation == copy.generation;
         match Change::read(record, leader_id).map_err(|_| BlockError::Malformed)? {
-            Change::Truncate => {}
-            Change::Begin(..) if copy.is_here && generation == copy.generation => {}
-            Change::Begin(first, origin) => {
-                let mut state = self.partitions[id.index()].lock();
-                copy.is_broken = match origin {
-                    Origin::Empty(shape) => {
-                        copy.waiting.clear();
-                        drop(state.reset());
-                        state.begin_with(shape);
-                        false
+            Change::Begin(first, origin) if !is_current => self.begin_generation(id, (generation, first), origin)?,
+            Change::Start { copy: replica, vote, membership, continues } if is_current => {
+                copy.note_vote(replica, vote);
+                if continues && copy.id == Some(replica) {
+                    (copy.is_foreign, copy.is_logged) = (false, true);
+                    let mut state = self.partitions[id.index()].lock();
+                    if state.membership.log_id().is_none() {
+                        state.membership = membership;
                     }
-                    Origin::Earlier(progress) => copy.is_broken || !copy.waiting.is_empty() || progress != now,
-                    Origin::Elsewhere => true,
-                };
-                if !copy.is_broken {
-                    (copy.is_here, copy.generation) = (true, generation);
-                    state.applied = Some(first);
+                }
+            }
+            Change::Vote(replica, vote) if is_current => copy.note_vote(replica, Some(vote)),
+            Change::Commit(committed) if is_current => {
+                if copy.waiting.binary_search_by_key(&committed, |entry| entry.log_id).is_ok() {
+                    copy.committed = copy.committed.max(committed.index);
+                    self.go_on(id)?;
                 }
             }
             // What the node had before may be as long, and end with entries that a later leader has replaced.
@@ -134,13 +213,43 @@ impl Replay {
                 if is_outdated || self.truncations.get(&(id, generation)).is_some_and(is_void) {
                     return Ok(());
                 }
-                if !copy.is_here || generation > copy.generation || index > last + 1 {
+                if !is_current || index > last + 1 {
                     copy.is_broken = true;
                 } else if index == last + 1 {
                     copy.waiting.push_back(entry);
                     self.go_on(id)?;
                 }
             }
+            Change::Truncate | Change::Begin(..) | Change::Start { .. } | Change::Vote(..) | Change::Commit(_) => {}
+        }
+        Ok(())
+    }
+
+    fn begin_generation(
+        &mut self,
+        id: PartitionId,
+        (generation, first): (u32, LogId),
+        origin: Origin,
+    ) -> Result<(), BlockError> {
+        if let Origin::Earlier((_, (.., index))) = origin {
+            // The survivor has applied its tail.
+            self.copies[id.index()].committed = index;
+            self.go_on(id)?;
+        }
+        let (copy, mut state) = (&mut self.copies[id.index()], self.partitions[id.index()].lock());
+        copy.is_broken = match origin {
+            Origin::Empty(shape) => {
+                drop(state.reset());
+                state.begin_with(shape);
+                false
+            }
+            Origin::Earlier(earlier) => copy.is_broken || earlier != progress(copy.generation, state.applied),
+            Origin::Elsewhere => true,
+        };
+        if !copy.is_broken {
+            *copy = Copy { is_here: true, generation, is_logged: true, ..Copy::default() };
+            (state.applied, state.membership) = (Some(first), StoredMembership::default());
+            state.expect_early(None);
         }
         Ok(())
     }
@@ -159,17 +268,26 @@ impl Replay {
 
     /// Applies what a copy waits with, as far as possible. Returns whether anything was applied.
     fn apply(&mut self, id: PartitionId) -> Result<bool, BlockError> {
-        let (partition, waiting) = (&self.partitions[id.index()], &mut self.copies[id.index()].waiting);
-        let before = waiting.len();
-        while let Some(entry) = waiting.front() {
-            if !partition.apply_rest(std::slice::from_ref(entry))? {
-                self.stopped.insert(id);
-                return Ok(waiting.len() < before);
-            }
-            waiting.pop_front();
-        }
+        let (partition, copy) = (&self.partitions[id.index()], &mut self.copies[id.index()]);
+        let keeps_tail = self.keeps_tails && copy.id.is_some();
+        let limit = if keeps_tail && !planted(Bug::TailIsApplied) { copy.committed } else { u64::MAX };
+        let before = copy.waiting.len();
         self.stopped.remove(&id);
-        Ok(before > 0)
+        while let Some(entry) = copy.waiting.pop_front_if(|entry| entry.log_id.index <= limit) {
+            let last = partition.last_applied();
+            match partition.apply_rest(std::slice::from_ref(&entry)) {
+                Ok(true) if keeps_tail => copy.keep_applied(entry, last),
+                Ok(true) => {}
+                // If the items have the effects of a lost script, the replica gets those of another one.
+                Ok(false) | Err(BlockError::OtherItems) => {
+                    copy.waiting.push_front(entry);
+                    self.stopped.insert(id);
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(copy.waiting.len() < before)
     }
 
     /// Whether the log has changes of items that are neither in it nor among those that were saved.
@@ -189,203 +307,55 @@ impl Replay {
             })
     }
 
-    /// Ends the second pass. Returns the copies that there are, how far each has come, and whether that is all of it.
-    pub fn end(self) -> Vec<(Arc<Partition>, Progress, bool)> {
+    /// Ends the second pass, and returns the replicas that there are.
+    ///
+    /// # Errors
+    /// If an entry does not decode.
+    pub fn end(mut self) -> Result<Vec<Replayed>, BlockError> {
+        for id in (0..self.copies.len() as u16).map(PartitionId) {
+            if !self.copies[id.index()].can_resume() {
+                self.copies[id.index()].id = None;
+                self.go_on(id)?;
+            }
+        }
         let layout = self.partitions.iter().map(|partition| partition.lock().keyspace.layout()).max();
-        // The log may end in the middle of a change of the layout, which is completed here. Keys are joined when the first partition
-        // comes last, and spread when it comes first, so the partitions are gone through in both orders.
+        // The log may end in the middle of a change of the layout, which is completed here, unless the groups will. Keys are joined when
+        // the first partition comes last, and spread when it comes first, so the partitions are gone through in both orders.
         for partition in self.partitions.iter().rev().chain(self.partitions.iter()) {
-            if let Some(layout) = layout
+            if let Some(layout) = layout.filter(|_| !self.keeps_tails)
                 && partition.lock().keyspace.layout() < layout
             {
                 partition.arrange_now(None, layout);
             }
         }
-        let ended = |(partition, copy): (&Arc<Partition>, &Copy)| {
-            let progress = progress(copy.generation, partition.last_applied());
-            copy.is_here.then(|| (Arc::clone(partition), progress, !copy.is_broken && copy.waiting.is_empty()))
+        let ended = |(partition, copy): (&Arc<Partition>, Copy)| {
+            let state = partition.lock();
+            let (applied, membership) = (state.applied, state.membership.clone());
+            drop(state);
+            let Copy { generation, is_broken, is_final, is_logged, vote, .. } = copy;
+            let is_applied = copy.waiting.is_empty();
+            let raft = copy.id.zip(applied).filter(|_| self.keeps_tails).map(|(id, applied)| {
+                let purged = copy.purged.filter(|_| !copy.applied.is_empty()).unwrap_or(applied);
+                let entries = copy.applied.into_iter().chain(copy.waiting).collect();
+                RaftState { copy: id, vote, applied, membership, purged, entries }
+            });
+            let (progress, is_complete) = (progress(generation, applied), !is_broken && (is_applied || raft.is_some()));
+            Replayed { partition: Arc::clone(partition), progress, is_complete, is_final, is_logged, raft }
         };
-        self.partitions.iter().zip(&self.copies).filter_map(ended).collect()
+        Ok(self.partitions.iter().zip(self.copies).filter(|(_, copy)| copy.is_here).map(ended).collect())
     }
+}
+
+/// The id of an entry as files and reports give it.
+pub fn log_id((term, node_id, index): (u64, u64, u64)) -> Option<LogId> {
+    (index > 0).then_some(LogId { leader_id: LeaderId { term, node_id }, index })
+}
+
+/// The entry whose speculative effects the items of a section have.
+pub fn early_entry(section: &Section) -> Option<EarlyEntry> {
+    section.early.map(|(term, node_id, seed)| EarlyEntry { leader_id: LeaderId { term, node_id }, seed })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::codec::WriteMessage;
-    use super::super::recorder::first_log_id;
-    use super::*;
-    use crate::ids::{CopyId, Incarnation, NodeNo};
-    use crate::journal::Journal;
-    use crate::keyspace::Shape;
-    use crate::level::Level;
-    use crate::partition::entry::{Mutations, Payload};
-    use crate::partition::testing::encode;
-    use crate::raft::{Origin, Recorder};
-    use bytes::BytesMut;
-    use proptest::prelude::*;
-
-    const SEED: HashSeed = HashSeed([5; 16]);
-    const ME: CopyId = CopyId { node: NodeNo(1), incarnation: Incarnation(3) };
-
-    fn entry(term: u64, index: u64, value: u8) -> Entry {
-        let command = ["append", ["a", "b", "c"][usize::from(value % 3)], &value.to_string()];
-        let (tick, seed, level) = (10_000, 0, Level::FIRST);
-        let mutations = Mutations { tick, seed, expects: None, limits: None, level, blocks: vec![encode(&command)] };
-        let log_id = LogId { leader_id: LeaderId { term, node_id: ME.pack() }, index };
-        Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
-    }
-
-    fn record(kind: RecordKind, index: u64, entry: Option<&Entry>) -> Record<Vec<u8>> {
-        let mut body = BytesMut::new();
-        entry.into_iter().for_each(|entry| body.put_entry(entry));
-        Record { kind, partition: PartitionId(1), generation: 2, index, body: body.to_vec() }
-    }
-
-    /// How a generation begins, as it is written.
-    fn begin(origin: Origin) -> Record<Vec<u8>> {
-        let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open(dir.path(), crate::journal::SyncMode::Never).unwrap();
-        Recorder::new(Arc::clone(&journal), PartitionId(1), 2).begin(ME, origin);
-        journal.begin_file().unwrap();
-        crate::journal::segments(dir.path()).unwrap()[0].records().unwrap().next().unwrap().unwrap()
-    }
-
-    fn replay(base: Option<(Progress, Keyspace)>, records: &[Record<Vec<u8>>]) -> (u64, Progress, bool) {
-        replay_behind(None, base, records)
-    }
-
-    fn replay_behind(
-        early: Option<(u64, u64, u64)>,
-        base: Option<(Progress, Keyspace)>,
-        records: &[Record<Vec<u8>>],
-    ) -> (u64, Progress, bool) {
-        let mut replay = Replay::new(World::default(), SEED, 3);
-        if let Some((progress, keyspace)) = base {
-            replay.begin(PartitionId(1), progress, early, (keyspace, 0));
-        }
-        records.iter().for_each(|record| replay.look(record));
-        replay.begin_again();
-        records.iter().for_each(|record| replay.repeat(record.clone()).unwrap());
-        let ended = replay.end();
-        let (partition, progress, is_complete) = &ended[0];
-        assert_eq!((ended.len(), partition.id()), (1, PartitionId(1)));
-        (partition.lock().keyspace.digest(), *progress, *is_complete)
-    }
-
-    /// A copy that has applied these entries, as the naive model.
-    fn applied(entries: &[Entry]) -> Arc<Partition> {
-        let partition = Arc::new(Partition::new(PartitionId(1), SEED, Role::Follower(None)));
-        partition.lock().applied = Some(first_log_id(ME));
-        assert!(partition.apply_rest(entries).unwrap());
-        partition
-    }
-
-    proptest! {
-        /// Whatever was taken back, and wherever the items were saved, the copy has what its log said at the end.
-        #[test]
-        fn the_log_leads_to_what_the_copy_had(
-            steps in prop::collection::vec((0u8..6, any::<u8>(), any::<prop::sample::Index>()), 1..40),
-            saved in prop::option::of(any::<prop::sample::Index>()),
-        ) {
-            let (mut log, mut records) = (Vec::<Entry>::new(), vec![begin(Origin::Empty(Shape::FIRST))]);
-            let (mut term, mut committed) = (1, 0);
-            for (kind, value, at) in steps {
-                if kind == 0 && log.len() > committed {
-                    // Another leader takes back what was not committed.
-                    let keep = committed + at.index(log.len() - committed);
-                    log.truncate(keep);
-                    records.push(record(RecordKind::Truncate, keep as u64 + 1, None));
-                    term += 1;
-                } else if kind == 1 {
-                    committed = log.len();
-                } else {
-                    log.push(entry(term, log.len() as u64 + 2, value));
-                    records.push(record(RecordKind::Entry, log.len() as u64 + 1, log.last()));
-                }
-            }
-            let expected = applied(&log);
-            let last = progress(2, expected.last_applied());
-            let digest = expected.lock().keyspace.digest();
-            // What is saved was committed.
-            let base = saved.map(|at| {
-                let partition = applied(&log[..at.index(committed + 1)]);
-                let progress = progress(2, partition.last_applied());
-                let keyspace = std::mem::replace(&mut partition.lock().keyspace, Keyspace::new(SEED));
-                (progress, keyspace)
-            });
-            prop_assert_eq!(replay(base, &records), (digest, last, true));
-        }
-    }
-
-    /// A node may be stopped while the entry of a script is on its way, whose changes it has already.
-    #[test]
-    fn changes_that_were_there_early_are_not_repeated() {
-        let log: Vec<Entry> = (2..5).map(|index| entry(1, index, index as u8)).collect();
-        let mut early = log[1].clone();
-        let Payload::Normal(mutations) = &mut early.payload else { unreachable!() };
-        Arc::make_mut(mutations).seed = 77;
-        let (saved, expected) = (applied(&log[..2]), applied(&log));
-        let keyspace = std::mem::replace(&mut saved.lock().keyspace, Keyspace::new(SEED));
-        let base = Some((progress(2, Some(log[0].log_id)), keyspace));
-        let records = [&early, &log[2]].map(|entry| record(RecordKind::Entry, entry.log_id.index, Some(entry)));
-        let digest = expected.lock().keyspace.digest();
-        assert_eq!(
-            replay_behind(Some((1, ME.pack(), 77)), base, &records),
-            (digest, progress(2, expected.last_applied()), true)
-        );
-    }
-
-    /// A leader ends with entries that nobody else has. After its restart it gets the items of the next leader, whose log is shorter.
-    #[test]
-    fn entries_of_an_earlier_start_are_not_mixed_with_those_that_replace_them() {
-        let old: Vec<Entry> = (2..6).map(|index| entry(1, index, 0)).collect();
-        let new: Vec<Entry> = [old[0].clone()].into_iter().chain((3..8).map(|index| entry(2, index, 1))).collect();
-        let logged = |entry: &Entry| record(RecordKind::Entry, entry.log_id.index, Some(entry));
-        let mut body = BytesMut::new();
-        body.put_log_id(&new[1].log_id);
-        let gap = Record { body: body.to_vec(), ..record(RecordKind::Gap, 3, None) };
-        assert!(Replay::is_beyond(&gap, progress(2, Some(old[3].log_id))));
-        assert!(!Replay::is_beyond(&gap, progress(2, Some(new[1].log_id))));
-        let mut records = vec![begin(Origin::Empty(Shape::FIRST))];
-        records.extend(old.iter().map(logged).chain([gap]).chain(new[2..].iter().map(logged)));
-        let outcome = |log: &[Entry], is_complete| {
-            let partition = applied(log);
-            let digest = partition.lock().keyspace.digest();
-            (digest, progress(2, partition.last_applied()), is_complete)
-        };
-        assert_eq!(replay(None, &records), outcome(&old, false), "before the items that have come are saved");
-        let keyspace = std::mem::replace(&mut applied(&new[..2]).lock().keyspace, Keyspace::new(SEED));
-        let saved = (progress(2, Some(new[1].log_id)), keyspace);
-        assert_eq!(replay(Some(saved), &records), outcome(&new, true));
-    }
-
-    #[test]
-    fn a_copy_is_followed_up_to_the_first_thing_that_is_missing() {
-        let log: Vec<Entry> = (2..6).map(|index| entry(1, index, index as u8)).collect();
-        let entries: Vec<_> =
-            log.iter().map(|entry| record(RecordKind::Entry, entry.log_id.index, Some(entry))).collect();
-        let begun = begin(Origin::Empty(Shape::FIRST));
-        let after = |count: usize| {
-            let partition = applied(&log[..count]);
-            let digest = partition.lock().keyspace.digest();
-            (digest, progress(2, partition.last_applied()))
-        };
-        let (digest, last) = after(2);
-        let gap = record(RecordKind::Gap, 9, None);
-        for records in [
-            vec![begun.clone(), entries[0].clone(), entries[1].clone(), entries[3].clone()],
-            vec![begun.clone(), entries[0].clone(), entries[1].clone(), gap, entries[2].clone()],
-        ] {
-            assert_eq!(replay(None, &records), (digest, last, false));
-        }
-        // A generation that goes on from what this node had, and one that goes on from something else.
-        let earlier = (1, (4, 2, 70));
-        let base = || Some((earlier, Keyspace::new(SEED)));
-        let (digest, last) = after(1);
-        assert_eq!(replay(base(), &[begin(Origin::Earlier(earlier)), entries[0].clone()]), (digest, last, true));
-        for origin in [Origin::Earlier((1, (4, 2, 71))), Origin::Elsewhere] {
-            let (_, progress, is_complete) = replay(base(), &[begin(origin), entries[0].clone()]);
-            assert_eq!((progress, is_complete), (earlier, false));
-        }
-    }
-}
+#[path = "replay_tests.rs"]
+mod tests;

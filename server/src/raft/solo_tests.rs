@@ -93,8 +93,8 @@ impl Node {
         for partition in partitions.iter() {
             partition.set_siblings(&partitions);
             partition.know_scripts(&Arc::new(Scripts::default()));
-            let recorder = Recorder::new(Arc::clone(journal), partition.id(), 1);
-            let (first, log) = recorder.begin_solo(me, Origin::Empty(Shape::FIRST));
+            let recorder = Recorder::new(Arc::clone(journal), partition.id(), 1, me);
+            let (first, log) = recorder.begin_solo(Origin::Empty(Shape::FIRST));
             let mut state = partition.lock();
             (state.applied, state.solo_log, state.level) = (Some(first), Some(log), Level::NEWEST);
         }
@@ -152,7 +152,7 @@ proptest! {
     #[test]
     fn the_log_leads_to_the_same_items(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open_unattended(dir.path(), SyncMode::Never).unwrap();
+        let journal = Journal::open_after(&crate::journal::Survey::take(dir.path(), Some(0), None).unwrap(), SyncMode::Never, false).unwrap();
         let mut node = Node::new(&journal);
         steps.iter().for_each(|step| node.step(step));
         journal.write();
@@ -162,11 +162,12 @@ proptest! {
             .flat_map(|segment| segment.records().unwrap())
             .map(Result::unwrap)
             .collect();
-        let mut replay = Replay::new(World::default(), SEED, PARTITIONS);
+        let mut replay = Replay::new(World::default(), SEED, PARTITIONS, false);
         records.iter().for_each(|record| replay.look(record));
-        replay.begin_again();
+        replay.begin_again().unwrap();
         records.into_iter().for_each(|record| replay.repeat(record).unwrap());
-        let ended = replay.end();
+        let ended = replay.end().unwrap().into_iter().map(|one| (one.partition, one.progress, one.is_complete));
+let ended: Vec<_> = ended.collect();
         prop_assert_eq!(ended.len(), usize::from(PARTITIONS));
         for ((repeated, (_, applied), is_complete), partition) in ended.iter().zip(node.partitions.iter()) {
             let (ours, theirs) = (partition.lock(), repeated.lock());
@@ -182,7 +183,9 @@ proptest! {
 #[test]
 fn reads_choose_anew_each_time() {
     let dir = tempfile::tempdir().unwrap();
-    let journal = Journal::open_unattended(dir.path(), SyncMode::Never).unwrap();
+    let journal =
+        Journal::open_after(&crate::journal::Survey::take(dir.path(), Some(0), None).unwrap(), SyncMode::Never, false)
+            .unwrap();
     let mut node = Node::new(&journal);
     // Stores how many different members nine choices have led to.
     let script = "for i = 1, 99 do redis.call('sadd', KEYS[1], i) end local seen, count = {}, 0 for i = 1, 9 do \
@@ -202,7 +205,9 @@ fn reads_choose_anew_each_time() {
 #[test]
 fn what_is_to_be_gone_soon_does_not_wait_for_the_wall_clock() {
     let dir = tempfile::tempdir().unwrap();
-    let journal = Journal::open_unattended(dir.path(), SyncMode::Never).unwrap();
+    let journal =
+        Journal::open_after(&crate::journal::Survey::take(dir.path(), Some(0), None).unwrap(), SyncMode::Never, false)
+            .unwrap();
     let node = Node::new(&journal);
     let mut state = node.partitions[0].lock();
     state.clock = 10_000;

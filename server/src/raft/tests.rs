@@ -97,6 +97,8 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
         pace: Pace::default(),
         journal: OnceLock::new(),
         saves_at_stop: false.into(),
+        full_disks: Default::default(),
+        diverged: Default::default(),
         world: World::default(),
         roles_changed: Notify::new(),
         rpc: Arc::new(Port(Arc::downgrade(wire))),

@@ -6,13 +6,17 @@
 //! ```
 //! Integers are little-endian. The index says where each partition's frames are, and how far its items had come. It is written last,
 //! so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1, which are still read.
+//!
+//! The frames of a replica's items are followed by those of its Raft state (`raft::stored`), which version 0.2 passes over.
 
 use super::SaveError;
 use super::repeated::Repeated;
 use crate::clock::UnixMs;
-use crate::ids::PartitionId;
+use crate::ids::{CopyId, PartitionId};
 use crate::keyspace::{Extent, Keyspace, Shape};
 use crate::layout::Layout;
+use crate::libraries::Libraries;
+use crate::users::Users;
 use rustix::fs::{Advice, fadvise, fstatvfs};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -48,7 +52,7 @@ pub struct Position {
     pub applied: (u64, u64, u64),
     /// When it was saved, by the node's clock. Only counts for a node that was alone, whose file is the only one.
     pub saved_ms: UnixMs,
-    /// Whether that was the node's end: its copy has answered nothing since.
+    /// Whether it was written at a clean shutdown, and the replica has not run since.
     pub is_final: bool,
     /// Whether a log on disk has everything that the copy was told to change, up to its end.
     #[serde(default)]
@@ -69,12 +73,34 @@ pub struct Section {
     /// An entry of the log that does not count as applied, although its changes are there: term, leader and seed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub early: Option<(u64, u64, u64)>,
+    /// `None` for a partition without a group, and in files of version 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft: Option<RaftPart>,
     /// [`Extent`] as a number.
     extent: u8,
     regions: u16,
     /// Where its frames begin, and how long they are together.
     offset: u64,
     pub bytes: u64,
+}
+
+/// What the index says of a replica's Raft state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftPart {
+    pub copy: CopyId,
+    /// The last entry that a new generation could begin with: term, leader and index.
+    pub usable: (u64, u64, u64),
+    /// Whether that is the end of its log.
+    pub is_all_usable: bool,
+    /// The length of its frames, which follow those of the items.
+    pub bytes: u64,
+}
+
+/// What the directory kept when the checkpoint was written, for a new cluster that begins with it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Metadata {
+    pub libraries: Libraries,
+    pub users: Users,
 }
 
 impl Section {
@@ -85,6 +111,7 @@ impl Section {
             position,
             clock,
             early: None,
+            raft: None,
             extent: shape.extent as u8,
             regions: shape.regions,
             offset: 0,
@@ -108,11 +135,16 @@ impl Section {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Index {
     /// The cluster's id.
     cluster: [u8; 20],
     sections: Vec<Section>,
+    /// See [`SaveFile::log_from`].
+    #[serde(default)]
+    log_from: Option<u64>,
+    #[serde(default)]
+    metadata: Metadata,
 }
 
 fn checksum(format: u16, bytes: &[u8]) -> u64 {
@@ -148,7 +180,7 @@ impl SaveWriter {
             Ok(out)
         };
         let out = create().map_err(|source| SaveError::Io { path: beside.clone(), source })?;
-        let index = Index { cluster, sections: Vec::new() };
+        let index = Index { cluster, log_from: Some(0), ..Index::default() };
         let writer = Self {
             path: path.to_owned(),
             out,
@@ -187,9 +219,18 @@ impl SaveWriter {
         result.map_err(|source| SaveError::Io { path: beside(&self.path), source })
     }
 
+    /// See [`SaveFile::log_from`].
+    pub fn set_log_from(&mut self, segment: u64) {
+        self.index.log_from = Some(segment);
+    }
+
+    pub fn set_metadata(&mut self, metadata: Metadata) {
+        self.index.metadata = metadata;
+    }
+
     /// Begins a section. Frames go to it from now on.
     pub fn begin(&mut self, section: Section) {
-        self.index.sections.push(Section { offset: self.at, bytes: 0, ..section });
+        self.index.sections.push(Section { offset: self.at, bytes: 0, raft: None, ..section });
     }
 
     /// Appends a frame to the present section.
@@ -204,6 +245,19 @@ impl SaveWriter {
             let synced = self.sync();
             self.io(synced)?;
             self.synced = self.at;
+        }
+        Ok(())
+    }
+
+    /// Ends the present section with a Raft state, whose encoding comes in `parts`.
+    pub fn raft(&mut self, raft: RaftPart, parts: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<(), SaveError> {
+        let begun = self.at;
+        for part in parts {
+            let written = part.as_ref().chunks(WRITE_BYTES).try_for_each(|frame| self.write_frame(frame));
+            self.io(written)?;
+        }
+        if let Some(section) = self.index.sections.last_mut() {
+            section.raft = Some(RaftPart { bytes: self.at - begun, ..raft });
         }
         Ok(())
     }
@@ -236,7 +290,7 @@ impl SaveWriter {
         for frame in file.frames(section)? {
             self.frame(&frame?)?;
         }
-        Ok(())
+        section.raft.map_or(Ok(()), |raft| self.raft(raft, file.raft_bytes(section)?.into_iter()))
     }
 
     /// Takes the present section back.
@@ -291,6 +345,7 @@ pub struct SaveFile {
     index: Index,
     /// Whether it comes from another cluster.
     is_adopted: bool,
+    checksum: u64,
 }
 
 #[derive(Debug)]
@@ -331,16 +386,24 @@ impl SaveFile {
         let index =
             FileFrames::new((&file, format), path, offset, length.saturating_sub(16 + offset)).map_err(io)?.next();
         let index = index.ok_or_else(|| damaged("its index is missing"))??;
+        let checksum = xxh3_64(&index);
         let index: Index = serde_json::from_slice(&index).map_err(|error| damaged(&error.to_string()))?;
-        Ok(Some(Self { path: path.to_owned(), content: Content::File(file, format), index, is_adopted: false }))
+        Ok(Some(Self {
+            path: path.to_owned(),
+            content: Content::File(file, format),
+            index,
+            is_adopted: false,
+            checksum,
+        }))
     }
 
     /// Stands for a file that would have these copies and replace `path`.
     pub fn of_copies(path: &Path, cluster: [u8; 20], copies: Vec<(Section, Keyspace)>) -> Self {
-        let index = Index { cluster, sections: copies.iter().map(|(section, _)| section.clone()).collect() };
+        let sections = copies.iter().map(|(section, _)| section.clone()).collect();
+        let index = Index { cluster, sections, ..Index::default() };
         let copies = copies.into_iter().map(|(section, keyspace)| (section.partition, keyspace));
         let content = Content::Memory(Repeated::new(copies));
-        Self { path: path.to_owned(), content, index, is_adopted: false }
+        Self { path: path.to_owned(), content, index, is_adopted: false, checksum: 0 }
     }
 
     pub fn is_in_memory(&self) -> bool {
@@ -358,14 +421,44 @@ impl SaveFile {
     /// Makes it the backup that a new cluster begins with: older than anything that happens there.
     pub fn adopt(&mut self) {
         self.is_adopted = true;
-        self.index.sections.iter_mut().for_each(|section| section.position = Position::default());
+        self.index.sections.iter_mut().for_each(|section| (section.position, section.raft) = Default::default());
+    }
+
+    /// Notes that replicas have run since it was written.
+    pub fn mark_outlived(&mut self) {
+        self.index.sections.iter_mut().for_each(|section| section.position.is_final = false);
+    }
+
+    /// Tells this checkpoint from any other.
+    pub fn checksum(&self) -> u64 {
+        self.checksum
+    }
+
+    /// The segment of the write-ahead log that was begun with this checkpoint: 0 without a log, `None` in files of version 0.2.
+    pub fn log_from(&self) -> Option<u64> {
+        self.index.log_from
+    }
+
+    pub fn metadata(&self) -> &Metadata {
+        &self.index.metadata
+    }
+
+    /// The encoded Raft state of a section, if it has one.
+    pub fn raft_bytes(&self, section: &Section) -> Result<Option<Vec<u8>>, SaveError> {
+        let Some(raft) = section.raft else { return Ok(None) };
+        let part =
+            Section { offset: section.offset.saturating_add(section.bytes), bytes: raft.bytes, ..section.clone() };
+        let mut bytes = Vec::new();
+        self.frames(&part)?.try_for_each(|frame| frame.map(|frame| bytes.extend(frame)))?;
+        Ok(Some(bytes))
     }
 
     /// Takes note of what the log on disk says of the copies: whether it is complete, and whether a part of it is known to be missing.
     pub fn mark_logged(&mut self, is_whole: bool, has_gap: bool) {
         for Section { position, .. } in &mut self.index.sections {
             position.has_gap |= has_gap && !position.is_final;
-            position.is_logged = is_whole && !position.has_gap;
+            // Version 0.2 does not note whether it had a log.
+            position.is_logged = is_whole && !position.has_gap && (position.is_logged || self.index.log_from.is_none());
         }
     }
 
@@ -473,137 +566,5 @@ impl Iterator for FileFrames {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    pub(in crate::saves) fn section(partition: u16, generation: u32) -> Section {
-        let position =
-            Position { generation, applied: (1, 1, u64::from(generation)), saved_ms: 7, ..Position::default() };
-        Section::new(PartitionId(partition), position, 99, Shape::FIRST)
-    }
-
-    fn write(path: &Path, frames: &[&[u8]]) {
-        let mut writer = SaveWriter::create(path, [3; 20]).unwrap();
-        for partition in 0..2 {
-            writer.begin(section(partition, 5));
-            frames.iter().for_each(|frame| writer.frame(frame).unwrap());
-        }
-        writer.finish().unwrap();
-    }
-
-    fn read(file: &SaveFile, partition: u16) -> Result<Vec<Vec<u8>>, String> {
-        let section = file.section(PartitionId(partition)).unwrap();
-        file.frames(section).unwrap().collect::<Result<_, _>>().map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn a_file_reads_back_and_replaces_the_one_before() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("items.saved");
-        assert!(SaveFile::open(&path).unwrap().is_none());
-        for frames in [&[&b"one"[..], b""][..], &[b"another"], &[]] {
-            write(&path, frames);
-            let file = SaveFile::open(&path).unwrap().unwrap();
-            assert_eq!(file.cluster(), [3; 20]);
-            for partition in 0..2 {
-                assert_eq!(read(&file, partition).unwrap(), frames);
-            }
-            let mut copy = SaveWriter::create(&path, [3; 20]).unwrap();
-            copy.copy(&file, &file.sections()[1]).unwrap();
-            copy.finish().unwrap();
-            assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 1).unwrap(), frames, "copied");
-        }
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
-    }
-
-    #[test]
-    fn a_file_that_is_written_gently_reads_back() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("items.saved");
-        let frames: Vec<Vec<u8>> = (0..3).map(|byte| vec![byte; SYNC_BYTES_GENTLE as usize / 2]).collect();
-        let mut writer = SaveWriter::create(&path, [3; 20]).unwrap();
-        writer.be_gentle();
-        writer.begin(section(0, 5));
-        frames.iter().for_each(|frame| writer.frame(frame).unwrap());
-        assert!(writer.synced > 0);
-        writer.finish().unwrap();
-        assert!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap() == frames);
-    }
-
-    #[test]
-    fn what_was_not_finished_leaves_the_old_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("items.saved");
-        write(&path, &[b"old"]);
-        let mut writer = SaveWriter::create(&path, [3; 20]).unwrap();
-        writer.begin(section(0, 6));
-        writer.frame(b"new").unwrap();
-        drop(writer);
-        assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-    }
-
-    /// Whatever is cut off or changed, the file or the frame is refused; other frames can still be read.
-    #[test]
-    fn damage_is_found() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("items.saved");
-        write(&path, &[&[7; 100], &[8; 50]]);
-        let whole = fs::read(&path).unwrap();
-        for length in 0..whole.len() {
-            fs::write(&path, &whole[..length]).unwrap();
-            let error = SaveFile::open(&path).unwrap_err().to_string();
-            assert!(error.contains("items.saved is damaged"), "{error}");
-        }
-        let mut readable = 0;
-        for at in 0..whole.len() {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 0x10;
-            fs::write(&path, &bytes).unwrap();
-            if let Ok(Some(file)) = SaveFile::open(&path) {
-                let read = [0, 1].map(|partition| read(&file, partition));
-                assert!(read.iter().filter(|frames| frames.is_err()).count() == 1, "byte {at}");
-                readable += 1;
-            }
-        }
-        assert_eq!(readable, 2 * (2 * 12 + 150), "all frames but the index");
-    }
-
-    #[test]
-    fn the_first_format_is_read_and_copied() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("items.saved");
-        let frame = |bytes: &[u8]| {
-            [&(bytes.len() as u32).to_le_bytes()[..], &SipHasher13::new().hash(bytes).to_le_bytes(), bytes].concat()
-        };
-        let sections = vec![Section { offset: 8, bytes: 15, ..section(0, 5) }];
-        let index = serde_json::to_vec(&Index { cluster: [3; 20], sections }).unwrap();
-        let whole = [&b"LARDER\x01\0"[..], &frame(b"old"), &frame(&index), &23u64.to_le_bytes(), END].concat();
-        fs::write(&path, whole).unwrap();
-        let file = SaveFile::open(&path).unwrap().unwrap();
-        let mut copy = SaveWriter::create(&path, [3; 20]).unwrap();
-        copy.copy(&file, &file.sections()[0]).unwrap();
-        copy.finish().unwrap();
-        assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
-    }
-
-    #[test]
-    fn a_later_format_is_named() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("items.saved");
-        write(&path, &[]);
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[6] = 3;
-        fs::write(&path, &bytes).unwrap();
-        assert!(matches!(SaveFile::open(&path), Err(SaveError::Later { format: 3, .. })));
-    }
-
-    #[test]
-    fn later_generations_and_longer_logs_win() {
-        let position =
-            |generation, term, index| Position { generation, applied: (term, 1, index), ..Position::default() };
-        let mut all = [position(2, 1, 1), position(1, 9, 9), position(1, 2, 30), position(1, 3, 4)];
-        all.sort();
-        assert_eq!(all, [position(1, 2, 30), position(1, 3, 4), position(1, 9, 9), position(2, 1, 1)]);
-    }
-}
+#[path = "file_tests.rs"]
+mod tests;

@@ -1,7 +1,7 @@
 //! The file that a node found when it started, until it is certain that nobody needs it any more.
 
 use super::repeated::Repeated;
-use super::{FILE_NAME, Loading, Position, Progress, SaveError, SaveFile, Section};
+use super::{FILE_NAME, Loading, Metadata, Position, Progress, SaveError, SaveFile, Section};
 use crate::clock::{self, Tick, UnixMs};
 use crate::ids::PartitionId;
 use crate::keyspace::{Arriving, Extent, HashSeed, Keyspace, Shape};
@@ -29,6 +29,8 @@ pub struct Kept {
     progress: Progress,
     /// Why the files cannot be read for now.
     failure: Mutex<Option<String>>,
+    /// Partitions whose replicas have run since, so that the file lacks what they have acknowledged.
+    outlived: Mutex<BTreeSet<PartitionId>>,
 }
 
 /// Brings the file up to date, and opens it.
@@ -167,9 +169,13 @@ impl Kept {
                 Found::Nothing => return Some(Vec::new()),
                 Found::Read(file, damaged) => {
                     let intact = |section: &&Section| !damaged.contains(&file.source(section.partition));
-                    return Some(
-                        file.sections().iter().filter(intact).map(|one| (one.partition, one.position)).collect(),
-                    );
+                    let offered = |section: &Section| {
+                        let is_all = section.raft.is_none_or(|raft| raft.is_all_usable);
+                        let position = self.position_now(section, is_all);
+                        let applied = section.raft.map_or(position.applied, |raft| raft.usable);
+                        (section.partition, Position { applied, ..position })
+                    };
+                    return Some(file.sections().iter().filter(intact).map(offered).collect());
                 }
                 Found::Unread(_) => {}
             }
@@ -179,6 +185,37 @@ impl Kept {
             work(Box::new(move || kept.read()));
         }
         None
+    }
+
+    /// Notes that a replica of the partition has changed since the file was written.
+    pub fn outlive(&self, partition: PartitionId) {
+        self.outlived.lock().insert(partition);
+    }
+
+    /// The position of a section. It is the last state of its replica only if `is_all`, and that has not run since.
+    fn position_now(&self, section: &Section, is_all: bool) -> Position {
+        let (position, is_last) = (section.position, is_all && !self.outlived.lock().contains(&section.partition));
+        Position { is_final: position.is_final && is_last, is_logged: position.is_logged && is_last, ..position }
+    }
+
+    /// Loads a section in the shape in which it was saved, and reports the progress.
+    pub fn load_section(
+        &self,
+        file: &SaveFile,
+        section: &Section,
+        seed: HashSeed,
+        tick: Tick,
+    ) -> Result<Keyspace, SaveError> {
+        let progress = self.progress.begin(section.bytes);
+        file.load(section, seed, tick, |bytes| progress.add(bytes))
+    }
+
+    /// The functions and users of the backup that the cluster has begun with.
+    pub fn adopted_metadata(&self) -> Option<Metadata> {
+        match &*self.found.lock() {
+            Found::Read(file, _) if file.is_adopted() => Some(file.metadata().clone()),
+            _ => None,
+        }
     }
 
     /// Compares the checksums of the file.
@@ -332,7 +369,12 @@ impl Kept {
     /// If it is not known whether there are any.
     pub(crate) fn section(&self, partition: PartitionId) -> Result<Option<(Arc<SaveFile>, Section)>, SaveError> {
         let Some(file) = self.file()? else { return Ok(None) };
-        let section = file.section(partition).cloned();
+        let now = |section: &Section| {
+            let mut section = section.clone();
+            section.position = self.position_now(&section, true);
+            section
+        };
+        let section = file.section(partition).map(now);
         Ok(section.map(|section| (file, section)))
     }
 
@@ -393,7 +435,10 @@ impl SaveFile {
 
     /// Compares all checksums. Returns the partitions that cannot be read; a copy of their file is kept.
     fn damaged(&self) -> BTreeSet<PartitionId> {
-        let read = |section: &Section| self.frames(section)?.try_for_each(|frame| frame.map(drop));
+        let read = |section: &Section| {
+            self.frames(section)?.try_for_each(|frame| frame.map(drop))?;
+            self.raft_bytes(section)
+        };
         let mut damaged = BTreeSet::new();
         for section in self.sections() {
             if let Err(error) = read(section) {
@@ -426,7 +471,8 @@ fn aside(path: &Path) -> PathBuf {
     names.into_iter().find(|name| !name.exists()).unwrap_or_else(|| path.to_owned())
 }
 
-fn put_aside(path: &Path) -> String {
+/// Renames a checkpoint that is not loaded, so that the next one does not replace it. Returns the new name, or the error.
+pub fn put_aside(path: &Path) -> String {
     let aside = aside(path);
     match fs::rename(path, &aside) {
         Ok(()) => aside.display().to_string(),
@@ -435,157 +481,5 @@ fn put_aside(path: &Path) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::SaveWriter;
-    use super::*;
-    use crate::keyspace::Deadline;
-    use crate::layout::Layout;
-    use bytes::BytesMut;
-    use larder_protocol::slot_of;
-
-    const SEED: HashSeed = HashSeed([4; 16]);
-    const PARTITIONS: u16 = 3;
-
-    fn find(directory: &Path, cluster: [u8; 20]) -> Kept {
-        let path = directory.join(FILE_NAME);
-        Kept::find(directory, cluster, true, Box::new(move || SaveFile::open(&path)))
-    }
-
-    fn key(number: u32) -> Vec<u8> {
-        format!("key:{number}").into_bytes()
-    }
-
-    /// A file with 300 keys, saved when they were spread or together.
-    fn saved(directory: &Path, together: bool) -> Kept {
-        let layout = Layout(u32::from(together));
-        let mut writer = SaveWriter::create(&directory.join(FILE_NAME), [1; 20]).unwrap();
-        for partition in (0..PARTITIONS).map(PartitionId) {
-            let shape = Shape::of(layout, partition.0 == 0, PARTITIONS);
-            let mut keyspace = Keyspace::of_shape(SEED, shape);
-            let belongs = |key: &[u8]| match shape.extent {
-                Extent::All => true,
-                Extent::Own => PartitionId::of_slot(slot_of(key), PARTITIONS) == partition,
-                _ => false,
-            };
-            for key in (0..300).map(key).filter(|key| belongs(key)) {
-                keyspace.set_string(&key, &key, Deadline::At(1 << 40), Some(5));
-            }
-            let position = Position { layout, generation: 1, ..Position::default() };
-            writer.begin(Section::new(partition, position, 70 + u64::from(partition.0), shape));
-            keyspace.open_view();
-            let mut more = true;
-            while more {
-                let mut piece = BytesMut::new();
-                more = keyspace.read_view(500, &mut piece);
-                writer.frame(&piece).unwrap();
-            }
-        }
-        writer.finish().unwrap();
-        find(directory, [1; 20])
-    }
-
-    #[test]
-    fn items_are_found_however_keys_were_spread() {
-        for (was_together, is_together) in [(false, false), (false, true), (true, false), (true, true)] {
-            let dir = tempfile::tempdir().unwrap();
-            let kept = saved(dir.path(), was_together);
-            let mut found = 0;
-            for partition in (0..PARTITIONS).map(PartitionId) {
-                let shape = Shape::of(Layout(2 + u32::from(is_together)), partition.0 == 0, PARTITIONS);
-                let Some((mut keyspace, clock)) = kept.load(partition, PARTITIONS, shape, SEED, 9).unwrap() else {
-                    assert_eq!(shape.extent, Extent::Nothing);
-                    continue;
-                };
-                assert!(keyspace.shape() == shape && clock >= 70);
-                keyspace.check_invariants();
-                let here = (0..300).map(key).filter(|key| keyspace.peek(key, 0).is_some());
-                assert!(
-                    here.clone().all(|key| is_together || PartitionId::of_slot(slot_of(&key), PARTITIONS) == partition)
-                );
-                assert_eq!(here.count(), keyspace.len());
-                found += keyspace.len();
-            }
-            assert_eq!(found, 300, "together before: {was_together}, now: {is_together}");
-            assert_eq!(kept.loading(), None);
-        }
-    }
-
-    #[test]
-    fn damaged_partitions_are_not_offered_and_the_file_is_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE_NAME);
-        drop(saved(dir.path(), false));
-        let section = SaveFile::open(&path).unwrap().unwrap().sections()[1].clone();
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[section.offset() as usize + 40] ^= 1;
-        fs::write(&path, bytes).unwrap();
-        let kept = Arc::new(find(dir.path(), [1; 20]));
-        assert_eq!(kept.positions(|work| work()), None, "they are looked at first");
-        let offered: Vec<u16> = kept.positions(|_| {}).unwrap().iter().map(|(partition, _)| partition.0).collect();
-        assert_eq!(offered, [0, 2]);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
-    }
-
-    /// What cannot be read for a moment may be the latest that anybody has.
-    #[test]
-    fn a_disk_that_fails_is_tried_again_and_nothing_is_put_aside() {
-        let dir = tempfile::tempdir().unwrap();
-        drop(saved(dir.path(), false));
-        let (path, is_well) = (dir.path().join(FILE_NAME), Arc::new(AtomicBool::new(false)));
-        let (file, disk) = (path.clone(), Arc::clone(&is_well));
-        let open = move || match disk.load(Ordering::Relaxed) {
-            true => SaveFile::open(&file),
-            false => Err(SaveError::NoRoom { path: file.clone(), left_mib: 1 }),
-        };
-        let kept = Arc::new(Kept::find(dir.path(), [1; 20], true, Box::new(open)));
-        assert_eq!(kept.positions(|work| work()), None);
-        assert!(kept.section(PartitionId(0)).is_err() && kept.position(PartitionId(0)).is_err());
-        is_well.store(true, Ordering::Relaxed);
-        assert!(kept.section(PartitionId(0)).is_err(), "not again at once");
-        kept.unopened.lock().as_mut().unwrap().failed_ms = Some(1);
-        assert_eq!(kept.positions(|work| work()), None, "it is being read");
-        assert_eq!(kept.positions(|_| {}).unwrap().len(), 3);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-    }
-
-    #[test]
-    fn a_newer_file_counts_and_the_log_of_the_older_is_not_repeated_any_more() {
-        let dir = tempfile::tempdir().unwrap();
-        let kept = Kept::find(dir.path(), [1; 20], true, Box::new(|| unreachable!("nobody needs it")));
-        let failed = kept.replace(|| Err(SaveError::NoRoom { path: PathBuf::new(), left_mib: 1 }));
-        assert!(failed.is_err() && kept.is_unopened.load(Ordering::Relaxed));
-        kept.replace(|| Ok(None)).unwrap();
-        assert_eq!(Arc::new(kept).positions(|_| {}), Some(Vec::new()));
-    }
-
-    #[test]
-    fn a_backup_begins_a_new_cluster_of_any_shape() {
-        for (was_together, partitions) in [(false, 3), (false, 5), (true, 5)] {
-            let dir = tempfile::tempdir().unwrap();
-            drop(saved(dir.path(), was_together));
-            let file = || SaveFile::open(&dir.path().join(FILE_NAME)).unwrap();
-            assert!(Kept::of_alone(file(), [2; 20], false).is_err());
-            let kept = Kept::of_alone(file(), [2; 20], true).unwrap();
-            let load =
-                |partition| kept.load(PartitionId(partition), partitions, Shape::FIRST, SEED, 9).unwrap().unwrap().0;
-            assert_eq!((0..partitions).map(|partition| load(partition).len()).sum::<usize>(), 300);
-            assert_eq!(
-                kept.position(PartitionId(partitions - 1)).unwrap().map(|position| position.generation),
-                Some(0)
-            );
-        }
-    }
-
-    #[test]
-    fn files_of_other_clusters_and_other_files_are_put_aside() {
-        let dir = tempfile::tempdir().unwrap();
-        drop(saved(dir.path(), false));
-        let other = Arc::new(find(dir.path(), [2; 20]));
-        assert_eq!(other.positions(|work| work()), None);
-        assert_eq!(other.positions(|_| {}), Some(Vec::new()));
-        assert!(!dir.path().join(FILE_NAME).exists());
-        fs::write(dir.path().join(FILE_NAME), "what is this").unwrap();
-        assert!(find(dir.path(), [1; 20]).section(PartitionId(0)).unwrap().is_none());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "both are still there");
-    }
-}
+#[path = "kept_tests.rs"]
+mod tests;

@@ -17,8 +17,8 @@ mod progress;
 mod repeated;
 
 pub use adoption::Adoption;
-pub use file::{Position, SaveFile, SaveWriter, Section};
-pub use kept::Kept;
+pub use file::{Metadata, Position, RaftPart, SaveFile, SaveWriter, Section};
+pub use kept::{Kept, put_aside};
 pub use progress::{Loading, Progress};
 
 use crate::journal::JournalError;

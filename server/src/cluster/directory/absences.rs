@@ -94,6 +94,7 @@ mod tests {
             peer: address(),
             weight: 1,
             zone: None,
+            resumes: Vec::new(),
             version: env!("CARGO_PKG_VERSION").into(),
         })
     }

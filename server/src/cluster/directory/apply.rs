@@ -18,6 +18,12 @@ pub const PARTITIONS_MAX: u16 = 4096;
 impl DirectoryState {
     /// Applies a command. A refused command leaves the state as it was.
     pub fn apply(&mut self, command: DirectoryCommand) -> DirectoryResponse {
+        let applied = self.execute(command)?;
+        self.end_rebuilds();
+        Ok(applied)
+    }
+
+    fn execute(&mut self, command: DirectoryCommand) -> DirectoryResponse {
         use DirectoryCommand as C;
         if let C::CreateCluster { id, settings } = command {
             return self.create(id, settings);
@@ -40,19 +46,28 @@ impl DirectoryState {
             C::SettlePartition { partition, generation, membership, voters } => {
                 self.settle(partition, generation, membership, voters)
             }
-            C::StartGeneration { partition, generation, survivor, planned_unseen, sealed, abandoned, saved } => {
+            C::StartGeneration {
+                partition,
+                generation,
+                survivor,
+                planned_unseen,
+                sealed,
+                abandoned,
+                saved,
+                starts,
+                lossy,
+            } => {
                 if saved && self.level < Level::SAVED_ITEMS {
                     return Err(stale(Level::SAVED_ITEMS, self.level));
                 }
-                let losses = self.partitions.get(usize::from(partition)).map_or(0, |record| record.losses);
-                let begun =
+                self.check_starts(&starts)?;
+                let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
-                if !saved {
-                    return Ok(begun);
-                }
-                self.partitions[usize::from(partition)].losses = losses;
-                Ok(Applied::GenerationStarted { loss_possible: false })
+                let loss_possible = may_lack && !saved || lossy;
+                self.partitions[usize::from(partition)].losses += u32::from(loss_possible);
+                Ok(Applied::GenerationStarted { loss_possible })
             }
+            C::Resumed { no, incarnation } => self.note_resumed(no, incarnation),
             C::AcquireStop { copy, unavailable } => self.acquire_stop(copy, &unavailable),
             C::ReleaseStop { no, incarnation } => self.release_stop(no, incarnation),
             C::ChangeSettings { replicas } => self.change_settings(replicas),
@@ -60,7 +75,7 @@ impl DirectoryState {
             C::Keys(order) => self.change_keys(order),
             C::SetLibraries(libraries) => self.set_libraries(libraries),
             C::SetUsers(users) => self.set_users(users),
-            C::RenewCopies { number, over } => self.renew_copies(number, &over),
+            C::RenewCopies { number, over, lost } => self.renew_copies(number, &over, &lost),
         }
     }
 
@@ -106,6 +121,7 @@ impl DirectoryState {
         let member = known.filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
         // One that has started again is back only when others reach it.
         let away = member.is_some_and(|node| node.away);
+        let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {
             // The node was drained only because another one was at its address.
             Some(node) if node.replaced => (node.no, NodeState::Up),
@@ -127,8 +143,9 @@ impl DirectoryState {
             self.drop_node(old);
         }
         self.departed.remove(&new.name);
-        // From now on all its copies use its new incarnation.
+        // From now on all its other copies use its new incarnation.
         self.drop_renewed(no);
+        self.partitions.iter_mut().zip(&resumed).for_each(|(record, copy)| record.renewed.extend(*copy));
         let record = NodeRecord {
             no,
             name: new.name,
@@ -143,6 +160,7 @@ impl DirectoryState {
             version: new.version,
             replaced: false,
             away,
+            resuming: resumed.iter().any(Option::is_some),
         };
         self.nodes.insert(no, record);
         self.epoch += 1;
@@ -299,6 +317,7 @@ impl DirectoryState {
         Ok(Applied::Done)
     }
 
+    /// Returns whether the living copies may lack acknowledged writes.
     fn start_generation(
         &mut self,
         partition: u16,
@@ -307,7 +326,7 @@ impl DirectoryState {
         planned_unseen: bool,
         sealed: &[CopyId],
         abandoned: &[CopyId],
-    ) -> DirectoryResponse {
+    ) -> Result<bool, Refused> {
         if !abandoned.is_empty() && self.level < Level::ABANDONED_COPIES {
             return Err(stale(Level::ABANDONED_COPIES, self.level));
         }
@@ -346,9 +365,9 @@ impl DirectoryState {
         record.voters = survivor.into_iter().collect();
         record.membership = MembershipId::default();
         record.planned = None;
-        record.losses += u32::from(loss_possible);
+        record.rebuilding = self.level >= Level::RESUMED_REPLICAS;
         self.epoch += 1;
-        Ok(Applied::GenerationStarted { loss_possible })
+        Ok(loss_possible)
     }
 
     fn acquire_stop(&mut self, copy: CopyId, unavailable: &BTreeSet<NodeNo>) -> DirectoryResponse {
@@ -463,8 +482,8 @@ impl DirectoryState {
 
     /// Gives new ids to the copies in `over`. A copy keeps its id if the others could decide nothing without it, since what it
     /// holds may be needed to begin the partition anew. This does not apply to a copy that is only planned: it has nothing that
-    /// the recorded voters lack.
-    fn renew_copies(&mut self, number: Incarnation, over: &[(u16, CopyId)]) -> DirectoryResponse {
+    /// the recorded voters lack. Nor does it to those of the `lost` partitions, which hold nothing.
+    fn renew_copies(&mut self, number: Incarnation, over: &[(u16, CopyId)], lost: &[u16]) -> DirectoryResponse {
         if self.level < Level::RENEWED_COPIES {
             return Err(stale(Level::RENEWED_COPIES, self.level));
         }
@@ -486,7 +505,7 @@ impl DirectoryState {
                 continue;
             }
             let living = record.voters.iter().filter(|other| *other != copy && !self.is_dead(record, **other)).count();
-            if record.voters.contains(copy) && living < quorum(&record.voters) {
+            if record.voters.contains(copy) && living < quorum(&record.voters) && !lost.contains(partition) {
                 needed = Some(*partition);
                 continue;
             }

@@ -36,6 +36,8 @@ fn any_command() -> impl Strategy<Value = Command> {
                 sealed,
                 abandoned,
                 saved,
+                starts: Vec::new(),
+                lossy: false,
             }
         ),
         (0..5_u32, 0..4_u32).prop_map(|(n, i)| Command::AcquireStop { copy: copy(n, i), unavailable: BTreeSet::new() }),
@@ -45,7 +47,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         (1..=2_u8).prop_map(|to| Command::RaiseLevel { to: Level(to) }),
         (0..5_u32, prop::collection::vec((0..3_u16, 0..4_u32), 0..3), 1..6_u32).prop_map(|(node, over, number)| {
             let over = over.into_iter().map(|(partition, old)| (partition, copy(node, old))).collect();
-            Command::RenewCopies { number: Incarnation(number), over }
+            Command::RenewCopies { number: Incarnation(number), over, lost: Vec::new() }
         }),
     ]
 }

@@ -28,6 +28,7 @@ pub(super) fn registration(name: u8, incarnation: u32) -> Registration {
         peer: address(16379),
         weight: 1 << 30,
         zone: None,
+        resumes: Vec::new(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     }
 }
@@ -73,6 +74,8 @@ fn sealed_generation(
         sealed,
         abandoned,
         saved: false,
+        starts: Vec::new(),
+        lossy: false,
     })
 }
 
@@ -314,6 +317,8 @@ fn planned_voters_may_have_taken_over() {
         sealed: Vec::new(),
         abandoned: Vec::new(),
         saved: false,
+        starts: Vec::new(),
+        lossy: false,
     };
     assert_eq!(earlier.apply(asked), Ok(Applied::GenerationStarted { loss_possible: true }), "as earlier versions did");
     let one = sealed_generation(&mut state, 2, survivor, &[copy(3, 1)]);
@@ -358,6 +363,8 @@ fn copies_that_could_decide_nothing_need_not_be_waited_for() {
             sealed,
             abandoned,
             saved: false,
+            starts: Vec::new(),
+            lossy: false,
         })
     };
     let mut state = running(3);
@@ -407,6 +414,8 @@ fn what_was_saved_at_the_end_is_no_loss() {
             sealed: Vec::new(),
             abandoned: Vec::new(),
             saved,
+            starts: Vec::new(),
+            lossy: false,
         });
         assert_eq!(begun, Ok(Applied::GenerationStarted { loss_possible: !saved }));
         assert_eq!(state.partitions[0].losses, losses);
@@ -426,6 +435,8 @@ fn a_generation_of_an_earlier_versions_log_is_read() {
         sealed,
         abandoned: Vec::new(),
         saved: false,
+        starts: Vec::new(),
+        lossy: false,
     };
     assert_eq!(read, meant);
 }
@@ -491,7 +502,7 @@ fn plan(state: &mut DirectoryState, partition: u16, voters: &[CopyId]) -> Direct
 }
 
 fn renew(state: &mut DirectoryState, number: u32, over: &[(u16, CopyId)]) -> DirectoryResponse {
-    state.apply(Command::RenewCopies { number: Incarnation(number), over: over.to_vec() })
+    state.apply(Command::RenewCopies { number: Incarnation(number), over: over.to_vec(), lost: Vec::new() })
 }
 
 #[test]

@@ -88,6 +88,12 @@ pub enum DirectoryCommand {
         /// Whether all copies were stopped in order, and each has saved its items at its end: then nothing is lost.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         saved: bool,
+        /// The nodes of the sealed copies, with the incarnations in which they were sealed.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        starts: Vec<CopyId>,
+        /// Whether a living copy has entries that the generation cannot begin with.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        lossy: bool,
     },
     /// Asks for the stop permit: a node wants to stop.
     AcquireStop {
@@ -123,7 +129,12 @@ pub enum DirectoryCommand {
         number: Incarnation,
         /// The copies that have ended, with their partitions.
         over: Vec<(u16, CopyId)>,
+        /// Those of these partitions whose replicas have lost their state, so that nothing is gained by keeping their ids.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        lost: Vec<u16>,
     },
+    /// Records that the replicas which have kept their ids over this start of a node have caught up.
+    Resumed { no: NodeNo, incarnation: Incarnation },
 }
 
 /// What a node reports about itself when it starts.
@@ -145,6 +156,10 @@ pub struct Registration {
     pub weight: u64,
     pub zone: Option<String>,
     pub version: String,
+    /// The tokens of earlier starts after which the node's disk has the whole state of its replicas. If the last registered start is
+    /// among them, these keep their ids. It has no effect below [`Level::RESUMED_REPLICAS`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resumes: Vec<u64>,
 }
 
 /// The result of a command: it took effect, or it was refused.
@@ -251,6 +266,9 @@ impl DirectoryCommand {
     fn level(&self) -> Level {
         match self {
             Self::RaiseLevel { to } => *to,
+            Self::Resumed { .. } => Level::RESUMED_REPLICAS,
+            Self::RenewCopies { lost, .. } if !lost.is_empty() => Level::RESUMED_REPLICAS,
+            Self::StartGeneration { starts, lossy, .. } if !starts.is_empty() || *lossy => Level::RESUMED_REPLICAS,
             Self::RenewCopies { .. } => Level::RENEWED_COPIES,
             Self::ReplaceNode { .. } => Level::REPLACED_NODES,
             Self::Keys(_) => Level::JOINED_KEYS,

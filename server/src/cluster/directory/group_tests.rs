@@ -117,6 +117,7 @@ fn registration(no: u32, incarnation: u32) -> Registration {
         peer: address(16379),
         weight: 1 << 30,
         zone: None,
+        resumes: Vec::new(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     }
 }

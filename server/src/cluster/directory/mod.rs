@@ -37,6 +37,7 @@ mod machine;
 mod member;
 mod network;
 mod port;
+mod restarts;
 mod state;
 #[cfg(test)]
 mod storage_tests;

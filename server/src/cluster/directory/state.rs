@@ -69,7 +69,7 @@ pub struct Settings {
 pub struct NodeRecord {
     pub no: NodeNo,
     pub name: NodeName,
-    /// The latest incarnation of the node. Copies of earlier ones are dead.
+    /// The latest incarnation of the node. Copies of earlier ones are dead, unless they have kept their ids.
     pub incarnation: Incarnation,
     /// A random number of the process that registered. It distinguishes a repeated registration from a second process with the
     /// same data directory.
@@ -93,6 +93,9 @@ pub struct NodeRecord {
     /// when it is back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub away: bool,
+    /// Replicas of the node have kept their ids over its last start, and have not all caught up yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resuming: bool,
 }
 
 /// The log id of a membership within a partition's group.
@@ -117,10 +120,13 @@ pub struct PartitionRecord {
     pub target: Vec<NodeNo>,
     /// How often a new generation began that may lack acknowledged writes.
     pub losses: u32,
-    /// Ids of copies that began after their node had started, since the node had held the partition before. There is at most one
-    /// for each node. On a node without one, the copy's id has the node's own incarnation.
+    /// Ids of copies that are not their node's incarnation: later ones if the node had held the partition before, earlier ones if
+    /// they have outlived a restart. There is at most one for each node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renewed: Vec<CopyId>,
+    /// The generation has too few voters yet to acknowledge a write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebuilding: bool,
 }
 
 impl PartitionRecord {
@@ -133,6 +139,7 @@ impl PartitionRecord {
             target: Vec::new(),
             losses: 0,
             renewed: Vec::new(),
+            rebuilding: false,
         }
     }
 
@@ -166,8 +173,7 @@ impl DirectoryState {
     /// The id of a node's copy of a partition, whether the copy exists already or not.
     pub fn copy_on(&self, record: &PartitionRecord, no: NodeNo) -> Option<CopyId> {
         let first = CopyId { node: no, incarnation: self.nodes.get(&no)?.incarnation };
-        let renewed = record.renewed.iter().copied().filter(|copy| copy.node == no);
-        renewed.chain([first]).max()
+        Some(record.renewed.iter().copied().find(|copy| copy.node == no).unwrap_or(first))
     }
 
     /// The last number that a node is known to have taken from its sequence, for a start or for a copy.
@@ -210,9 +216,9 @@ impl DirectoryState {
     }
 
     /// Whether the node votes, with its current copy, in every partition that it should hold, and no other copy of it is left. Not
-    /// while others have its share.
+    /// while others have its share, or its replicas still load.
     pub fn is_settled(&self, no: NodeNo) -> bool {
-        let is_away = self.nodes.get(&no).is_some_and(|node| node.away);
+        let is_away = self.nodes.get(&no).is_some_and(|node| node.away || node.resuming);
         !is_away
             && self.partitions.iter().all(|record| {
                 let Some(current) = self.copy_on(record, no) else { return true };

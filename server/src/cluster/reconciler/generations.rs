@@ -9,7 +9,7 @@
 
 use super::super::directory::{Applied, DirectoryCommand, DirectoryError, DirectoryState, PartitionRecord};
 use super::super::orders::{Order, OrderKind, OrderReply};
-use super::homes::Homes;
+use super::homes::{Homes, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::ids::{CopyId, PartitionId};
 use crate::level::Level;
@@ -73,7 +73,13 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     }
     let (generation, mut survivor) = (record.generation + 1, furthest(&standings));
     let last = standings.iter().map(|(_, standing)| standing.last).max().unwrap_or_default();
-    if homes.is_further(&**node, state, partition, record, last) {
+    let usable = standings.iter().map(|(_, standing)| standing.usable()).max().unwrap_or_default();
+    let is_known = state.level >= Level::RESUMED_REPLICAS;
+    // What a copy has logged behind the effects of a lost script cannot be applied to them.
+    let lossy = is_known && last > usable && homes.furthest(partition, record) < Some(last);
+    let start = |copy: &CopyId| Some(CopyId { incarnation: state.nodes.get(&copy.node)?.incarnation, ..*copy });
+    let starts = sealed.iter().filter(|_| is_known).filter_map(start).collect();
+    if needs_disks(&**node, state, record) && homes.furthest(partition, record) > Some(usable) {
         // The living copies lagged, or were still being filled. A node that has started again has more on its disk.
         survivor = None;
         abandoned.extend(standings.iter().map(|(copy, _)| *copy));
@@ -86,6 +92,8 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
         sealed,
         abandoned: abandoned.into_iter().collect(),
         saved,
+        starts,
+        lossy,
     };
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
@@ -101,7 +109,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     }
     let survivor = survivor.map(|copy| copy.node.0);
     let loss_possible = applied == Applied::GenerationStarted { loss_possible: true };
-    if saved {
+    if !loss_possible {
         tracing::info!(
             partition,
             generation,
@@ -180,7 +188,7 @@ fn is_majority(config: &[CopyId], copies: impl Iterator<Item = CopyId>) -> bool 
 /// The copy with the greatest last entry. It has everything that a majority of any of the memberships has committed, as long as
 /// one copy of that majority is alive.
 fn furthest(standings: &[(CopyId, Standing)]) -> Option<CopyId> {
-    let last = |one: &&(CopyId, Standing)| (one.1.last, std::cmp::Reverse(one.0));
+    let last = |one: &&(CopyId, Standing)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
     let found = if planted(Bug::LaggardSurvives) {
         standings.iter().min_by_key(last)
     } else {

@@ -1,5 +1,5 @@
-//! Chooses who begins a partition that has no copy left: the node that has saved the latest of its items, if any has. Where changes are
-//! logged, such a node also goes before living copies that have less.
+//! Chooses who begins a partition that has no copy left: the node that has saved the latest of its items, if any has. Such a node
+//! also goes before living copies that have less.
 //!
 //! An older state must not win over a newer one, so every node is asked that should hold a copy, unless it has been away for long. Where
 //! changes are logged, it is waited for beyond that if it may have writes that the disks of the others lack.
@@ -27,9 +27,7 @@ pub(super) struct Homes {
     /// Whether all have answered that need to.
     is_complete: bool,
     latest: BTreeMap<PartitionId, (Position, NodeNo)>,
-    /// Copies that were saved at the end of their node.
-    ends: BTreeSet<(PartitionId, NodeNo, u32)>,
-    /// Copies whose log on disk is complete.
+    /// Copies whose disks have all that they have acknowledged.
     logs: BTreeSet<(PartitionId, NodeNo, u32)>,
     /// Copies that are on disk up to their end, or up to the last sync before it.
     unbroken: BTreeSet<(PartitionId, NodeNo, u32)>,
@@ -40,21 +38,15 @@ fn had_copies(record: &PartitionRecord) -> bool {
     record.voters.is_empty() && record.generation > 1
 }
 
-/// Whether all nodes with a voter have started again since, or were removed. Copies that were to become voters may live, but never
-/// had to have everything.
-fn is_gone(state: &DirectoryState, record: &PartitionRecord) -> bool {
-    !record.voters.is_empty() && record.voters.iter().all(|copy| state.is_dead(record, *copy))
-}
-
-/// Whether answered writes of a partition may be on disks alone, and these disks are to have every answered write: a majority of its
-/// copies is dead, or all that are not have been away for long.
-fn is_on_disks<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> bool {
+/// Whether acknowledged writes of a partition may be on disks alone: a majority of its copies is dead, or all that are not have been
+/// away for long.
+pub(super) fn needs_disks<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> bool {
     let is_dead = |copy: &CopyId| state.is_dead(record, *copy);
     let most_are_dead = |voters: &Vec<CopyId>| voters.iter().filter(|copy| is_dead(copy)).count() > voters.len() / 2;
     let is_out = |copy: &CopyId| is_dead(copy) || node.away().is_long(node, copy.node);
     let none_is_left = state.has_lost_quorum(record, &record.voters) && record.voters.iter().all(is_out);
     let may_lack = most_are_dead(&record.voters) || record.planned.as_ref().is_some_and(most_are_dead);
-    node.logs_changes() && !record.voters.is_empty() && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
+    !record.voters.is_empty() && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
 }
 
 /// Whether a majority of the voters, and of those that are to become the voters, can say all that it has acknowledged: by its memory, or
@@ -73,17 +65,20 @@ fn has_majority<N: ReconcilerNode>(
     has_most(&record.voters) && record.planned.as_ref().is_none_or(has_most)
 }
 
+fn is_member(state: &DirectoryState, no: NodeNo) -> bool {
+    state.nodes.get(&no).is_some_and(|node| !matches!(node.state, NodeState::Down | NodeState::Left))
+}
+
 impl Homes {
     /// Asks the nodes, if a partition needs that.
     pub(super) async fn look<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<Self, DirectoryError> {
         let mut homes = Self { is_complete: true, ..Self::default() };
-        let concerned = |record: &&PartitionRecord| {
-            had_copies(record) || is_gone(state, record) || is_on_disks(&**node, state, record)
-        };
+        let concerned = |record: &&PartitionRecord| had_copies(record) || needs_disks(&**node, state, record);
         if state.level < Level::SAVED_ITEMS || !state.partitions.iter().any(|record| concerned(&record)) {
             return Ok(homes);
         }
-        let awaited = |no: &NodeNo| !is_here(&**node, *no) && !node.away().is_long(&**node, *no);
+        let awaited =
+            |no: &NodeNo| is_member(state, *no) && !is_here(&**node, *no) && !node.away().is_long(&**node, *no);
         let concerned = state.partitions.iter().filter(concerned);
         // A node that has been away for long is no target any more, but may have held a copy until the others stopped.
         let holders = |record: &PartitionRecord| {
@@ -116,7 +111,6 @@ impl Homes {
             };
             for (partition, position) in &positions {
                 let copy = (*partition, no, position.generation);
-                homes.ends.extend(position.is_final.then_some(copy));
                 homes.logs.extend((position.is_final || position.is_logged).then_some(copy));
                 homes.unbroken.extend((!position.has_gap).then_some(copy));
             }
@@ -139,14 +133,10 @@ impl Homes {
         partition: u16,
         record: &PartitionRecord,
     ) -> Option<bool> {
-        if state.level < Level::SAVED_ITEMS || !(is_gone(state, record) || is_on_disks(node, state, record)) {
+        if state.level < Level::SAVED_ITEMS || !needs_disks(node, state, record) {
             return Some(false);
         }
-        let key = |copy: CopyId| (PartitionId(partition), copy.node, record.generation);
-        self.is_complete.then(|| {
-            record.copies().all(|copy| self.ends.contains(&key(copy)))
-                || has_majority(node, state, (partition, record), &self.logs)
-        })
+        self.is_complete.then(|| has_majority(node, state, (partition, record), &self.logs))
     }
 
     /// A node that is away, and whose disk may have answered writes of a partition that no other has. A copy that has just got its
@@ -158,15 +148,13 @@ impl Homes {
         partition: u16,
         record: &PartitionRecord,
     ) -> Option<NodeNo> {
-        let is_member = |no: &NodeNo| {
-            state.nodes.get(no).is_some_and(|one| !matches!(one.state, NodeState::Down | NodeState::Left))
-        };
         let may_lack = state.level >= Level::SAVED_ITEMS
-            && is_on_disks(node, state, record)
+            && node.logs_changes()
+            && needs_disks(node, state, record)
             && !planted(Bug::LateDiskIsMissed)
             && !(self.is_complete && has_majority(node, state, (partition, record), &self.unbroken));
         let mut nodes = record.copies().map(|copy| copy.node);
-        nodes.find(|no| may_lack && is_member(no) && !is_here(node, *no))
+        nodes.find(|no| may_lack && is_member(state, *no) && !is_here(node, *no))
     }
 
     /// Whether all nodes have answered that need to.
@@ -174,18 +162,10 @@ impl Homes {
         self.is_complete
     }
 
-    /// Whether a node has saved more of a partition that has lost its voters than a copy has whose last entry is this one.
-    pub(super) fn is_further<N: ReconcilerNode>(
-        &self,
-        node: &N,
-        state: &DirectoryState,
-        partition: u16,
-        record: &PartitionRecord,
-        last: (u64, u64, u64),
-    ) -> bool {
-        let is_asked = is_gone(state, record) || is_on_disks(node, state, record);
-        let latest = self.latest.get(&PartitionId(partition)).filter(|_| is_asked);
-        latest.is_some_and(|(position, _)| (position.generation, position.applied) > (record.generation, last))
+    /// The last entry of the partition's present generation that any disk has.
+    pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
+        let (position, _) = self.latest.get(&PartitionId(partition))?;
+        (position.generation >= record.generation).then_some(position.applied)
     }
 
     /// The copy that a partition without voters begins with. `None` if that cannot be said yet.

@@ -174,6 +174,7 @@ fn register_at(port: u16, name: u8, incarnation: u32) -> Command {
         peer: address(),
         weight: 1,
         zone: None,
+        resumes: Vec::new(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     })
 }

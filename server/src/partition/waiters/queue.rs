@@ -371,6 +371,7 @@ impl Waiters {
                 ShareOutcome::Refused(Refusal::OutOfMemory) if waiter.wanted.grows => {
                     Some(ShareOutcome::Refused(Refusal::OutOfMemory))
                 }
+                ShareOutcome::Refused(Refusal::DiskFull) => Some(ShareOutcome::Refused(Refusal::DiskFull)),
                 // Nothing was appended, and the time is over: whoever waits looks for another leader, but not for ever.
                 ShareOutcome::Refused(refusal) if waiter.last && *refusal != Refusal::OutOfMemory => {
                     Some(ShareOutcome::Refused(*refusal))

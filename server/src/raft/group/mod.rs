@@ -14,41 +14,40 @@ mod recency;
 mod refill;
 mod returns;
 mod standing;
+mod start;
+mod witness;
 
 pub use members::{CopyProgress, MembershipError};
 pub use returns::Return;
 pub use standing::Standing;
+pub use start::Start;
 
 use crate::ids::{CopyId, NodeNo, PartitionId};
 use crate::journal::Journal;
-use crate::partition::entry::{LogId, Membership, StoredMembership};
+use crate::partition::entry::{LogId, Payload, StoredMembership};
 use crate::partition::proposals::Followers;
-use crate::partition::{Partition, Role, Room, arrange};
+use crate::partition::{Partition, Role, Room};
 use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::lease::{LeaseSampler, is_sole_voter};
-use crate::raft::log::MemoryLog;
-use crate::raft::machine::Machine;
-use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, Network, STATUS_OK, STATUS_REFUSED};
+use crate::raft::log::{MemoryLog, entry_bytes};
+use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
 use crate::raft::pace::Pace;
-use crate::raft::proposer;
-use crate::raft::proposer::{Inbox, Proposer};
+use crate::raft::proposer::Inbox;
 use crate::raft::receiver::Receiver;
-use crate::raft::recorder::{Origin, Recorder, first_log_id};
 use crate::raft::refill::Refill;
-use crate::raft::types::{GroupTypes, Vote};
+use crate::raft::stored::RaftState;
+use crate::raft::write_gate::FullDisks;
 use crate::telemetry::WarningLimiter;
 use crate::world::World;
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
-use openraft::storage::RaftLogStorage;
-use openraft::{AsyncRuntime, Config, Instant, Raft, ServerState, SnapshotPolicy};
+use openraft::{AsyncRuntime, Instant, ServerState};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SetOnce};
 
 /// After this long without an acknowledgement from a quorum, a leader replies to waiting writes that their outcome is unknown.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -88,18 +87,9 @@ pub struct GroupHost {
     pub journal: OnceLock<Arc<Journal>>,
     /// Whether this node saves its items when it stops. Other nodes are taken to do the same.
     pub saves_at_stop: AtomicBool,
-}
-
-/// What a copy starts with.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
-    /// Nothing: it waits for a leader to send it the partition.
-    Empty,
-    /// What the partition holds now, as the group's only voter: a solo partition that becomes a group, or the copy that a new
-    /// generation begins with.
-    Alone,
-    /// What the partition holds now, as it was after this committed entry. It waits for a leader to send it the later ones.
-    Saved(LogId),
+    pub full_disks: FullDisks,
+    /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
+    pub diverged: SetOnce<PartitionId>,
 }
 
 /// One copy of a partition.
@@ -142,105 +132,6 @@ impl<RT: AsyncRuntime> Followers for Group<RT> {
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Starts a copy. Must be called on the runtime that it is to run on.
-    ///
-    /// # Errors
-    /// If openraft does not start, as text.
-    pub async fn start(
-        host: Arc<GroupHost>,
-        partition: Arc<Partition>,
-        generation: u32,
-        me: CopyId,
-        start: Start,
-    ) -> Result<Arc<Self>, String> {
-        let recorder = host.journal.get().map(|journal| Recorder::new(Arc::clone(journal), partition.id(), generation));
-        let log = match start {
-            Start::Empty => MemoryLog::new(partition.log_account(), recorder),
-            Start::Alone => Self::begin_alone(&partition, (me, generation), recorder).await,
-            // Without a vote, like an empty copy: one that knows a term but no leader makes its node forget who leads.
-            Start::Saved(last) => MemoryLog::starting_after(last, partition.log_account(), recorder),
-        };
-        let machine = Machine::new(Arc::clone(&partition), host.world.tick);
-        let (life, refill) = (machine.life(), Arc::clone(&machine.refill));
-        let network = Network::<RT>::new(Arc::clone(&host), Arc::clone(&partition), generation, me);
-        let config = config(partition.id(), host.timing)?;
-        let raft = Raft::new(me.pack(), config, network, log.clone(), machine).await.map_err(|e| e.to_string())?;
-        let inbox = Arc::new(Inbox::default());
-        let proposals: Arc<Inbox> = Arc::clone(&inbox);
-        partition.set_proposals(Some(proposals));
-        let group = Arc::new(Self {
-            partition,
-            generation,
-            me,
-            raft,
-            log,
-            inbox,
-            host,
-            receiver: Mutex::new(Receiver::new()),
-            sampler: LeaseSampler::default(),
-            stopped: AtomicBool::new(false),
-            sealed: AtomicBool::new(false),
-            failed: AtomicBool::new(false),
-            looks_cut_off: AtomicU32::new(0),
-            reshapes: AtomicU64::new(0),
-            telling: AtomicBool::new(false),
-            machine: life,
-            refill,
-            last_view: Mutex::default(),
-            absentee: Mutex::default(),
-        });
-        let followers: Weak<dyn Followers> = Arc::<Self>::downgrade(&group);
-        group.partition.set_followers(followers);
-        // Dropping a handle does not end its task: they live as long as the group.
-        let seed = u64::from(generation) << 32 ^ me.pack() ^ (group.host.world.tick)();
-        let proposer = Proposer {
-            raft: group.raft.clone(),
-            partition: Arc::clone(&group.partition),
-            inbox: Arc::clone(&group.inbox),
-            host: Arc::clone(&group.host),
-            seed,
-        };
-        drop(RT::spawn(proposer::run(proposer)));
-        drop(RT::spawn(Arc::clone(&group).observe()));
-        if start == Start::Alone {
-            // The only voter: no reason to wait for an election timeout.
-            let _ = group.raft.trigger().elect(false).await;
-        }
-        Ok(group)
-    }
-
-    /// Makes the present content of the partition the initial state of a group with one voter, as if its log had been cut at this
-    /// point. From here on writes wait until the group has its leader.
-    async fn begin_alone(
-        partition: &Partition,
-        (me, generation): (CopyId, u32),
-        recorder: Option<Recorder>,
-    ) -> MemoryLog {
-        let first = first_log_id(me);
-        let last = {
-            let mut state = partition.locked().await;
-            let last = match (state.solo_log.take(), state.applied, &recorder) {
-                (Some(log), Some(last), _) if log.generation() == generation => last,
-                (Some(log), last, Some(recorder)) => {
-                    recorder.begin(me, Origin::earlier(log.generation(), last));
-                    first
-                }
-                _ => first,
-            };
-            state.applied = Some(last);
-            // The items as they are now begin the new generation, committed or not.
-            state.uncommitted = None;
-            let members = Membership::new_with_defaults(vec![BTreeSet::from([me.pack()])], []);
-            state.membership = StoredMembership::new(Some(first), members);
-            state.role = Role::Follower(None);
-            last
-        };
-        let log = MemoryLog::starting_after(last, partition.log_account(), recorder);
-        let vote = Vote { leader_id: first.leader_id, committed: false };
-        let _ = RaftLogStorage::<GroupTypes<RT>>::save_vote(&mut log.clone(), &vote).await;
-        log
-    }
-
     pub fn partition(&self) -> &Arc<Partition> {
         &self.partition
     }
@@ -270,6 +161,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub async fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         self.refill.close();
+        self.log.close();
         self.partition.set_lease(0);
         self.partition.set_proposals(None);
         self.receiver.lock().abandon();
@@ -288,26 +180,19 @@ impl<RT: AsyncRuntime> Group<RT> {
                 tracing::error!(partition = self.partition.id().0, "the log has a gap: its rest is not applied")
             }
             Err(error) => {
-                tracing::error!(partition = self.partition.id().0, %error, "the rest of the log is not applied")
+                tracing::warn!(partition = self.partition.id().0, %error, "the rest of the log is not applied")
             }
         }
     }
 
-    /// Applies what the next start of this node would otherwise have to repeat from the log on its disk, which takes as long as
-    /// loading and saving all items. The copy was stopped, and is about to be saved.
-    pub async fn apply_logged(&self) {
-        if self.until_machine_ends().await {
-            let mut rest = self.log.after(self.partition.last_applied().map(|id| id.index));
-            // Keys are not exchanged with copies that may not have come so far.
-            rest.truncate(rest.iter().take_while(|entry| arrange::due(entry).is_none()).count());
-            // What is left is still on the disk.
-            let _ = self.partition.apply_rest(&rest);
-        }
+    /// The Raft state to store with items that end with this entry and membership. See [`MemoryLog::capture`].
+    pub fn capture(&self, applied: (LogId, StoredMembership), has_applied: bool) -> Option<RaftState> {
+        self.log.capture(self.me, applied, has_applied)
     }
 
     /// Waits until the state machine of a stopped copy has finished its last entries. Returns false if that takes longer than
     /// about a second.
-    async fn until_machine_ends(&self) -> bool {
+    pub async fn until_machine_ends(&self) -> bool {
         for _ in 0..1000 {
             if self.machine.strong_count() == 0 {
                 return true;
@@ -401,11 +286,13 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
     }
 
-    /// Whether this copy leads, but has not heard from a quorum for long.
+    /// Whether this copy leads, but has not heard from a quorum for long, or has entries that full disks keep from being committed.
     fn is_cut_off(&self) -> bool {
         let Ok(leader) = self.raft.as_leader() else { return false };
         leader.last_quorum_acked().is_some_and(|at| at.elapsed() > QUORUM_SILENCE_MAX)
             && !is_sole_voter::<RT>(&self.raft, *leader.leader_id())
+            || self.host.lacks_disks::<RT>(&self.raft, self.host.lacks_room(0))
+                && self.log.ends().1 > self.partition.last_applied()
     }
 
     /// Cuts the log if it has outgrown its budget, drops an incoming snapshot that has stalled, and sees to it that this copy gets
@@ -413,6 +300,10 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub async fn tidy(self: &Arc<Self>) {
         self.receiver.lock().expire((self.host.world.boot_ns)());
         self.look_for_items();
+        self.log.record_commit();
+        if self.host.lacks_room(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
+            self.hand_over_avoiding(&self.host.full_disks.nodes()).await;
+        }
         self.cut_log().await;
     }
 
@@ -453,10 +344,24 @@ impl<RT: AsyncRuntime> Group<RT> {
         match kind {
             Kind::Append => {
                 let request = body.append_request::<RT>()?;
+                if self.log.is_contradicted_by(&request) {
+                    let _ = self.host.diverged.set(self.partition.id());
+                    self.stop().await;
+                    return Err(None);
+                }
+                if let Some(journal) = self.host.journal.get() {
+                    let writes = request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
+                    let bytes = writes.map(entry_bytes).sum();
+                    if bytes > 0 && !journal.has_room_for(bytes) {
+                        journal.note_refusal(bytes);
+                        return Err(None);
+                    }
+                }
                 answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
                 answer.put_u64_le(self.host.room.free_bytes());
                 // Leaders of the first version do not read the demand.
                 answer.put_u64_le(self.host.room.demand_bytes() as u64);
+                answer.put_u8(self.host.lacks_room(0).into());
             }
             Kind::Vote => {
                 let request = body.vote_request::<RT>()?;
@@ -496,11 +401,14 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.refill.set_replaced(false);
                 // Only now, since items that are saved from here on are the new ones.
                 self.log.skip_to(last);
+                // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing of it.
+                self.log.until_written::<RT>().await.map_err(|_| None)?;
                 answer.put_vote(&response.map_err(|_| None)?.vote);
             }
             Kind::Recency => self.receive_accesses(body)?,
             Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
             Kind::Return => answer.put_u8(self.answer_return(from, body).await?.ok_or(None)?.into()),
+            Kind::Witness => self.testify(from, answer),
             Kind::Items => self.give_items(from, body).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
@@ -550,31 +458,4 @@ pub fn read_address(reader: &mut Reader) -> Result<(PartitionId, u32, CopyId, Co
 /// The answer to a request for a copy that is not here.
 pub fn refusal() -> Bytes {
     Bytes::from_static(&[STATUS_REFUSED])
-}
-
-fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
-    let (min, max) = timing.election_ms;
-    Config {
-        cluster_name: format!("partition-{id}"),
-        heartbeat_interval: timing.heartbeat_ms,
-        election_timeout_min: min,
-        election_timeout_max: max,
-        // Acknowledged entries count as heartbeats.
-        heartbeat_min_interval: Some(timing.heartbeat_ms / 2),
-        max_payload_entries: 256,
-        replication_lag_threshold: u64::MAX / 2,
-        // The log is cut by bytes, by `cut_log`.
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX / 2,
-        purge_batch_size: 1,
-        install_snapshot_timeout: 30_000,
-        removed_leader_step_down: openraft::StepDownPolicy::Never,
-        quorum_loss_probe_interval: Some(2 * max),
-        enable_pre_vote: Some(true),
-        backoff: "20ms 50ms 100ms ...300ms".into(),
-        ..Config::default()
-    }
-    .validate()
-    .map(Arc::new)
-    .map_err(|error| error.to_string())
 }

@@ -6,6 +6,8 @@ use crate::ids::CopyId;
 use crate::partition::Role;
 use crate::partition::entry::LogId;
 use crate::planted::{Bug, planted};
+use crate::raft::recorder::progress;
+use crate::raft::stored::divergence;
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
@@ -26,6 +28,16 @@ pub struct Standing {
     pub leads_on: bool,
     /// Whether it was sealed.
     pub sealed: bool,
+    /// The last entry that its items can be brought to, if they have the effects of a script whose entry was replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diverged_at: Option<(u64, u64, u64)>,
+}
+
+impl Standing {
+    /// The last entry that a generation would have if it began with this replica.
+    pub fn usable(&self) -> (u64, u64, u64) {
+        self.diverged_at.unwrap_or(self.last)
+    }
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
@@ -40,7 +52,18 @@ impl<RT: AsyncRuntime> Group<RT> {
             configs: configs.iter().map(copies).collect(),
             leads_on: self.leads() && membership.log_id() == metrics.committed_membership_config.log_id(),
             sealed: self.is_sealed(),
+            diverged_at: None,
         }
+    }
+
+    /// The same, with a look at the items.
+    pub async fn report(&self) -> Standing {
+        let state = self.partition.locked().await;
+        let early = state.early_entry().filter(|_| !state.is_sole_copy() && !planted(Bug::DivergedSurvivorGoesOn));
+        let tail = self.log.after(state.applied.map(|id| id.index));
+        let usable = divergence(early, &tail).map(|at| tail[..at].last().map(|entry| entry.log_id).or(state.applied));
+        drop(state);
+        Standing { diverged_at: usable.map(|id| progress(0, id).1), ..self.standing() }
     }
 
     /// The last entry that this copy could begin a generation with.
