@@ -3,7 +3,7 @@
 #![allow(clippy::print_stdout)]
 
 use clap::{Parser, Subcommand};
-use cluster_tests::simulation::{DISK_FAULTS, FAULTS, Fault, Kind, Run, runner, simulate};
+use cluster_tests::simulation::{DISK_FAULTS, FAULTS, Fault, Kind, RESTART_FAULTS, Run, runner, simulate};
 use cluster_tests::soak;
 use larder::planted::Bug;
 use std::ops::Range;
@@ -65,7 +65,7 @@ fn bug(name: &str) -> Result<Bug, String> {
 }
 
 fn fault(name: &str) -> Result<Fault, String> {
-    let all = [&FAULTS[..], &DISK_FAULTS].concat();
+    let all = [&FAULTS[..], &DISK_FAULTS, &RESTART_FAULTS].concat();
     let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");
     all.iter().copied().find(|fault| fault.name() == name).ok_or_else(|| format!("one of {}", names()))
 }

@@ -1,6 +1,6 @@
 //! Trouble on the machine of a node: its terminal closes, its disk is full, its clock is changed, or all connections are taken.
 
-use cluster_tests::process::{Client, Node, NodeOptions, Place, SmallDisk, Value, WallClock};
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, SmallDisk, Value, WallClock};
 use cluster_tests::process::{free_ports, larder_binary, leave_out, miss, run_larder, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -122,6 +122,31 @@ fn a_full_disk_holds_up_no_writes_and_a_crashed_node_starts_on_it() {
         refusal => Err(refusal),
     });
     alone.stop(LIMIT);
+}
+
+#[test]
+fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
+    let disks = match (0..3).map(|_| SmallDisk::mount(96 * 1024 * 1024)).collect::<Result<Vec<_>, _>>() {
+        Ok(disks) => disks,
+        Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
+    };
+    let place = |disk: &SmallDisk| Place { data: Some(disk.path().join("data")), ..Place::default() };
+    let cluster = Cluster::start_at(disks.iter().map(place).collect(), &["--persist", "log"]);
+    let mut client = cluster[0].connect().unwrap();
+    (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("SET key:{key} {key}")), "OK"));
+    disks[1..].iter().for_each(|disk| _ = disk.fill());
+    let long = format!("SET long {}", "v".repeat(50_000));
+    let refusal = (0..1000).map(|_| say(&mut client, &long)).find(|reply| reply != "OK").expect("the disks are full");
+    assert!(refusal.starts_with("MISCONF"), "{refusal}");
+    for node in 0..3 {
+        let mut client = cluster[node].connect().unwrap();
+        (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("GET key:{key}")), key.to_string()));
+    }
+    disks[1].free();
+    wait_until("writes are let in again", LIMIT, || match say(&mut client, &long) {
+        answer if answer == "OK" => Ok(()),
+        refusal => Err(refusal),
+    });
 }
 
 #[test]

@@ -2,8 +2,8 @@
 #![allow(clippy::print_stdout)]
 
 use cluster_tests::simulation::Fault::{
-    self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, Join, Pause, PowerCut, Slow, Stop,
-    SuddenPowerCut, Suspend, Transfer,
+    self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, FullStop, Join, Kill,
+    KillBesideScript, Pause, PowerCut, Reboot, Rollback, Slow, Stop, SuddenPowerCut, Suspend, Transfer,
 };
 use cluster_tests::simulation::{Kind, runner};
 use larder::planted::Bug;
@@ -57,6 +57,13 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LateDiskIsMissed, &[SuddenPowerCut], 300),
     (Bug::OlderDiskWins, &[BadDisk], 300),
     (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk], 600),
+    (Bug::SoleSurvivorAcknowledges, &[CrashTwo], 300),
+    (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 600),
+    (Bug::ShutdownMarkerStays, &[FullStop, Kill], 600),
+    (Bug::TailIsNotStored, &[FullStop], 600),
+    (Bug::TailIsApplied, &[Kill, CutOff], 600),
+    (Bug::UnsyncedLogIsTrusted, &[Reboot], 300),
+    (Bug::WitnessesAreIgnored, &[Rollback], 300),
     (Bug::MissedChangesAreIgnored, &[], 300),
     (Bug::LostLinkIsIgnored, &[], 300),
     (Bug::ExpiryInvalidatesNothing, &[], 300),

@@ -83,6 +83,24 @@ fn answered_writes_survive_a_bad_disk() {
     assert!(counted(&report, "of them with torn, damaged, missing or old files") > 50);
 }
 
+/// The seed draws the persistence mode.
+#[test]
+fn a_majority_of_states_is_enough() {
+    use Fault::{CutOff, FullStop, Join, Kill, KillBesideScript, Pause, Reboot, Shutdown};
+    let faults = [Shutdown, FullStop, Kill, Reboot, Pause, CutOff, Join, KillBesideScript];
+    let option = " --faults shutdown,full-stop,kill,reboot,pause,cut-off,join,kill-beside-script";
+    let report = run(seeds("LARDER_RESTART_SEEDS", 0..120), Kind::Short(&faults), option);
+    for event in ["clean shutdowns", "machines that lost power", "starts in which replicas kept their ids"] {
+        assert!(counted(&report, event) > 50, "{event}");
+    }
+}
+
+#[test]
+fn a_disk_that_was_rolled_back_is_found_out() {
+    let report = run(seeds("LARDER_RESTART_SEEDS", 0..20), Kind::Short(&[Fault::Rollback]), " --faults rollback");
+    assert!(counted(&report, "disks rolled back") > 10);
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     for (seed, kind) in [(3, Kind::Short(&[])), (42, Kind::Short(&[])), (3, Kind::Long)] {

@@ -2,7 +2,8 @@
 //!
 //! `LARDER_EARLIER` names the earlier program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
 
-use cluster_tests::process::{Client, Cluster, Load, Place, Problem, leave_out, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, Place, leave_out, run_larder, wait_until};
+use rustix::process::Signal;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -47,6 +48,9 @@ fn fill(client: &mut Client) {
             assert!(!reply.contains("Error"), "{line:.60}: {reply}");
         }
     }
+    let library = b"#!lua name=shop\nredis.register_function('hello', function() return 'hi' end)";
+    assert_eq!(client.command(&[b"FUNCTION", b"LOAD", library]).unwrap().text(), "shop");
+    assert!(words(client, "ACL SETUSER reader on >secret ~* +@read").contains("OK"));
 }
 
 /// Reads all of these values back.
@@ -70,6 +74,9 @@ fn contents(client: &mut Client) -> Vec<String> {
         "XINFO GROUPS stream",
         "XPENDING stream group",
         "PFCOUNT visitors",
+        // The first call joins the keys.
+        "FCALL hello 0",
+        "ACL GETUSER reader",
     ];
     let mut seen = Vec::new();
     for database in ["0", "3"] {
@@ -86,30 +93,61 @@ fn upgrade(cluster: &Cluster, flags: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
+/// Stops or kills all nodes, and starts them with a program; `None` is this one.
+fn restart_all(cluster: &mut Cluster, signal: Signal, program: Option<&PathBuf>) {
+    for node in 0..3 {
+        if signal == Signal::KILL { cluster[node].kill() } else { cluster[node].signal(signal) }
+    }
+    for node in (0..3).filter(|_| signal != Signal::KILL) {
+        cluster[node].wait_exit(LIMIT);
+    }
+    for node in 0..3 {
+        cluster[node].set_program(program.cloned());
+        cluster[node].start_again();
+    }
+    cluster.wait_ready();
+}
+
+/// Until the upgrade is finished, each version opens the files of the other one.
+#[test]
+fn files_open_after_a_full_stop() {
+    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
+        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
+    };
+    for (mode, signal) in [("snapshot", Signal::TERM), ("log", Signal::TERM), ("log", Signal::KILL)] {
+        let old = Place { program: Some(earlier.clone()), ..Place::default() };
+        let mut cluster = Cluster::start_at(vec![old; 3], &["--persist", mode]);
+        fill(&mut cluster[0].connect().unwrap());
+        let before = contents(&mut cluster[1].connect().unwrap());
+        for (round, program) in (1..).zip([None, Some(&earlier), None]) {
+            assert_eq!(cluster[0].connect().unwrap().words("INCR rounds").unwrap().integer(), round);
+            restart_all(&mut cluster, signal, program);
+            assert_eq!(contents(&mut cluster[2].connect().unwrap()), before, "{mode}, {signal:?}, round {round}");
+        }
+        assert_eq!(cluster[1].connect().unwrap().words("GET rounds").unwrap().text(), "3");
+    }
+}
+
 #[test]
 fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
         return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
     };
     let old = Place { program: Some(earlier.clone()), ..Place::default() };
-    let mut cluster = Cluster::start_at(vec![old; 3], &[]);
+    let mut cluster = Cluster::start_at(vec![old; 3], &["--persist", "log"]);
     fill(&mut cluster[0].connect().unwrap());
     let before = contents(&mut cluster[1].connect().unwrap());
     let load = Load::start(cluster.addresses(), CLIENTS);
     load.progress(PHASE);
     // One node goes back to the earlier program once more, as after an upgrade that disappointed.
     let steps = [(0, None), (1, None), (2, None), (1, Some(earlier.clone())), (1, None)];
-    let (mut stopped, mut runs_earlier, mut earlier_stops) = (Vec::new(), [true; 3], Vec::new());
+    let mut stopped = Vec::new();
     for (node, program) in steps {
         let others = cluster.addresses().into_iter().filter(|at| *at != cluster[node].address()).collect();
         load.set_addresses(others);
         load.progress(PHASE / 4);
         stopped.push(cluster[node].address());
-        let since = load.elapsed();
         cluster[node].stop(LIMIT);
-        if std::mem::replace(&mut runs_earlier[node], program.is_some()) {
-            earlier_stops.push(since..load.elapsed());
-        }
         cluster[node].set_program(program);
         cluster[node].start_again();
         cluster[node].wait_ready(LIMIT);
@@ -125,13 +163,7 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     load.progress(PHASE);
     let report = load.stop();
     eprintln!("{report}");
-    // A node of version 0.1.0 that stops does not know what became of the last commands that others passed on to it.
-    let told = |at: &Duration, problem: &Problem| {
-        matches!(problem, Problem::Error(_, text) if text.starts_with("UNCERTAIN"))
-            && earlier_stops.iter().any(|stop| stop.contains(at))
-    };
     let problems = report.problems_besides(&stopped);
-    let problems: Vec<_> = problems.into_iter().filter(|(at, problem)| !told(at, problem)).collect();
     assert!(problems.is_empty(), "clients saw {} problems, first {:?}", problems.len(), problems[0]);
     report.verify(cluster[0].address());
     assert_eq!(contents(&mut cluster[2].connect().unwrap()), before);

@@ -3,7 +3,7 @@
 use super::caches::Use;
 use super::client::{Command, PORT, exchange};
 use super::directory::Directory;
-use super::disk::Disk;
+use super::disk::{Disk, Persistence};
 use super::judge::{Event, Scene};
 use super::network::{Network, Weather, below};
 use super::node::{self, Connection, Identity, Node, NodeSettings};
@@ -44,7 +44,7 @@ pub struct Cluster {
     pub network: Arc<Network>,
     pub directory: Arc<Directory>,
     settings: NodeSettings,
-    has_disks: bool,
+    persistence: Option<Persistence>,
     machines: Mutex<Vec<Machine>>,
     commands: Mutex<Vec<Command>>,
     pairs: Mutex<History<PairInput, PairOutput>>,
@@ -60,13 +60,13 @@ pub struct Cluster {
 const PORTS: u16 = 16_000;
 
 impl Cluster {
-    /// A cluster without machines, whose directory has just been created. With `has_disks`, nodes save and log what they have.
+    /// A cluster without machines, whose directory has just been created. Without `persistence`, nodes have no disks.
     pub fn new(
         network: Arc<Network>,
         create: DirectoryCommand,
         settings: NodeSettings,
         repair_after: u64,
-        has_disks: bool,
+        persistence: Option<Persistence>,
     ) -> Arc<Self> {
         let directory = Directory::new(&network, create, repair_after);
         spawn_on(WORLD, Arc::clone(&directory).run());
@@ -74,7 +74,7 @@ impl Cluster {
             network,
             directory,
             settings,
-            has_disks,
+            persistence,
             machines: Mutex::default(),
             commands: Mutex::default(),
             pairs: Mutex::default(),
@@ -156,6 +156,8 @@ impl Cluster {
         let identity = &mut self.machines.lock()[index].identity;
         identity.no = Some(node.member.me.node);
         identity.cluster = state.cluster.as_ref().map(|cluster| cluster.id);
+        let is_resuming = state.nodes.get(&node.member.me.node).is_some_and(|record| record.resuming);
+        self.network.counters.resumed.add(is_resuming.into());
         self.network.judge.hear(&Event::Back(node.member.me.node));
     }
 
@@ -170,6 +172,9 @@ impl Cluster {
         };
         let node = no.and_then(|no| self.network.detach(no, pid));
         current().kill(pid);
+        if let Some((disk, no)) = self.disk(index).zip(no) {
+            disk.note_end(no, node.as_deref(), &self.network.judge);
+        }
         // Dropped only now, outside of its own process: this frees everything that the node held.
         drop(node);
     }
@@ -192,7 +197,7 @@ impl Cluster {
     }
 
     fn new_disk(&self) -> Option<Arc<Disk>> {
-        self.has_disks.then(|| Arc::new(Disk::new()))
+        self.persistence.map(|persistence| Arc::new(Disk::new(persistence)))
     }
 
     pub fn disk(&self, index: usize) -> Option<Arc<Disk>> {
@@ -482,7 +487,7 @@ impl Cluster {
     pub async fn until_logged(&self) -> bool {
         const LOOKS: usize = 400;
         for _ in 0..LOOKS {
-            let has_gaps = |node: &Arc<Node>| node.member.copies.journal().is_none_or(|log| log.has_gaps());
+            let has_gaps = |node: &Arc<Node>| node.member.copies.journal().is_some_and(|log| log.has_gaps());
             if self.off().is_empty() && self.unrest().is_none() && !self.network.nodes().iter().any(has_gaps) {
                 return true;
             }
@@ -513,6 +518,9 @@ impl Cluster {
     fn unrest(&self) -> Option<String> {
         let state = self.directory.truth();
         let nodes = self.network.nodes();
+        if nodes.iter().any(|node| node.member.copies.is_stopped()) {
+            return Some("a node is shutting down".into());
+        }
         if self.machines.lock().iter().any(|machine| !machine.gone && machine.identity.no.is_none()) {
             return Some("a machine has not joined".into());
         }

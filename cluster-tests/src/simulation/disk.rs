@@ -1,14 +1,17 @@
 //! What a node saves and logs. The files are real; when they are written is up to virtual time. A process that is killed loses what
 //! waits to be written.
 
+use super::judge::{Event, Judge};
 use super::network::{below, chance};
+use super::node::Node;
 use super::runtime::{Sim, boot_ns, ms, sleep, spawn, world};
 use larder::cluster::directory::DirectoryState;
+use larder::cluster::inspection::{Inspection, Opening};
 use larder::cluster::keeping::Pace;
 use larder::cluster::member::Member;
-use larder::cluster::recovery;
-use larder::journal::{Journal, SyncMode, segments};
-use larder::partition::Unsaved;
+use larder::ids::NodeNo;
+use larder::journal::{SyncMode, segments};
+use larder::partition::{Role, Unsaved};
 use larder::saves::FILE_NAME;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,8 +25,24 @@ use tempfile::TempDir;
 #[derive(Debug)]
 pub struct Disk {
     directory: TempDir,
+    pub persistence: Persistence,
     is_full: AtomicBool,
+    /// Whether a clean shutdown has written the checkpoint, and no node has used the disk since.
+    is_clean: AtomicBool,
 }
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Persistence {
+    /// The default of a node.
+    Checkpoints,
+    /// A write-ahead log as well, which outlives the process.
+    Log,
+    /// One that outlives a power cut, too.
+    SyncedLog,
+}
+
+/// Where the header of a segment has the kernel's boot id.
+const BOOT_ID: std::ops::Range<usize> = 9..25;
 
 /// What was in a data directory.
 pub struct Backup(BTreeMap<PathBuf, Vec<u8>>);
@@ -55,11 +74,11 @@ impl Harm {
 }
 
 impl Disk {
-    pub fn new() -> Self {
+    pub fn new(persistence: Persistence) -> Self {
         // In memory, if there is such a place: each log is synced when it begins.
         let memory = Path::new("/dev/shm");
         let directory = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-        Self { directory: directory.expect("a directory"), is_full: AtomicBool::new(false) }
+        Self { directory: directory.expect("a directory"), persistence, is_full: false.into(), is_clean: false.into() }
     }
 
     pub fn path(&self) -> &Path {
@@ -80,6 +99,74 @@ impl Disk {
         let log = segments(self.path()).expect("the disk works").into_iter().map(|segment| segment.path);
         let paths = log.chain([self.path().join(FILE_NAME)]);
         Backup(paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect())
+    }
+
+    /// All files.
+    pub fn image(&self) -> Backup {
+        let paths = fs::read_dir(self.path()).expect("the disk works").map(|entry| entry.expect("it works").path());
+        Backup(paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect())
+    }
+
+    pub fn restore(&self, image: &Backup) {
+        self.image().0.keys().for_each(|path| fs::remove_file(path).expect("the disk works"));
+        image.0.iter().for_each(|(path, bytes)| fs::write(path, bytes).expect("the disk works"));
+    }
+
+    /// The machine reboots after its node has ended. Returns whether that costs the replicas their state.
+    pub fn lose_power(&self) -> bool {
+        let is_unsynced = self.persistence == Persistence::Log && !self.is_clean.load(Ordering::Relaxed);
+        let (log, lost_permille) = (segments(self.path()).expect("the disk works"), below(500) as usize);
+        for segment in &log {
+            let mut bytes = fs::read(&segment.path).expect("the disk works");
+            bytes.get_mut(BOOT_ID).into_iter().for_each(|id| id.fill(0xab));
+            if is_unsynced && Some(segment) == log.last() {
+                bytes.truncate(bytes.len() - bytes.len().saturating_sub(BOOT_ID.end) * lost_permille / 1000);
+            }
+            fs::write(&segment.path, bytes).expect("the disk works");
+        }
+        is_unsynced
+    }
+
+    /// Stops the node's replicas and writes its last checkpoint, as `app::ending` does. Runs in the node's own process.
+    pub async fn shut_down(&self, member: &Member<Sim>) {
+        member.copies.stop_all().await;
+        // A snapshot may still be on its way.
+        let partitions = member.routes.partitions();
+        while partitions.iter().any(|partition| partition.view_to_save(true).err() == Some(Unsaved::Busy)) {
+            sleep(ms(10)).await;
+        }
+        if !self.is_full() {
+            member.copies.save(self.path(), &member.directory.state(), Pace::Last).expect("the disk works");
+            self.is_clean.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Tells the judge which states are on this disk now that its process has ended. There is no `node` if it was still starting.
+    pub fn note_end(&self, no: NodeNo, node: Option<&Node>, judge: &Judge) {
+        let Some(Member { copies, routes, directory, .. }) = node.map(|node| &*node.member) else { return };
+        let is_clean = self.is_clean.load(Ordering::Relaxed);
+        if self.persistence == Persistence::Checkpoints && !is_clean {
+            return judge.hear(&Event::StateLost(no));
+        }
+        let mut replicas = Vec::new();
+        for partition in routes.partitions().iter() {
+            let (id, group) = (partition.id(), copies.group(partition.id()));
+            let state = partition.lock();
+            let generation = match &group {
+                Some(group) => group.generation(),
+                None if state.role == Role::Solo => directory.state().partitions[id.index()].generation,
+                None => continue,
+            };
+            // Its log is cut before a snapshot is installed, and a resync is waited for with items that fit no log.
+            let is_between = group
+                .zip(state.applied())
+                .is_some_and(|(group, last)| group.capture((last, Default::default()), false).is_none());
+            let is_diverged = state.early_entry().is_some_and(|early| early.leader_id.term == 0);
+            let is_unsaved = copies.journal().is_some_and(|log| log.has_gap(id));
+            let has_items = state.role == Role::Solo || state.applied().is_some();
+            replicas.push(((id, generation, copies.copy(id)), has_items && !is_between && !is_diverged && !is_unsaved));
+        }
+        judge.hear(&Event::Ended(&replicas));
     }
 
     pub fn suffer(&self, harm: Harm, earlier: &Backup) {
@@ -112,16 +199,19 @@ impl Disk {
 }
 
 /// Gives a node that starts what it had saved, and a log. Runs in the node's own process.
-pub fn attach(member: &Arc<Member<Sim>>, state: &DirectoryState, disk: &Arc<Disk>, is_member: bool) {
-    let directory = disk.path();
-    let cluster = state.cluster.as_ref().expect("a registered node has a cluster");
-    let open = |path: &Path| Journal::open_unattended(path, SyncMode::Never).map(Some);
-    let found =
-        recovery::find(directory, (&cluster.id, &cluster.settings), (false, is_member), world(), &Arc::default(), open);
-    let (kept, journal) = found.expect("the disk works");
-    let log = Arc::clone(journal.as_ref().expect("it was begun"));
-    member.copies.set_kept(Arc::new(kept), journal);
+pub fn attach(member: &Arc<Member<Sim>>, state: &DirectoryState, disk: &Arc<Disk>, inspection: Inspection) {
+    let log = match disk.persistence {
+        Persistence::Checkpoints => None,
+        Persistence::Log => Some((SyncMode::Never, false)),
+        Persistence::SyncedLog => Some((SyncMode::Always, false)),
+    };
+    let opening = Opening { state, me: member.me, is_alone: false, log, world: world(), progress: Arc::default() };
+    let (kept, journal) = inspection.open(opening).expect("the disk works");
+    disk.is_clean.store(false, Ordering::Relaxed);
+    member.copies.set_kept(Arc::new(kept), journal.clone());
+    member.copies.set_saves_at_stop(true);
     spawn(save(Arc::clone(member), Arc::clone(disk)));
+    let Some(log) = journal else { return };
     let disk = Arc::clone(disk);
     spawn(async move {
         loop {
@@ -141,7 +231,7 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
     loop {
         sleep(ms(20 + below(pause_ms_max))).await;
         let has_gaps = member.copies.journal().is_some_and(|log| log.has_gaps());
-        if disk.is_full() || !has_gaps && boot_ns() < next_ns {
+        if disk.is_full() || member.copies.is_stopped() || !has_gaps && boot_ns() < next_ns {
             continue;
         }
         next_ns = boot_ns() + below(3_000_000_000);

@@ -3,8 +3,8 @@
 use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{Weather, below, chance};
-use super::power;
 use super::runtime::{MachineClock, Pid, Sim, WORLD, current, ms, sleep, spawn_on};
+use super::{power, restarts};
 use larder::cluster::directory::DirectoryCommand;
 use larder::ids::{NodeNo, PartitionId};
 use larder::topology::NodeState;
@@ -60,7 +60,23 @@ pub enum Fault {
     BadDisk,
     /// The disk of a node takes nothing for a while.
     FullDisk,
+    /// A node shuts down cleanly, whatever the others do, and is started again.
+    Shutdown,
+    /// All nodes do, at once or nearly.
+    FullStop,
+    /// A node is killed, whatever the others do.
+    Kill,
+    /// One machine or all lose power, and with it what was not synced.
+    Reboot,
+    /// A node is killed and gets all files of a moment ago.
+    Rollback,
+    /// All nodes are killed but one that has the effects of a script whose entry was lost.
+    KillBesideScript,
 }
+
+/// These have to be asked for, too. In runs with any of them, the seed draws the persistence mode.
+pub const RESTART_FAULTS: [Fault; 6] =
+    [Fault::Shutdown, Fault::FullStop, Fault::Kill, Fault::Reboot, Fault::Rollback, Fault::KillBesideScript];
 
 /// The kinds that have to be asked for. In runs with any of them, nodes save and log what they have.
 pub const DISK_FAULTS: [Fault; 4] = [Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
@@ -115,6 +131,12 @@ impl Fault {
             Self::SuddenPowerCut => "sudden-power-cut",
             Self::BadDisk => "bad-disk",
             Self::FullDisk => "full-disk",
+            Self::Shutdown => "shutdown",
+            Self::FullStop => "full-stop",
+            Self::Kill => "kill",
+            Self::Reboot => "reboot",
+            Self::Rollback => "rollback",
+            Self::KillBesideScript => "kill-beside-script",
         }
     }
 }
@@ -282,6 +304,7 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
                 tell(cluster, format!("node {no} loses its disk"));
                 crash(cluster, index, no, ms(below(1500)));
                 cluster.lose_disk(index);
+                cluster.network.judge.hear(&Event::StateLost(no));
             }
         }
         Fault::Move => {
@@ -311,6 +334,12 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::SuddenPowerCut => power::cut_suddenly(cluster).await,
         Fault::BadDisk => power::spoil_disk(cluster, index, no).await,
         Fault::FullDisk => power::fill_disk(cluster, index, no),
+        Fault::Shutdown => restarts::restart(cluster, index, no, ms(0)),
+        Fault::FullStop => restarts::restart_all(cluster),
+        Fault::Kill => restarts::kill(cluster, index, no),
+        Fault::Reboot => restarts::reboot(cluster, index),
+        Fault::Rollback => restarts::roll_back(cluster, index, no).await,
+        Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
         Fault::Storm => {
             counters.storm.add(1);
             tell(cluster, "a storm");
@@ -428,7 +457,7 @@ async fn stop(cluster: Arc<Cluster>, index: usize, no: NodeNo) {
     if granted && cluster.pid(index) == Some(pid) {
         cluster.network.counters.stop.add(1);
         cluster.network.judge.hear(&Event::StopsWithLeave(no));
-        cluster.kill(index);
+        restarts::shut_down(&cluster, index).await;
         sleep(ms(100 + below(500))).await;
         cluster.boot(index);
     }

@@ -10,7 +10,7 @@ use crate::linearizability::{History, PairInput, PairOutput, QueueInput, QueueOu
 use crate::serializability::Transaction;
 use bytes::Bytes;
 use larder::cluster::directory::{DirectoryCommand, DirectoryResponse, DirectoryState};
-use larder::ids::{NodeNo, PartitionId};
+use larder::ids::{CopyId, NodeNo, PartitionId};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,6 +34,10 @@ pub enum Event<'a> {
     Answered(&'a Command),
     /// A node stops with the directory's permission.
     StopsWithLeave(NodeNo),
+    /// A process has ended. For each replica that ran in it: partition, generation and id, and whether its state is whole on disk.
+    Ended(&'a [((PartitionId, u32, CopyId), bool)]),
+    /// A node's disk no longer has the whole state of any of its replicas.
+    StateLost(NodeNo),
     /// A node has started and joined.
     Back(NodeNo),
     /// A fault of a machine or of the network begins or ends.
@@ -140,6 +144,8 @@ impl Judge {
             Event::Answered(command) => self.note(|| format!("client {command}")),
             Event::StopsWithLeave(no) => self.note(|| format!("node {no} stops with leave")),
             Event::Back(no) => self.note(|| format!("node {no} is back")),
+            Event::Ended(replicas) => self.note(|| format!("ended, and whole on disk: {replicas:?}")),
+            Event::StateLost(no) => self.note(|| format!("node {no} has lost its state")),
             Event::GroupMessage { .. } => {}
         }
         self.each(|invariant| invariant.hear(event));

@@ -29,6 +29,7 @@ mod node;
 mod port;
 mod power;
 mod queues;
+mod restarts;
 mod run;
 pub mod runner;
 mod runtime;
@@ -36,7 +37,7 @@ mod statistics;
 mod streams;
 mod transactions;
 
-pub use faults::{DISK_FAULTS, FAULTS, Fault};
+pub use faults::{DISK_FAULTS, FAULTS, Fault, RESTART_FAULTS};
 pub use judge::Violation;
 pub use run::{Kind, Run, simulate};
 pub use statistics::Counters;

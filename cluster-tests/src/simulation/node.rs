@@ -10,6 +10,7 @@ use super::port::Port;
 use super::runtime::{Pid, Sim, boot_ns, current, ms, sleep, spawn, spawn_on, world};
 use bytes::Bytes;
 use larder::cluster::directory::{Applied, DirectoryCommand, DirectoryError, Registration};
+use larder::cluster::inspection::Inspection;
 use larder::cluster::member::{Member, Surroundings};
 use larder::cluster::member_addresses::Place;
 use larder::cluster::{forwarding, service};
@@ -81,15 +82,20 @@ pub async fn start(
 ) -> Option<Arc<Node>> {
     let incarnation = *identity.numbers.lock();
     let address = |port| HostPort { host: "sim".into(), port };
+    // The token lets the directory tell a second process with the same data from a retry after a lost reply.
+    let token = match planted(Bug::RestartReusesId) {
+        true => u64::from(identity.name.0[0]),
+        false => current().draw(rand::Rng::next_u64),
+    };
+    let inspect =
+        |disk: Arc<disk::Disk>| (Inspection::take(disk.path(), identity.cluster, token).expect("the disk works"), disk);
+    let disk = disk.map(inspect);
     let registration = Registration {
         cluster: identity.cluster,
         name: identity.name,
         incarnation,
-        // The token lets the directory tell a second process with the same data from a retry after a lost reply.
-        token: match planted(Bug::RestartReusesId) {
-            true => u64::from(identity.name.0[0]),
-            false => current().draw(rand::Rng::next_u64),
-        },
+        token,
+        resumes: disk.as_ref().map(|(inspection, _)| inspection.resumes()).unwrap_or_default(),
         client: address(6379),
         cluster_address: address(7379),
         peer: address(identity.port),
@@ -142,8 +148,8 @@ pub async fn start(
         machine_bytes: 0,
     };
     let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, settings));
-    if let Some(disk) = disk {
-        disk::attach(&node.member, &state, &disk, identity.cluster.is_some());
+    if let Some((inspection, disk)) = disk {
+        disk::attach(&node.member, &state, &disk, inspection);
     }
     network.attach(Arc::clone(&node));
     let numbers = identity.numbers;

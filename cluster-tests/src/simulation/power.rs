@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use super::disk::Harm;
 use super::faults::{crash, tell};
+use super::judge::Event;
 use super::network::{below, chance};
 use super::runtime::{WORLD, ms, sleep, spawn_on};
 use larder::ids::NodeNo;
@@ -51,6 +52,7 @@ pub(super) async fn spoil_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo)
     cluster.network.counters.disk_spoiled.add(1);
     tell(cluster, format!("the disk of node {no}: {harm:?}"));
     disk.suffer(harm, &backup);
+    cluster.network.judge.hear(&Event::StateLost(no));
     cluster.until_logged().await;
 }
 

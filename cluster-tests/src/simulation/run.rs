@@ -3,8 +3,9 @@
 use super::absences;
 use super::client::{self, KINDS, KeyKind, Load};
 use super::cluster::Cluster;
+use super::disk::Persistence;
 use super::extras::{Extras, Stream};
-use super::faults::{self, DISK_FAULTS, FAULTS, Fault, Plan};
+use super::faults::{self, DISK_FAULTS, FAULTS, Fault, Plan, RESTART_FAULTS};
 use super::judge::{Evidence, Judge, Violation};
 use super::network::{Network, Weather, below, chance};
 use super::node::NodeSettings;
@@ -95,10 +96,13 @@ impl Shape {
         let count = match focus {
             [] => 2 + below(5) as u32,
             // Each takes seconds.
-            [Fault::BadDisk] => 3,
+            [Fault::BadDisk | Fault::Rollback] => 3,
             _ => 8,
         };
-        let plan = Plan { kinds, count, pause_ms_max: 900, machines_max: machines + 2, weather };
+        // A restart takes a second or two, and clients have to get writes in between.
+        let pause_ms_max =
+            if focus.iter().any(|kind| RESTART_FAULTS.contains(kind)) && chance(600) { 3000 } else { 900 };
+        let plan = Plan { kinds, count, pause_ms_max, machines_max: machines + 2, weather };
         let skewed = plan.kinds.iter().any(|kind| matches!(kind, Fault::ClockJump | Fault::ClockDrift)) || chance(200);
         Self { machines, partitions: 1 + below(3) as u16, limited, skewed, load, load_ms: 1_500, plan, long: false }
     }
@@ -170,7 +174,12 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
 async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Option<Vec<Fault>>) {
     let shape = focus.map_or_else(Shape::draw_long, |focus| Shape::draw(&focus));
     let mut extras = if shape.long { Extras::none(seed) } else { Extras::draw(seed, shape.limited, shape.jumps()) };
-    if shape.plan.kinds.iter().any(|kind| matches!(kind, Fault::SuddenPowerCut | Fault::BadDisk)) {
+    if shape
+        .plan
+        .kinds
+        .iter()
+        .any(|kind| matches!(kind, Fault::SuddenPowerCut | Fault::BadDisk) || RESTART_FAULTS.contains(kind))
+    {
         // Such runs are long, and have so many commands of unknown outcome that the check of a queue takes minutes.
         extras.queues = 0;
     }
@@ -182,8 +191,14 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Optio
     let create = DirectoryCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = repair_after(seed, shape.long);
     judge.note(|| format!("repair-after is {repair_after}"));
-    let has_disks = shape.plan.kinds.iter().any(|kind| DISK_FAULTS.contains(kind));
-    let cluster = Cluster::new(Arc::clone(&network), create, node_settings, repair_after, has_disks);
+    let has = |kinds: &[Fault]| shape.plan.kinds.iter().any(|kind| kinds.contains(kind));
+    let modes = [Persistence::Checkpoints, Persistence::Log, Persistence::SyncedLog];
+    let persistence = match has(&RESTART_FAULTS) {
+        true => Some(modes[Stream::new(seed, 5 << 8).below(3) as usize]),
+        false => has(&DISK_FAULTS).then_some(Persistence::Log),
+    };
+    judge.note(|| format!("persistence: {persistence:?}"));
+    let cluster = Cluster::new(Arc::clone(&network), create, node_settings, repair_after, persistence);
     // The clients start while the nodes join, so they experience the joins.
     for _ in 0..shape.machines {
         cluster.add_machine(shape.clock());
@@ -243,7 +258,9 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Optio
             (true, true) => 2 * SKEW_MS + 1300,
         },
         evicts: shape.limited,
-        keeps_all: has_disks && !shape.plan.kinds.contains(&Fault::LoseDisk),
+        keeps_all: !has(&[Fault::LoseDisk])
+            && (persistence == Some(Persistence::SyncedLog)
+                || persistence == Some(Persistence::Log) && !has(&[Fault::Reboot])),
         counters: &counters,
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,

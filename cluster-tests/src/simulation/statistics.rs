@@ -109,6 +109,13 @@ counters! {
     late: "of them with a node that came back late",
     disk_spoiled: "of them with torn, damaged, missing or old files",
     disk_full: "full disks",
+    /// Without permission.
+    shutdown: "clean shutdowns",
+    reboot: "machines that lost power",
+    rollback: "disks rolled back",
+    /// Nodes that were left alone with the effects of a lost script.
+    diverged_survivor: "survivors with a lost script",
+    resumed: "starts in which replicas kept their ids",
     /// Partitions begun anew without answered writes, because a majority of their copies was lost.
     loss: "partitions that may lack writes",
     /// Nodes that were away for so long that others got their copies.

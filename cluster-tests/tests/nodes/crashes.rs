@@ -68,6 +68,8 @@ fn copies_of_the_disks_have_all_that_was_answered_before() {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             name.starts_with("changes.log") || name == "items.saved"
         });
+        // First of all, since it says how long the others are at least.
+        let files = [cluster[node].data_dir().join("changes.bounds")].into_iter().chain(files);
         files.map(|path| (fs::read(&path).unwrap(), path)).map(|(bytes, path)| (path, bytes)).collect::<Vec<_>>()
     };
     let copies: Vec<_> = (0..3).map(read).collect();
@@ -215,7 +217,7 @@ fn a_lone_node_does_not_start_with_a_log_whose_items_are_gone() {
 
 #[test]
 fn a_lone_node_says_that_its_log_is_gone() {
-    const WARNING: &str = "there is no changes.log.N";
+    const WARNING: &str = "the write-ahead log is incomplete";
     let mut cluster = Cluster::start(1, FLAGS);
     for line in ["SET k 1", "SAVE", "APPEND k 2"] {
         cluster[0].connect().unwrap().words(line).unwrap();

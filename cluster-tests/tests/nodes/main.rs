@@ -21,6 +21,7 @@ mod process;
 mod quorum;
 mod repairs;
 mod restarts;
+mod resuming;
 mod saving;
 mod scripts;
 mod tls;

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
-const GOES_ON: &str = "the copy goes on from the saved items";
+const GOES_ON: &str = "the replica resumes from its disk";
 
 fn write_on(progress: &Progress) {
     let until = progress.answered() + KEYS;
@@ -60,8 +60,23 @@ fn nodes_that_were_killed_go_on_from_their_logs() {
     restart_all(&["--appendonly", "yes", "--save", ""], false);
 }
 
+/// Without a write-ahead log, a killed node has lost its votes. Its items are still of use.
 #[test]
-fn a_file_that_is_too_old_or_damaged_is_passed_over() {
+fn a_replica_with_a_new_id_begins_with_the_checkpoint() {
+    let mut cluster = Cluster::start(3, &["--save", "86400 1"]);
+    for line in ["SET key saved", "SAVE", "SET key later"] {
+        assert_eq!(cluster[0].connect().unwrap().words(line).unwrap().text(), "OK");
+    }
+    cluster[2].kill();
+    cluster[2].start_again();
+    cluster.wait_ready();
+    let log = cluster[2].log();
+    assert!(log.contains("the copy goes on from the saved items") && !log.contains(GOES_ON), "{log}");
+    assert_eq!(cluster[2].connect().unwrap().words("GET key").unwrap().text(), "later");
+}
+
+#[test]
+fn a_replica_whose_file_is_too_old_or_damaged_gets_a_snapshot() {
     let mut cluster = Cluster::start(3, &["--save", "86400 1"]);
     let mut client = cluster[0].connect().unwrap();
     let mut set = |value: &[u8]| assert_eq!(client.command(&[b"SET", b"key", value]).unwrap().text(), "OK");
@@ -81,7 +96,6 @@ fn a_file_that_is_too_old_or_damaged_is_passed_over() {
     });
     cluster[2].start_again();
     cluster.wait_ready();
-    assert!(cluster[2].log().contains("too much was written"));
 
     set(b"the latest of all");
     let mut client = cluster[0].connect().unwrap();
@@ -98,7 +112,7 @@ fn a_file_that_is_too_old_or_damaged_is_passed_over() {
     fs::write(&file, bytes).unwrap();
     cluster[2].start_again();
     cluster.wait_ready();
-    assert!(cluster[2].log().contains("those saved here cannot be read"));
+    assert!(cluster[2].log().contains("the items saved here cannot be read"));
     // Now only that node has the key.
     cluster[2].connect().unwrap().words("SAVE").unwrap();
     (0..3).for_each(|node| cluster[node].kill());

@@ -18,7 +18,7 @@ fn texts(client: &mut Client, command: &str) -> Vec<String> {
     client.words(command).unwrap().elements().iter().map(Value::text).collect()
 }
 
-/// After a full stop each partition is on one node, and only a few are copied at a time.
+/// After a crash of all nodes each partition is on one node, and only a few are copied at a time.
 #[test]
 fn all_keys_are_served_by_every_node_before_they_are_copied() {
     let mut cluster = Cluster::start(3, FLAGS);

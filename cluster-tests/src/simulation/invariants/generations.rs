@@ -26,9 +26,10 @@ pub struct Generations {
 }
 
 fn is_proven_dead(state: &DirectoryState, record: &PartitionRecord, copy: CopyId) -> bool {
-    let renewed = record.renewed.iter().any(|other| other.node == copy.node && other.incarnation > copy.incarnation);
+    let own = record.renewed.iter().find(|other| other.node == copy.node);
     state.nodes.get(&copy.node).is_none_or(|node| {
-        renewed || node.incarnation > copy.incarnation || matches!(node.state, NodeState::Down | NodeState::Left)
+        let current = own.map_or(node.incarnation, |own| own.incarnation);
+        current > copy.incarnation || matches!(node.state, NodeState::Down | NodeState::Left)
     })
 }
 

@@ -2,6 +2,7 @@
 
 mod connection_order;
 mod digests;
+mod durability;
 mod expiry;
 mod generations;
 mod kept_values;
@@ -71,6 +72,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(digests::Digests::default()),
         Box::new(one_owner::OneOwner::default()),
         Box::new(generations::Generations::default()),
+        Box::new(durability::Durability::default()),
         Box::new(stops::Stops::default()),
         Box::new(repairs::Repairs::default()),
         Box::new(memory::Memory),

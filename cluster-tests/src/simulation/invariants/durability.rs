@@ -1,0 +1,123 @@
+//! One rule for all persistence modes. While a majority of a partition's replicas has its state, in memory or durably on disk, the
+//! partition goes on in its generation, and no loss is counted. The other invariants hold for every partition without a counted loss,
+//! so a loss that is not counted breaks one of those.
+//!
+//! Which states outlive their process is decided by the faults ([`Event::Ended`], [`Event::StateLost`]), not by what nodes claim.
+
+use super::{Event, Evidence, Invariant, Scene};
+use crate::linearizability::{Outcome, StringInput, StringOutput};
+use larder::cluster::directory::{Applied, DirectoryCommand, DirectoryState};
+use larder::ids::{CopyId, PartitionId};
+use larder::keyspace::Shape;
+use larder::topology::NodeState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+#[derive(Default)]
+pub struct Durability {
+    state: Option<Arc<DirectoryState>>,
+    /// The replicas whose state was whole on disk when their process ended last, with partition and generation.
+    on_disk: BTreeSet<(PartitionId, u32, CopyId)>,
+    /// Generations that began beside other nodes, and the items that their only voter had when it was first seen.
+    rebuilt: BTreeMap<(PartitionId, u32), Option<(Shape, u64)>>,
+}
+
+impl Durability {
+    fn check_generation(&self, before: &DirectoryState, id: PartitionId, is_counted: bool) -> Result<(), String> {
+        let record = &before.partitions[id.index()];
+        let is_member = |copy: &CopyId| before.nodes.get(&copy.node).is_some_and(|it| it.state != NodeState::Down);
+        let has_state = |copy: &&CopyId| {
+            !before.is_dead(record, **copy)
+                || is_member(copy) && self.on_disk.contains(&(id, record.generation, **copy))
+        };
+        let has_majority = |voters: &Vec<CopyId>| voters.iter().filter(has_state).count() > voters.len() / 2;
+        // A sole voter has no Raft state to resume with.
+        if has_majority(&record.voters)
+            && record.planned.as_ref().is_none_or(has_majority)
+            && (is_counted || record.voters.len() > 1)
+        {
+            return Err(format!(
+                "partition {id} begins anew (loss counted: {is_counted}), but most have their state: {record:?}"
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Invariant for Durability {
+    fn name(&self) -> &'static str {
+        "a majority of states is enough"
+    }
+
+    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+        match event {
+            Event::Ended(replicas) => {
+                for (replica, is_whole) in *replicas {
+                    _ = if *is_whole { self.on_disk.insert(*replica) } else { self.on_disk.remove(replica) };
+                }
+            }
+            Event::StateLost(no) => self.on_disk.retain(|(.., copy)| copy.node != *no),
+            Event::Decided { command, response, state } => {
+                let before = self.state.replace(Arc::clone(state));
+                let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
+                match (command, response, before) {
+                    (DirectoryCommand::RenewCopies { over, lost, .. }, Ok(_), _) => {
+                        // These have ended in a process that runs.
+                        let ended = |id: PartitionId, copy| over.contains(&(id.0, copy)) && !lost.contains(&id.0);
+                        self.on_disk.retain(|(id, _, copy)| !ended(*id, *copy));
+                    }
+                    (
+                        DirectoryCommand::StartGeneration { partition, generation, .. },
+                        Ok(Applied::GenerationStarted { loss_possible }),
+                        Some(before),
+                    ) => {
+                        self.check_generation(&before, PartitionId(*partition), *loss_possible)?;
+                        self.rebuilt.insert((PartitionId(*partition), *generation), None);
+                    }
+                    _ => {}
+                }
+                self.rebuilt.retain(|_, _| up > 1);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+        for node in scene.nodes {
+            if let Some(id) = node.member.copies.diverged().get() {
+                return Err(format!("the leader of partition {id} lacks what {:?} has committed", node.member.me));
+            }
+            for group in node.member.copies.groups() {
+                let key = (group.partition().id(), group.generation());
+                let Some(first) = self.rebuilt.get_mut(&key).filter(|_| group.leads()) else { continue };
+                if group.voters().0.len() > 1 {
+                    self.rebuilt.remove(&key);
+                    continue;
+                }
+                let state = group.partition().lock();
+                let (shape, digest) = (state.keyspace.shape(), state.keyspace.digest());
+                if first.replace((shape, digest)).is_some_and(|before| before.0 == shape && before.1 != digest) {
+                    return Err(format!("partition {} takes writes with one replica", key.0));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A counted loss excuses writes that are missing, but none that has taken effect twice.
+    fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
+        let appends = evidence.commands.iter().filter(|command| matches!(command.input, StringInput::Append(_)));
+        let logs: BTreeSet<&str> = appends.map(|command| command.key.as_str()).collect();
+        for read in
+            evidence.commands.iter().filter(|it| it.connection == evidence.last_connection && logs.contains(&*it.key))
+        {
+            let Outcome::Ok(StringOutput::Value(Some(value))) = &read.outcome else { continue };
+            let mut tokens = BTreeSet::new();
+            if let Some(token) = value.split_inclusive(|byte| *byte == b';').find(|token| !tokens.insert(*token)) {
+                return Err(format!("{}: {} was appended twice", read.key, token.escape_ascii()));
+            }
+        }
+        Ok(())
+    }
+}

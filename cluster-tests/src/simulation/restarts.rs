@@ -1,0 +1,121 @@
+//! Restarts of every kind, at any moment and without regard for majorities. `invariants::durability` says what they may cost.
+
+use super::cluster::Cluster;
+use super::disk::Persistence;
+use super::faults::{crash, tell};
+use super::judge::Event;
+use super::network::{below, chance};
+use super::node::Node;
+use super::runtime::{Sim, WORLD, current, ms, sleep, spawn_on};
+use larder::ids::NodeNo;
+use larder::partition::EarlyEntry;
+use openraft::AsyncRuntime;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a node stays off: mostly a moment, at times while several other faults happen.
+fn downtime() -> Duration {
+    ms(below(if chance(200) { 6000 } else { 1200 }))
+}
+
+/// Stops the replicas of a node, writes its checkpoint and ends its process. A node that is paused for too long is killed.
+pub(super) async fn shut_down(cluster: &Cluster, index: usize) {
+    let Some(pid) = cluster.pid(index) else { return };
+    if let Some((node, disk)) = cluster.node(index).zip(cluster.disk(index)) {
+        let (done, saved) = tokio::sync::oneshot::channel();
+        spawn_on(pid, async move {
+            disk.shut_down(&node.member).await;
+            let _ = done.send(());
+        });
+        let _ = Sim::timeout(ms(4000), saved).await;
+    }
+    if cluster.pid(index) == Some(pid) {
+        cluster.kill(index);
+    }
+}
+
+/// A clean shutdown without permission, as after the grace period.
+pub(super) fn restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo, after: Duration) {
+    let (cluster, off) = (Arc::clone(cluster), downtime());
+    cluster.network.counters.shutdown.add(1);
+    tell(&cluster, format!("node {no} shuts down in {after:?}, and comes back after {off:?}"));
+    spawn_on(WORLD, async move {
+        sleep(after).await;
+        if !cluster.load_is_over() {
+            shut_down(&cluster, index).await;
+            if !cluster.load_is_over() {
+                sleep(off).await;
+            }
+            cluster.boot(index);
+        }
+    });
+}
+
+pub(super) fn restart_all(cluster: &Arc<Cluster>) {
+    let spread_ms = [1, 10, 400][below(3) as usize];
+    cluster.running().into_iter().for_each(|(index, no)| restart(cluster, index, no, ms(below(spread_ms))));
+}
+
+pub(super) fn kill(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    cluster.network.counters.crash.add(1);
+    crash(cluster, index, no, downtime());
+}
+
+/// Cuts the power of one machine or of all. What was not synced may be lost.
+pub(super) fn reboot(cluster: &Arc<Cluster>, one: usize) {
+    let all = chance(300);
+    for (index, no) in cluster.running().into_iter().filter(|(index, _)| all || *index == one) {
+        let Some(disk) = cluster.disk(index) else { continue };
+        cluster.network.counters.reboot.add(1);
+        tell(cluster, format!("the machine of node {no} loses power"));
+        crash(cluster, index, no, downtime());
+        if disk.lose_power() {
+            cluster.network.judge.hear(&Event::StateLost(no));
+        }
+    }
+}
+
+/// Gives a node older files, as a restored snapshot of its volume does, while the others can tell.
+pub(super) async fn roll_back(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    let Some(disk) = cluster.disk(index).filter(|disk| disk.persistence != Persistence::Checkpoints) else { return };
+    if !cluster.until_logged().await {
+        return;
+    }
+    let image = disk.image();
+    sleep(ms(below(1000))).await;
+    cluster.network.counters.rollback.add(1);
+    tell(cluster, format!("the disk of node {no} is rolled back"));
+    crash(cluster, index, no, ms(1 + below(300)));
+    disk.restore(&image);
+    cluster.network.judge.hear(&Event::StateLost(no));
+    sleep(ms(300)).await;
+    cluster.until_logged().await;
+}
+
+/// Pauses a leader that has run a script ahead of its entry. If the entry is lost, the other nodes are killed before it has resynced.
+pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
+    let find = async |is_meant: fn(EarlyEntry) -> bool| {
+        let has = |node: &Arc<Node>| {
+            node.member.routes.partitions().iter().any(|partition| partition.lock().early_entry().is_some_and(is_meant))
+        };
+        for _ in 0..4000 {
+            if let Some(node) = cluster.network.nodes().into_iter().find(has) {
+                return Some((node.member.me.node, node.pid));
+            }
+            sleep(Duration::from_micros(250)).await;
+        }
+        None
+    };
+    let Some((no, pid)) = find(|_| true).await else { return };
+    tell(cluster, format!("node {no} is paused and cut off during a script"));
+    let others: Vec<_> = cluster.running().into_iter().filter(|(_, other)| *other != no).collect();
+    others.iter().for_each(|(_, other)| cluster.network.cut(no, *other));
+    current().pause(pid);
+    sleep(ms(1500)).await;
+    others.iter().for_each(|(_, other)| cluster.network.mend(no, *other));
+    current().resume(pid);
+    if find(|early| early.leader_id.term == 0).await.is_some() {
+        cluster.network.counters.diverged_survivor.add(1);
+        others.into_iter().for_each(|(index, other)| kill(cluster, index, other));
+    }
+}

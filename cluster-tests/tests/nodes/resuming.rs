@@ -1,0 +1,183 @@
+//! Replicas whose state is on disk come back as themselves, and a loss is counted exactly where there may be one.
+
+use crate::counting::start_all;
+use cluster_tests::process::{Cluster, Node, NodeOptions, Place, Value, wait_until};
+use rustix::process::Signal;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const FLAGS: &[&str] = &["--save", "86400 1", "--shutdown-grace", "1"];
+const KEYS: u32 = 60;
+
+/// The first reply that is no error.
+fn served(node: &Node, line: &str) -> String {
+    let ask = || match node.connect().and_then(|mut client| client.words(line)) {
+        Ok(Value::Error(text)) => Err(text),
+        reply => reply.map(|reply| reply.text()).map_err(|error| error.to_string()),
+    };
+    wait_until(line, LIMIT, ask).0
+}
+
+fn set_all(node: &Node, value: &str) {
+    (0..KEYS).for_each(|key| assert_eq!(served(node, &format!("SET key:{key} {value}")), "OK"));
+}
+
+fn assert_all(node: &Node, value: &str) {
+    (0..KEYS).for_each(|key| assert_eq!(served(node, &format!("GET key:{key}")), value, "key:{key}"));
+}
+
+fn losses(node: &Node) -> u64 {
+    let metrics = node.http("/metrics").unwrap().1;
+    metrics.lines().find_map(|line| line.strip_prefix("larder_partition_losses_total ")?.parse().ok()).unwrap()
+}
+
+fn stop_all(cluster: &mut Cluster, nodes: &[usize]) {
+    nodes.iter().for_each(|node| cluster[*node].signal(Signal::TERM));
+    nodes.iter().for_each(|node| _ = cluster[*node].wait_exit(LIMIT));
+}
+
+#[test]
+fn a_paused_node_does_not_win_over_two_that_were_restarted() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    set_all(&cluster[0], "old");
+    cluster[2].signal(Signal::STOP);
+    set_all(&cluster[0], "new");
+    stop_all(&mut cluster, &[0, 1]);
+    (0..2).for_each(|node| cluster[node].start_again());
+    // The two are a majority by themselves.
+    assert_all(&cluster[1], "new");
+    cluster[2].signal(Signal::CONT);
+    cluster.wait_ready();
+    assert_all(&cluster[2], "new");
+    assert_eq!(losses(&cluster[2]), 0);
+}
+
+#[test]
+fn after_a_full_stop_no_items_are_sent_and_one_kill_loses_nothing() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    let (mut client, value) = (cluster[0].connect().unwrap(), vec![b'x'; 50_000]);
+    for key in 0..200 {
+        assert_eq!(client.command(&[b"SET", format!("fill:{key}").as_bytes(), &value]).unwrap().text(), "OK");
+    }
+    // To send a single partition would take longer than this test waits.
+    assert_eq!(client.words("CONFIG SET move-rate 1kb").unwrap().text(), "OK");
+    stop_all(&mut cluster, &[0, 1, 2]);
+    start_all(&mut cluster, &[2, 0, 1]);
+    set_all(&cluster[0], "after");
+    cluster[0].kill();
+    assert_all(&cluster[1], "after");
+    assert_eq!(losses(&cluster[1]), 0);
+}
+
+#[test]
+fn a_node_restarts_while_another_is_dead() {
+    let mut cluster = Cluster::start(3, &[FLAGS, &["--persist", "log"]].concat());
+    assert_eq!(served(&cluster[0], "SAVE"), "OK");
+    cluster[2].kill();
+    set_all(&cluster[0], "first");
+    cluster[1].stop(LIMIT);
+    cluster[1].start_again();
+    set_all(&cluster[0], "second");
+    cluster[0].kill();
+    cluster[0].start_again();
+    assert_all(&cluster[0], "second");
+    assert_eq!(losses(&cluster[0]), 0);
+}
+
+#[test]
+fn a_crash_of_all_nodes_after_a_clean_restart_is_a_counted_loss() {
+    let mut cluster = Cluster::start(3, FLAGS);
+    set_all(&cluster[0], "saved");
+    stop_all(&mut cluster, &[0, 1, 2]);
+    start_all(&mut cluster, &[0, 1, 2]);
+    set_all(&cluster[0], "lost");
+    assert_eq!(losses(&cluster[0]), 0);
+    (0..3).for_each(|node| cluster[node].kill());
+    start_all(&mut cluster, &[0, 1, 2]);
+    assert_all(&cluster[0], "saved");
+    assert!(losses(&cluster[0]) > 0);
+}
+
+#[test]
+fn a_lone_node_tells_a_torn_log_from_a_damaged_one_and_from_one_that_was_cut() {
+    let mut cluster = Cluster::start(1, &["--persist", "log", "--appendfsync", "always"]);
+    set_all(&cluster[0], "value");
+    cluster[0].kill();
+    let path = cluster[0].data_dir().join("changes.log.1");
+    let whole = fs::read(&path).unwrap();
+    fs::write(&path, [&whole[..], &[90, 0, 0, 0], &[0; 200]].concat()).unwrap();
+    start_all(&mut cluster, &[0]);
+    assert_all(&cluster[0], "value");
+    assert!(cluster[0].log().contains("torn write") && losses(&cluster[0]) == 0, "{}", cluster[0].log());
+    cluster[0].kill();
+
+    let middle = whole.len() / 2;
+    fs::write(&path, [&whole[..middle], &[0; 200], &whole[middle + 200..]].concat()).unwrap();
+    cluster[0].start_again();
+    wait_until("the node refuses to start", LIMIT, || cluster[0].try_wait().ok_or("it runs"));
+    assert!(cluster[0].log().contains("changes.log.1 is damaged"), "{}", cluster[0].log());
+
+    fs::write(&path, &whole[..middle]).unwrap();
+    start_all(&mut cluster, &[0]);
+    assert!(cluster[0].log().contains("but had at least") && losses(&cluster[0]) > 0, "{}", cluster[0].log());
+    assert_eq!(served(&cluster[0], "GET key:0"), "value");
+}
+
+/// Starts a node in a directory with these files.
+fn start_with(directory: &Path, files: impl Iterator<Item = std::path::PathBuf>, options: NodeOptions) -> Node {
+    files.for_each(|file| _ = fs::copy(&file, directory.join(file.file_name().unwrap())).unwrap());
+    let place = Place { data: Some(directory.to_owned()), ..Place::default() };
+    let mut node = Node::start("node", directory, NodeOptions { place, ..options });
+    node.wait_ready(LIMIT);
+    node
+}
+
+fn assert_function_and_user(node: &Node) {
+    assert_eq!(served(node, "FCALL hello 0"), "hi");
+    assert_eq!(served(node, "AUTH reader secret"), "OK");
+}
+
+#[test]
+fn a_checkpoint_founds_a_cluster_with_its_functions_and_users_and_is_kept_by_a_node_that_joins() {
+    let cluster = Cluster::start(1, FLAGS);
+    let library = b"#!lua name=shop\nredis.register_function('hello', function() return 'hi' end)";
+    cluster[0].connect().unwrap().command(&[b"FUNCTION", b"LOAD", library]).unwrap();
+    ["ACL SETUSER reader on >secret", "SET key value", "SAVE"].map(|line| served(&cluster[0], line));
+    let checkpoint = || [cluster[0].data_dir().join("items.saved")].into_iter();
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let founder = start_with(directories[0].path(), checkpoint(), NodeOptions::default());
+    assert_eq!(served(&founder, "GET key"), "value");
+    assert_function_and_user(&founder);
+
+    let options = NodeOptions { join: vec![founder.peer_address()], ..NodeOptions::default() };
+    let joiner = start_with(directories[1].path(), checkpoint(), options);
+    assert_eq!(served(&joiner, "SAVE"), "OK");
+    assert!(joiner.log().contains("items.saved.unread-"), "{}", joiner.log());
+    let original = fs::read(checkpoint().next().unwrap()).unwrap();
+    assert!(fs::read_dir(directories[1].path()).unwrap().any(|it| fs::read(it.unwrap().path()).unwrap() == original));
+}
+
+/// That of a node which was killed: a checkpoint, a write-ahead log behind it, joined keys, a function and a user.
+#[test]
+fn a_data_directory_of_version_0_2_opens() {
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released/0.2.0");
+    let directory = tempfile::tempdir().unwrap();
+    let files = fs::read_dir(released).unwrap().map(|entry| entry.unwrap().path());
+    let flags = ["--persist", "log"].map(str::to_owned).to_vec();
+    let mut node = start_with(directory.path(), files, NodeOptions { flags, ..NodeOptions::default() });
+    for _ in 0..2 {
+        assert_eq!(served(&node, "GET text"), "hello world");
+        assert_eq!(served(&node, "LINDEX moved 0"), "a");
+        assert_function_and_user(&node);
+        let mut client = node.connect().unwrap();
+        assert_eq!(client.words("DBSIZE").unwrap().integer(), 49);
+        assert_eq!(client.words("PEXPIRETIME due").unwrap().integer(), 4_102_444_800_000);
+        client.words("SELECT 3").unwrap();
+        assert_eq!(client.words("GET third").unwrap().text(), "database");
+        node.kill();
+        node.start_again();
+        node.wait_ready(LIMIT);
+    }
+}
