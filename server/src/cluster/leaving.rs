@@ -110,6 +110,14 @@ impl ClusterNode {
         self.stopping.store(false, Ordering::Release);
     }
 
+    /// Gives back the permit of a stop that was called off. Until then no other node gets one, and leaderships are not spread.
+    pub async fn release_stop_permit(self: std::sync::Arc<Self>) {
+        let release = DirectoryCommand::ReleaseStop { no: self.no(), incarnation: Some(self.member.me.incarnation) };
+        while self.directory.propose(release.clone()).await.is_err() {
+            tokio::time::sleep(ASK_MIN).await;
+        }
+    }
+
     async fn until_everybody_stops(&self, saves: bool) {
         loop {
             tokio::time::sleep(ASK_MIN / 2).await;
