@@ -128,6 +128,8 @@ pub(super) fn command() -> Command {
                         .help("Write it as Valkey 9 does. Needed there if fields of hashes expire"),
                 ),
         )
+        .subcommand(backup())
+        .subcommand(restore())
         .subcommand(
             operator("upgrade").about("Show how far an upgrade of the cluster is, or finish it").arg(
                 Arg::new("finish")
@@ -197,6 +199,22 @@ fn dev() -> Command {
                 .value_name("DIRECTORY")
                 .help("Keep the nodes' data directories and logs here [default: a temporary one, removed at the end]"),
         )
+}
+
+fn backup() -> Command {
+    operator("backup")
+        .about("Write all keys, functions, users and cluster settings to one file, while clients work")
+        .arg(Arg::new("FILE").required(true).help("The file to write; one of that name is replaced at the end"))
+}
+
+fn restore() -> Command {
+    let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
+    operator("restore")
+        .about("Load a backup, or the checkpoint of a node, into an empty cluster of any size")
+        .arg(Arg::new("FILE").required(true).help("A file of larder backup, or a node's items.saved"))
+        .arg(flag("flush", "Delete all keys and functions of the cluster first").conflicts_with("merge"))
+        .arg(flag("merge", "Keep the cluster's keys and functions, except those that the file has, too"))
+        .arg(flag("skip-users", "Leave the cluster's users as they are"))
 }
 
 fn unlock() -> Command {

@@ -6,6 +6,7 @@ use super::serve::{PORTS, REJOIN};
 use super::signals::StopSignals;
 use super::stop::{self, Stage};
 use super::{Outcome, failed, farewell, system};
+use crate::cluster::keeping::Pace;
 use crate::commands::port::{NodePort, ShutdownMode};
 use crate::net::{Cores, Server};
 use crate::setting;
@@ -13,6 +14,7 @@ use crate::topology::HostPort;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 /// How long connections may take to finish their current batch.
 pub(super) const CONNECTIONS_GRACE: Duration = Duration::from_secs(5);
@@ -29,9 +31,13 @@ pub(super) async fn run(
 ) -> Outcome {
     let stop = &node.stop;
     let mut stage = stop.subscribe();
+    let mut releasing: Option<JoinHandle<()>> = None;
     let (last, all_stop) = loop {
         let mode = tokio::select! {
-            mode = signals.stop(&node.settings) => mode,
+            mode = signals.stop(&node.settings) => {
+                stop.ask(mode);
+                mode
+            }
             mode = stop::asked(&mut stage) => mode,
             other = other_cluster(&mut rejoined) => {
                 server.stop(CONNECTIONS_GRACE).await;
@@ -39,29 +45,35 @@ pub(super) async fn run(
                 return Err(failed(start_anew(node, &other)));
             }
         };
-        stop.ask(mode);
-        system::notify_stopping();
-        let all_stop = tokio::select! {
-            () = signals.insistence() => return at_once(),
-            all_stop = prepare(cores, node, mode) => all_stop,
-        };
-        if stop.mode().is_some_and(|latest| latest != mode) {
-            // SHUTDOWN was sent again with other options, which replace the first ones.
-            continue;
+        if let Some(releasing) = releasing.take() {
+            releasing.abort();
         }
-        tokio::select! {
+        system::notify_status("handing over what this node leads");
+        let prepared = tokio::select! {
             () = signals.insistence() => return at_once(),
-            may_end = may_end(node, mode, all_stop) => if !may_end {
-                node.cluster.call_off_stop();
-                stop.call_off();
+            prepared = prepare(cores, node, mode) => prepared,
+        };
+        if let Some(all_stop) = prepared {
+            tokio::select! {
+                () = signals.insistence() => return at_once(),
+                may_end = may_end(node, mode, all_stop) => if !may_end {
+                    stop.call_off();
+                }
+            }
+            if stop.close(mode) {
+                break (mode, all_stop);
             }
         }
-        if stop.close() {
-            break (mode, all_stop);
+        // However far the attempt has come, the next one begins from the start: SHUTDOWN may have come again with other options.
+        node.cluster.call_off_stop();
+        if !stop.is_under_way() {
+            tracing::info!("the shutdown was called off");
+            system::notify_status("serving");
+            releasing = Some(cores.handle(0).spawn(Arc::clone(&node.cluster).release_stop_permit()));
+            stop.resume();
         }
-        tracing::info!("the shutdown was called off");
-        stop.resume();
     };
+    system::notify_stopping();
     // It would take the closed connections for a reason to begin anew.
     let _ = node.follow(None, b"");
     tokio::select! {
@@ -70,7 +82,7 @@ pub(super) async fn run(
     }
     end_cluster(cores, node).await;
     if saves_at_end(node, last) {
-        match Saver::finish(node).await {
+        match Saver::save_now(node, Pace::Last).await {
             Err(error) if has_log(node) => {
                 tracing::warn!(error, "the items are not saved: they are in the log of changes")
             }
@@ -125,8 +137,8 @@ async fn other_cluster(rejoined: &mut watch::Receiver<Option<HostPort>>) -> Host
 }
 
 /// Waits for the stop permit, hands leaderships over, and gives clients and load balancers time to notice. FORCE skips all of this;
-/// NOW skips the waits. Returns whether all other nodes stop, too; early when the stop is called off.
-async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> bool {
+/// NOW skips the waits. Returns whether all other nodes stop, too, or `None` as soon as the stop is called off or replaced.
+async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<bool> {
     let how = match (mode.force, mode.now) {
         (true, _) => "at once, whatever becomes of partitions",
         (false, true) => "without waiting for the others",
@@ -134,7 +146,7 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> bool {
     };
     tracing::info!(how, "stopping");
     if mode.force {
-        return false;
+        return Some(false);
     }
     let live = node.settings.live();
     // SHUTDOWN NOSAVE is what ends a script that cannot be killed. No leadership is handed over while that runs.
@@ -150,21 +162,30 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> bool {
     };
     let cluster = Arc::clone(&node.cluster);
     let saves = saves_at_end(node, mode);
-    let mut preparing =
-        cores.handle(0).spawn(async move { cluster.prepare_stop(Duration::from_secs(grace), saves).await });
     let mut stage = node.stop.subscribe();
-    let called_off = async move {
-        // A request with another mode ends the wait, too.
-        let _ = stage.wait_for(|stage| *stage != Stage::Asked(mode)).await;
-    };
-    tokio::select! {
-        (all_stop, ()) = async { tokio::join!(&mut preparing, noticed) } => all_stop.unwrap_or(false),
-        _ = called_off => {
-            preparing.abort();
-            let _ = preparing.await;
-            false
+    let preparing = cores.handle(0).spawn({
+        let mut stage = stage.clone();
+        async move {
+            tokio::select! {
+                all_stop = cluster.prepare_stop(Duration::from_secs(grace), saves) => Some(all_stop),
+                () = until_withdrawn(&mut stage, mode) => None,
+            }
         }
-    }
+    });
+    let noticed = async {
+        tokio::select! {
+            () = noticed => Some(()),
+            () = until_withdrawn(&mut stage, mode) => None,
+        }
+    };
+    // Both end by themselves, so nothing of this attempt runs on afterwards.
+    let (all_stop, noticed) = tokio::join!(preparing, noticed);
+    noticed.and(all_stop.unwrap_or(Some(false)))
+}
+
+/// Resolves when the stop with this `mode` is called off, or replaced by one with other options.
+async fn until_withdrawn(stage: &mut watch::Receiver<Stage>, mode: ShutdownMode) {
+    let _ = stage.wait_for(|stage| *stage != Stage::Asked(mode)).await;
 }
 
 async fn end_cluster(cores: &Cores, node: &Node) {

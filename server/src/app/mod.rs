@@ -3,6 +3,7 @@
 mod addresses;
 mod alive;
 mod asking;
+mod backup;
 mod certificates;
 mod cli;
 mod descriptors;
@@ -12,6 +13,7 @@ mod farewell;
 mod huge_pages;
 mod key_sizes;
 mod keyspace_figures;
+mod loading;
 mod metrics;
 mod node;
 mod operator;
@@ -28,6 +30,7 @@ mod slot_sizes;
 mod stop;
 mod system;
 mod takeover;
+mod unloaded;
 mod unlock;
 mod waiting;
 

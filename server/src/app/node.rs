@@ -4,10 +4,12 @@ use super::addresses::{Advertised, Unreachable};
 use super::alive::ensure_not_serving;
 use super::asking::{Access, peer_address};
 use super::certificates::CertificateFiles;
+use super::loading::StartupLoad;
 use super::replica::Replica;
 use super::saving::{self, Saver};
 use super::sending::Sending;
 use super::stop::{self, StopSwitch};
+use super::unloaded::Unloaded;
 use super::{keyspace_figures, metrics, overview, slot_sizes, system};
 use crate::clock;
 use crate::cluster::directory::PartitionRecord;
@@ -22,7 +24,7 @@ use crate::commands::cluster::larder::{Change, Plan, top};
 use crate::commands::observers::Observers;
 use crate::commands::port::{
     ClusterStatus, DatabaseMemory, Followed, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, News, NodeFacts,
-    NodePort, SaveFigures, SaveOrder, ShutdownMode, SlotKeys, SlotSize, Unset, resolve_node,
+    NodePort, SaveFigures, SaveOrder, SentKeys, ShutdownMode, SlotKeys, SlotSize, Unset, resolve_node,
 };
 use crate::commands::session::{Client, Clients, PortKind};
 use crate::config::key_events::Classes;
@@ -72,6 +74,8 @@ pub(super) struct Node {
     pub saver: Saver,
     pub replica: Replica,
     pub sending: Sending,
+    pub startup_load: StartupLoad,
+    pub unloaded: Arc<Unloaded>,
     /// There if the node speaks TLS.
     pub certificates: CertificateFiles,
     /// Advertised addresses at which the node cannot reach itself.
@@ -201,7 +205,12 @@ impl Node {
 
     /// Brings what other nodes show of this one up to date.
     pub(super) fn tell_news(&self) {
-        self.cluster.member().set_news(News { follows: self.replica.followed(), trouble: self.disk_trouble() });
+        let databases = self.settings.live().databases();
+        let highest = self.keyspace().databases.into_keys().next_back();
+        let hidden_database = highest.map(|database| database.0).filter(|database| *database >= databases);
+        self.unloaded.set_hidden_database(hidden_database, databases);
+        let (follows, trouble, unloaded) = (self.replica.followed(), self.disk_trouble(), self.unloaded.warnings());
+        self.cluster.member().set_news(News { follows, trouble, unloaded, hidden_database });
     }
 }
 
@@ -315,6 +324,10 @@ impl NodePort for Node {
         memory.collect()
     }
 
+    fn is_loading(&self) -> bool {
+        self.startup_load.is_under_way(&self.cluster)
+    }
+
     fn readiness(&self) -> Result<(), String> {
         self.cluster.readiness()
     }
@@ -355,6 +368,11 @@ impl NodePort for Node {
             let begun = here?;
             elsewhere.map(|()| begun)
         })
+    }
+
+    fn persist_flush(&self, everywhere: bool) -> BoxFuture<'static, ()> {
+        let saving = self.me.upgrade().map(|node| self.cores[0].spawn(saving::persist_flush(node, everywhere)));
+        futures::future::OptionFuture::from(saving).map(drop).boxed()
     }
 
     fn saves(&self) -> SaveFigures {
@@ -522,9 +540,9 @@ impl NodePort for Node {
         self.on_core(async move { cluster.set_users(users).await })
     }
 
-    fn send_items(&self, client: &Arc<Client>, user: &[u8], functions_only: bool) -> Result<(), String> {
+    fn send_items(&self, client: &Arc<Client>, user: &[u8], keys: SentKeys) -> Result<(), String> {
         let node = self.me.upgrade().ok_or("ERR the node is stopping")?;
-        self.sending.begin(node, client, user, functions_only)
+        self.sending.begin(node, client, user, keys)
     }
 
     fn level(&self) -> Level {

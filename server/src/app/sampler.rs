@@ -53,6 +53,8 @@ pub(super) async fn run(node: Arc<Node>) {
         huge_pages = huge_pages::settle(huge_pages, figures.memory.used, node.cluster.room().limit_bytes() as u64);
         *node.clients.scripts.figures.write() = figures;
         node.tell_news();
+        // Notices the end of the load even if no client asks, so that a later outage does not look like one.
+        node.startup_load.is_under_way(&node.cluster);
         clock::beat(PERIOD).await;
     }
 }

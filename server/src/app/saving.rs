@@ -1,8 +1,9 @@
-//! Saves the node's items: when the setting `save` says so, when a client asks, and when the node stops.
+//! Saves the node's items: when the setting `save` says so, when a client asks, after FLUSHALL, and when the node stops.
 
 use super::node::Node;
 use crate::clock::{self, UnixMs};
 use crate::cluster::keeping::Pace;
+use crate::commands::generic::flush::{flushes, until_flushed};
 use crate::commands::port::{LogFigures, NodePort, SaveFigures};
 use crate::commands::server::save::writes;
 use crate::config::SavePoints;
@@ -18,9 +19,13 @@ use tokio::sync::oneshot;
 /// How often the save points are looked at.
 const PERIOD: Duration = Duration::from_secs(1);
 /// How often a save under way is looked at by who waits for its end.
-const POLL_PERIOD: Duration = Duration::from_millis(20);
+const POLL_PERIOD: Duration = Duration::from_millis(5);
 /// How long nothing is saved by itself after that has failed.
 const PAUSE_AFTER_FAILURE_SECONDS: u64 = 5;
+/// FLUSHALL empties one partition after the other. The checkpoint waits this long for the rest.
+const FLUSH_DELAY: Duration = Duration::from_millis(20);
+/// How long the reply to FLUSHALL waits for checkpoints. A node that hangs must not block it for longer.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is known of this node's saving. One save runs at a time.
 pub(super) struct Saver(Mutex<State>);
@@ -37,6 +42,9 @@ struct State {
     again: bool,
     /// The pace of the one that is under way.
     pace: Pace,
+    /// The count of [`flushes`] when the last save began, and when the last one began that succeeded.
+    flushes_begun: u64,
+    flushes_saved: u64,
 }
 
 impl Saver {
@@ -46,7 +54,16 @@ impl Saver {
         let figures = SaveFigures { last_ms: now, ..SaveFigures::default() };
         let saved = SaveFile::open(&data_dir.join(FILE_NAME)).ok().flatten();
         let saved = saved.iter().flat_map(|file| file.sections()).map(|section| section.position.applied.2).sum();
-        Self(Mutex::new(State { figures, changes: (0, saved), tried_ms: now, again: false, pace: Pace::Fast }))
+        let (flushes_begun, flushes_saved) = (flushes(), flushes());
+        Self(Mutex::new(State {
+            figures,
+            changes: (0, saved),
+            tried_ms: now,
+            again: false,
+            pace: Pace::Fast,
+            flushes_begun,
+            flushes_saved,
+        }))
     }
 
     /// Commands that have written here, and entries of logs that were applied: the one or the other counts what a node has changed.
@@ -98,6 +115,7 @@ impl Saver {
             state.tried_ms = clock::unix_ms();
             state.figures.since_ms = Some(state.tried_ms);
             state.pace = pace;
+            state.flushes_begun = flushes();
             node.cluster.copies().set_save_gives_way(false);
             counters
         };
@@ -165,6 +183,7 @@ impl Saver {
             state.figures.bytes = bytes;
             state.figures.count += 1;
             state.changes = before;
+            state.flushes_saved = state.flushes_begun;
         }
     }
 
@@ -187,16 +206,26 @@ impl Saver {
         }
     }
 
-    /// Saves for the last time, if anything has changed. Nothing else may change or save any more.
-    pub async fn finish(node: &Arc<Node>) -> Result<(), String> {
+    /// Saves everything that has changed until now, and waits for that. With [`Pace::Last`] nothing else may change or save any more.
+    pub async fn save_now(node: &Arc<Node>, pace: Pace) -> Result<(), String> {
         loop {
             Self::make_way(node).await;
-            match Self::begin(node, Pace::Last) {
+            match Self::begin(node, pace) {
                 Ok(done) => return done.await.unwrap_or_else(|_| Err("no thread".into())),
                 // One that was under way does not have the last changes.
                 Err(_) => tokio::time::sleep(POLL_PERIOD).await,
             }
         }
+    }
+
+    fn flushes_saved(&self) -> u64 {
+        self.0.lock().flushes_saved
+    }
+
+    /// Whether the checkpoint on disk, and one that is being written, may have keys that FLUSHALL has deleted.
+    fn lacks_flush(&self) -> bool {
+        let state = self.0.lock();
+        flushes() > if state.figures.since_ms.is_some() { state.flushes_begun } else { state.flushes_saved }
     }
 
     /// Saves whenever a save point is reached, until the task is dropped.
@@ -205,19 +234,41 @@ impl Saver {
             let is_awaited = tokio::select! {
                 () = clock::beat(PERIOD) => false,
                 () = until_awaited(&node) => true,
+                () = until_flushed() => {
+                    tokio::time::sleep(FLUSH_DELAY).await;
+                    false
+                }
             };
             let (points, figures, now) = (points(&node), node.saver.figures(&node), clock::unix_ms());
             let seconds = |since_ms: UnixMs| now.saturating_sub(since_ms) / 1000;
             let may_try = !figures.has_failed || seconds(node.saver.0.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
-            let is_due =
-                points.is_due(seconds(figures.last_ms), figures.changes) || log_is_due(&node, &figures, is_awaited);
+            let is_flushed = !points.is_empty() && node.saver.lacks_flush();
+            let is_due = is_flushed
+                || points.is_due(seconds(figures.last_ms), figures.changes)
+                || log_is_due(&node, &figures, is_awaited);
             if may_try && is_due {
-                if is_awaited {
+                if is_awaited || is_flushed {
                     Self::make_way(&node).await;
                 }
                 let _ = Self::begin(&node, if is_awaited { Pace::Fast } else { Pace::Gentle });
             }
         }
+    }
+}
+
+/// Writes the checkpoints that a client's FLUSHALL waits for. The write-ahead log has the command already, if there is one. After a
+/// failure, each node tries again by itself ([`Saver::run`]).
+pub(super) async fn persist_flush(node: Arc<Node>, everywhere: bool) {
+    if points(&node).is_empty() || node.cluster.copies().journal().is_some() {
+        return;
+    }
+    let here = async {
+        if flushes() > node.saver.flushes_saved() { Saver::save_now(&node, Pace::Fast).await } else { Ok(()) }
+    };
+    let elsewhere = async { if everywhere { node.cluster.save_elsewhere(true).await } else { Ok(()) } };
+    let saved = tokio::time::timeout(FLUSH_TIMEOUT, futures::future::join(here, elsewhere)).await;
+    if let Err(error) = saved.map_or_else(|_| Err("timed out".to_owned()), |(here, elsewhere)| here.and(elsewhere)) {
+        tracing::warn!(error, "FLUSHALL is not in all checkpoints yet: a crash of all nodes could bring keys back");
     }
 }
 

@@ -1,14 +1,16 @@
-//! SYNC: makes an RDB file of all that the cluster has, and sends it to a client.
+//! SYNC: makes an RDB file of all that the cluster has, or of some slots, and sends it to a client.
 
+use super::backup::{ClusterClient, dump_keys, dump_libraries};
 use super::node::Node;
-use super::operator::{Source, write_file};
 use super::replica::own_server;
 use super::system::random_hex;
 use super::takeover::Server;
+use crate::commands::port::SentKeys;
 use crate::commands::session::Client;
-use crate::rdb::file_writer::Reads;
+use crate::rdb::file_writer::{FileWriter, Reads};
 use crate::setting;
 use bytes::Bytes;
+use larder_protocol::slot_of;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -31,13 +33,7 @@ pub(super) struct Sending(Arc<Mutex<()>>);
 
 impl Sending {
     /// Begins to make the file with the rights of `user`, and to send it.
-    pub fn begin(
-        &self,
-        node: Arc<Node>,
-        client: &Arc<Client>,
-        user: &[u8],
-        functions_only: bool,
-    ) -> Result<(), String> {
+    pub fn begin(&self, node: Arc<Node>, client: &Arc<Client>, user: &[u8], keys: SentKeys) -> Result<(), String> {
         let busy = Arc::clone(&self.0)
             .try_lock_owned()
             .map_err(|_| "ERR another client is being sent all items: try again later")?;
@@ -53,7 +49,7 @@ impl Sending {
             node.clients.access.add_own_password(&password);
             let sent = runtime.block_on(async {
                 tokio::select! {
-                    made = make(server, &path, functions_only) => made?,
+                    made = make(server, &path, u64::from(node.settings.live().databases()), &keys) => made?,
                     () = say_that_it_goes_on(&client) => return Err("the client has gone".to_owned()),
                 }
                 send(&client, &path).await.map_err(|error| error.to_string())
@@ -70,10 +66,21 @@ impl Sending {
     }
 }
 
-async fn make(server: Server, path: &Path, functions_only: bool) -> Result<(), String> {
-    let explained = |(_, error): (_, String)| error;
-    let mut source = Source::connect(server, "it").await.map_err(explained)?;
-    write_file(&mut source, path, Reads::Redis, functions_only, |_, _| {}).await.map(drop).map_err(explained)
+async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> Result<(), String> {
+    let mut client = ClusterClient::connect(&server).await.map_err(|error| error.to_string())?;
+    let mut file = FileWriter::create(path, Reads::Redis).map_err(|error| error.to_string())?;
+    dump_libraries(&mut client, &mut file).await.map_err(|(_, reason)| reason)?;
+    if *keys != SentKeys::None {
+        let wanted = |key: &[u8]| match keys {
+            SentKeys::OfSlots(ranges) => {
+                let slot = slot_of(key);
+                ranges.iter().any(|(first, last)| (*first..=*last).contains(&slot))
+            }
+            SentKeys::All | SentKeys::None => true,
+        };
+        dump_keys(&mut client, &mut file, databases, wanted, |_, _| {}).await.map_err(|(_, reason)| reason)?;
+    }
+    file.finish().map_err(|error| error.to_string())
 }
 
 /// Adds to what waits for a client. Returns how many bytes that is, or `None` if the client is gone.

@@ -8,6 +8,7 @@
 
 use super::addresses::{self, Advertised, Bound, Unreachable};
 use super::certificates::CertificateFiles;
+use super::loading::StartupLoad;
 use super::node::Node;
 use super::replica::Replica;
 use super::saving::{self, Saver};
@@ -15,6 +16,7 @@ use super::secret;
 use super::sending::Sending;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
+use super::unloaded::{self, DEFAULT_DIRECTORY, Unloaded};
 use super::waiting::{self, WaitingNode};
 use super::{
     Outcome, descriptors, ending, failed, huge_pages, key_sizes, misconfigured, overview, sampler, system, unlock,
@@ -23,6 +25,7 @@ use crate::clock;
 use crate::cluster::Waiting;
 use crate::cluster::directory::Directory;
 use crate::cluster::identity::DataDir;
+use crate::cluster::keeping::Pace;
 use crate::cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
 use crate::cluster::routes::Forward;
 use crate::commands::access;
@@ -62,8 +65,6 @@ use tokio::sync::watch;
 pub(super) const REJOIN: &str = "LARDER_REJOIN";
 /// Environment variable, set by `larder dev`: the node stops when its parent process ends.
 pub(super) const STOP_WITH_PARENT: &str = "LARDER_STOP_WITH_PARENT";
-/// How often a node looks whether a save has ended.
-const SAVING_PERIOD: Duration = Duration::from_millis(50);
 /// Placement weight of a node without a memory limit: the same as with 1 GiB, so that all nodes without limits are equal.
 const WEIGHT_BYTES: u64 = 1 << 30;
 
@@ -113,7 +114,7 @@ pub(super) fn ignore_hangup(runtime: &Runtime) -> std::io::Result<()> {
 
 fn data_dir(settings: &Settings) -> Result<DataDir, String> {
     if settings.text(setting!("data-dir")).is_none() {
-        settings.settle(setting!("data-dir"), &format!("./larder-data-{}", settings.get(setting!("port"))));
+        settings.settle(setting!("data-dir"), &format!("./{DEFAULT_DIRECTORY}{}", settings.get(setting!("port"))));
     }
     let path = settings.get(setting!("data-dir"));
     let mut directory = DataDir::open(Path::new(&path)).map_err(|error| error.to_string())?;
@@ -170,12 +171,15 @@ async fn serve(
         listeners.extend(bound.secure.into_iter().map(secure));
     }
     let identity = data_dir.identity();
+    let unloaded = Unloaded::find(&settings, identity.membership.is_none(), &advertised.client);
+    let has_data = unloaded::has_data(data_dir.path());
     let place = Arc::<Waiting>::default();
     let files =
         CertificateFiles { loaded: certificates.clone(), settings: Arc::clone(&settings), links: Arc::clone(&place) };
     core.spawn(files.clone().watch());
     let waiting = Arc::new(WaitingNode {
         certificates: files.clone(),
+        has_data,
         waiting: place,
         me: waiting::myself(identity.name, identity.incarnation, &advertised, settings.text(setting!("zone"))),
         settings: Arc::clone(&settings),
@@ -228,10 +232,15 @@ async fn serve(
         saver,
         replica: Replica::default(),
         sending: Sending::default(),
+        startup_load: StartupLoad::new(has_data),
+        unloaded,
         certificates: files,
         unreachable,
     });
     saving::warn_of_old_items(&node);
+    // The start may have set files aside.
+    node.unloaded.scan();
+    core.spawn(Arc::clone(&node.unloaded).watch());
     node.apply_memory_settings();
     node.apply_limits();
     node.apply_observers();
@@ -261,7 +270,7 @@ async fn serve(
     let routes = Arc::clone(cluster.routes());
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
     core.spawn(cluster.member().messages.serve(&port));
-    cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher))));
+    cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher), Arc::clone(&node))));
     let (rejoin, rejoined) = watch::channel(None);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
     if node.settings.get(setting!("keys")) == "together" {
@@ -419,7 +428,7 @@ impl Probe for StartingProbe {
 }
 
 /// Runs commands that other nodes forward.
-struct Forwarded(Arc<Dispatcher>);
+struct Forwarded(Arc<Dispatcher>, Arc<Node>);
 
 impl ForwardServer for Forwarded {
     fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, ShareOutcome> {
@@ -433,13 +442,12 @@ impl ForwardServer for Forwarded {
     }
 
     fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>> {
-        let node = Arc::clone(&self.0.node);
+        let node = Arc::clone(&self.1);
         Box::pin(async move {
-            // One that is under way may lack the last changes.
-            while wait && node.saves().since_ms.is_some() {
-                tokio::time::sleep(SAVING_PERIOD).await;
+            match wait {
+                true => Saver::save_now(&node, Pace::Fast).await,
+                false => node.save(SaveOrder::Queue, false).await.map(drop),
             }
-            node.save(if wait { SaveOrder::Wait } else { SaveOrder::Queue }, false).await.map(|_| ())
         })
     }
 

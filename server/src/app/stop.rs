@@ -39,14 +39,6 @@ impl StopSwitch {
         });
     }
 
-    /// The options of a stop that still waits.
-    pub fn mode(&self) -> Option<ShutdownMode> {
-        match *self.stage.borrow() {
-            Stage::Asked(mode) => Some(mode),
-            _ => None,
-        }
-    }
-
     /// Calls off a stop that still waits. False if there is none.
     pub fn call_off(&self) -> bool {
         self.stage.send_if_modified(|stage| {
@@ -58,15 +50,20 @@ impl StopSwitch {
         })
     }
 
-    /// The main task calls this to pass the point of no return. False if the stop was called off before.
-    pub fn close(&self) -> bool {
+    /// The main task calls this to pass the point of no return. False if the stop with this `mode` was called off or replaced before.
+    pub fn close(&self, mode: ShutdownMode) -> bool {
         self.stage.send_if_modified(|stage| {
-            let goes_on = matches!(stage, Stage::Asked(_));
+            let goes_on = *stage == Stage::Asked(mode);
             if goes_on {
                 *stage = Stage::Closing;
             }
             goes_on
         })
+    }
+
+    /// Passes the point of no return, whatever was requested. For a node that has nothing to hand over or save.
+    pub fn close_now(&self) {
+        self.stage.send_replace(Stage::Closing);
     }
 
     /// Whether a stop was requested and not called off.
@@ -115,13 +112,15 @@ mod tests {
         assert!(!switch.call_off());
         switch.ask(ShutdownMode::default());
         let waiting = outcome(switch.subscribe());
-        assert!(switch.is_under_way() && switch.mode() == Some(ShutdownMode::default()));
+        assert!(switch.is_under_way());
         assert!(switch.call_off() && !switch.is_under_way());
         assert!(waiting.await.is_err());
         switch.resume();
-        switch.ask(ShutdownMode { now: true, ..ShutdownMode::default() });
+        let now = ShutdownMode { now: true, ..ShutdownMode::default() };
+        switch.ask(now);
         let waiting = outcome(switch.subscribe());
-        assert!(switch.close() && !switch.call_off());
+        assert!(!switch.close(ShutdownMode::default()), "that request was replaced");
+        assert!(switch.close(now) && !switch.call_off());
         assert_eq!(waiting.await, Ok(()));
     }
 }

@@ -8,9 +8,14 @@ pub(super) fn notify_ready(status: &str) {
     let _ = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Tells systemd that the node stops.
+/// Tells systemd what the node does, without changing the state of the service.
+pub(super) fn notify_status(status: &str) {
+    let _ = sd_notify::notify(&[NotifyState::Status(status)]);
+}
+
+/// Tells systemd that the node stops. This cannot be taken back: systemd kills the process if it does not end.
 pub(super) fn notify_stopping() {
-    let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("handing over what this node leads")]);
+    let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("closing connections and saving")]);
 }
 
 /// Resident memory of the process in bytes.

@@ -56,6 +56,8 @@ pub(super) struct WaitingNode {
     pub stop: Arc<StopSwitch>,
     pub unreachable: Unreachable,
     pub certificates: CertificateFiles,
+    /// Whether its data directory has a checkpoint or a write-ahead log.
+    pub has_data: bool,
     /// The core that the cluster's tasks live on.
     pub core: Handle,
 }
@@ -137,7 +139,7 @@ impl WaitingNode {
                 self.core.spawn(async move { server.stop(CONNECTIONS_GRACE).await });
             }
             (server, None) => {
-                self.stop.close();
+                self.stop.close_now();
                 if let Some(server) = server {
                     server.stop(CONNECTIONS_GRACE).await;
                 }
@@ -189,6 +191,11 @@ impl NodePort for WaitingNode {
 
     fn is_waiting(&self) -> bool {
         true
+    }
+
+    fn is_loading(&self) -> bool {
+        // With a majority, only its own files are still in the way.
+        self.waiting.loading.now().is_some() || self.has_data && self.waiting.has_majority()
     }
 
     fn readiness(&self) -> Result<(), String> {

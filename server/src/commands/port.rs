@@ -190,6 +190,15 @@ pub enum SaveOrder {
     Queue,
 }
 
+/// The keys that SYNC sends, besides the functions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SentKeys {
+    All,
+    None,
+    /// Those of these ranges of slots, each with its first and its last.
+    OfSlots(Vec<(u16, u16)>),
+}
+
 /// How a node saves its items.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SaveFigures {
@@ -278,6 +287,12 @@ pub struct News {
     /// What is wrong with its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
+    /// Data that it has and does not serve, each with the way to load it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unloaded: Vec<String>,
+    /// The highest database beyond its setting `databases` that has keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hidden_database: Option<u16>,
 }
 
 /// What becomes of the copies of a node that is out of reach.
@@ -453,6 +468,11 @@ pub trait NodePort: Send + Sync + 'static {
         false
     }
 
+    /// Whether the node cannot serve yet because it is loading its data. May take the partitions' locks.
+    fn is_loading(&self) -> bool {
+        false
+    }
+
     /// Whether all of its copies are caught-up voters, or why not (`/readyz`).
     fn readiness(&self) -> Result<(), String>;
 
@@ -461,6 +481,11 @@ pub trait NodePort: Send + Sync + 'static {
 
     /// Saves the items of this node, or of all. Resolves to whether that has begun; if not, it follows the save that is under way.
     fn save(&self, order: SaveOrder, everywhere: bool) -> BoxFuture<'static, Result<bool, String>>;
+
+    /// Resolves when a crash can no longer undo the FLUSHALL that has just run on this node's partitions, or on all.
+    fn persist_flush(&self, _everywhere: bool) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
 
     /// How saving goes on this node.
     fn saves(&self) -> SaveFigures;
@@ -533,8 +558,8 @@ pub trait NodePort: Send + Sync + 'static {
         0
     }
 
-    /// Sends all items of the cluster to a client as an RDB file, or only its functions, with the rights of `user`.
-    fn send_items(&self, _client: &Arc<Client>, _user: &[u8], _functions_only: bool) -> Result<(), String> {
+    /// Sends keys and functions of the cluster to a client as an RDB file, with the rights of `user`.
+    fn send_items(&self, _client: &Arc<Client>, _user: &[u8], _keys: SentKeys) -> Result<(), String> {
         Err("ERR this node has no items yet".into())
     }
 

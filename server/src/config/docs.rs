@@ -25,6 +25,9 @@ The flag `--persist none|snapshot|log` is short for values of `save` and `append
 Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG also accept Redis's other names, such as
 `hash-max-ziplist-entries`, `dir` (`data-dir`) and `shutdown-timeout` (`shutdown-grace`).
 
+`CONFIG GET dbfilename` always answers `items.saved`, the name of the node's checkpoint. A file with the configured name is
+[reported, not loaded](backup.md#files-that-are-not-loaded).
+
 ";
 
 const ENVIRONMENT: &str = "

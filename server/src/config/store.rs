@@ -42,6 +42,8 @@ pub struct Settings {
     rewrite: Mutex<()>,
     /// Settings of the file and flags that mean nothing here.
     left_out: Vec<String>,
+    /// The file's `dir`, even if a flag wins over it.
+    directory_in_file: Option<PathBuf>,
 }
 
 impl Default for Settings {
@@ -53,6 +55,7 @@ impl Default for Settings {
             settled: RwLock::new(vec![None; SETTINGS.len()]),
             rewrite: Mutex::new(()),
             left_out: Vec::new(),
+            directory_in_file: None,
         };
         settings.refresh();
         settings
@@ -67,6 +70,9 @@ impl Settings {
         settings.left_out = directives.left_out;
         let row = |name: &str| find(name).map(|(index, _)| index);
         for Directive { name, text, place } in directives.list {
+            if row(&name) == row("data-dir") {
+                settings.directory_in_file = Some(PathBuf::from(&text));
+            }
             // A flag wins, also over a value that would be refused.
             if !flags.iter().any(|(flag, _)| row(flag) == row(&name)) {
                 let put = settings.put(&name, &text);
@@ -258,6 +264,17 @@ impl Settings {
     /// Settings of the file and flags that mean nothing here.
     pub fn left_out(&self) -> &[String] {
         &self.left_out
+    }
+
+    /// Where Redis would keep its files with these settings, if that may be another place than the data directory.
+    pub fn redis_directory(&self) -> Option<&Path> {
+        let is_only_a_flag = self.file.is_none() && self.has_data_dir();
+        self.directory_in_file.as_deref().or((!is_only_a_flag).then_some(Path::new(".")))
+    }
+
+    /// Whether the data directory was chosen, by a flag or in the file.
+    pub fn has_data_dir(&self) -> bool {
+        self.values.read()[setting!("data-dir").index()].as_deref().is_some_and(|path| !path.is_empty())
     }
 
     pub fn file(&self) -> Option<&Path> {

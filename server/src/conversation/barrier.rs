@@ -2,6 +2,7 @@
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
+use crate::commands::generic::flush::is_flushall;
 use crate::commands::port::Flow;
 use crate::commands::{Control, Handler};
 use crate::dispatch::rejection::Rejection;
@@ -67,7 +68,11 @@ impl Conversation {
                 self.split(candidate, run, fanout, out).await
             }
             Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_) => {
-                self.everywhere(candidate.entry, candidate.args, out).await
+                let result = self.everywhere(candidate.entry, candidate.args, out).await;
+                if is_flushall(candidate.entry.spec) && result.is_ok() {
+                    self.persist_flush().await;
+                }
+                result
             }
             Handler::Control(control) => self.control(control, candidate, out).await,
             // No key was found among the arguments.

@@ -45,6 +45,13 @@ impl Conversation {
         }
     }
 
+    /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
+    pub(super) async fn persist_flush(&mut self) {
+        self.meter.stop();
+        self.dispatcher.node.persist_flush(self.session.port == PortKind::Client).await;
+        self.read_clocks();
+    }
+
     async fn ask_all(&mut self, entry: &'static Entry, args: Args<'_>, out: &mut ReplyBuffer) -> Result<(), Rejection> {
         match entry.spec.handler {
             Handler::ReadAll(run, Fanout::Any) => self.any(entry, run, args, out).await,

@@ -307,5 +307,5 @@ fn place(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     if needs_none || !state.dispatcher.node.is_waiting() {
         return Ok(());
     }
-    Err(if state.dispatcher.node.saves().loading.is_some() { Rejection::Loading } else { Rejection::Down })
+    Err(if state.dispatcher.node.is_loading() { Rejection::Loading } else { Rejection::Down })
 }

@@ -10,6 +10,7 @@ use super::gates::{Candidate, Keys};
 use crate::commands::block::CommandOptions;
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
 use crate::commands::effort::{self, Effort, LONG};
+use crate::commands::generic::flush::is_flushall;
 use crate::commands::lookup::Entry;
 use crate::commands::run::run_one;
 use crate::commands::session::PortKind;
@@ -51,6 +52,8 @@ pub(super) struct Transaction {
     /// Whether one of its commands may need memory.
     pub denyoom: bool,
     pub writes: bool,
+    /// Whether it has a FLUSHALL.
+    flushes: bool,
     entries: Vec<Queued>,
     commands: Commands,
     /// How many of the commands are in the share.
@@ -75,6 +78,7 @@ impl Transaction {
         self.together |= together;
         self.needs_several |= candidate.needs_several;
         let entry = candidate.entry;
+        self.flushes |= is_flushall(entry.spec);
         let shared = candidate.keys != Keys::None;
         if let Keys::OnePartition(slot) = candidate.keys {
             self.slot = Some(slot);
@@ -95,6 +99,7 @@ impl Transaction {
     /// Whether it is nothing but commands on keys that are together, as far as is known.
     pub fn is_plain(&self, together: bool) -> bool {
         !self.aborted
+            && !self.flushes
             && !self.entries.is_empty()
             && self.is_all_data()
             && !self.needs_several
@@ -280,6 +285,9 @@ impl Conversation {
             self.exec_queued(&transaction, watch, out).await
         };
         drop(watched);
+        if transaction.flushes && result.is_ok() {
+            self.persist_flush().await;
+        }
         self.session.caching = None;
         if passing.is_some() {
             reclaim::later_telling(transaction, passing);

@@ -1,11 +1,29 @@
 //! Writes RDB files, item by item.
 
 use super::file::{DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
-use super::{Writer, crc64, valkey};
+use super::{Reader, Writer, crc64, valkey};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+
+/// The opcode of an auxiliary field: a name and a value, which readers skip unless they know the name.
+const AUX_FIELD: u8 = 250;
+/// The length of the magic word and the version.
+const HEAD_BYTES: usize = 9;
+
+/// The value of the auxiliary field `name`, if the file that begins with `bytes` has it as its first record.
+pub fn first_aux_field(bytes: &[u8], name: &[u8]) -> Option<Vec<u8>> {
+    let mut reader = Reader::new(bytes.get(HEAD_BYTES..)?.strip_prefix(&[AUX_FIELD])?);
+    if *reader.string().ok()? != *name {
+        return None;
+    }
+    Some(reader.string().ok()?.into_owned())
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
 
 /// Who is to read a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +37,8 @@ pub enum Reads {
 /// Writes a file of items that DUMP has told. It is beside its place until it is complete, and is removed if it does not get there.
 pub struct FileWriter {
     path: PathBuf,
+    /// Its name until it is complete.
+    part: PathBuf,
     out: BufWriter<File>,
     reads: Reads,
     version: u16,
@@ -28,26 +48,51 @@ pub struct FileWriter {
 impl Drop for FileWriter {
     fn drop(&mut self) {
         if !self.is_complete {
-            let _ = fs::remove_file(self.path.with_added_extension("part"));
+            let _ = fs::remove_file(&self.part);
         }
     }
 }
 
 impl FileWriter {
     pub fn create(path: &Path, reads: Reads) -> io::Result<Self> {
-        let mut out = BufWriter::with_capacity(READ_BYTES, File::create(path.with_added_extension("part"))?);
+        let part = path.with_added_extension("part");
+        Self::begin(path, File::create(&part)?, part, reads)
+    }
+
+    /// Begins a file for Redis that only its owner may read. Its temporary name is unique, so two writers do not mix their data.
+    pub fn create_private(path: &Path) -> io::Result<Self> {
+        let is_other = fs::metadata(path).is_ok_and(|found| !found.is_file());
+        let name =
+            path.file_name().filter(|_| !is_other).ok_or_else(|| io::Error::other("it is not a regular file"))?;
+        let mut prefix = name.to_owned();
+        prefix.push(".");
+        let (file, part) =
+            tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(directory_of(path))?.keep()?;
+        Self::begin(path, file, part, Reads::Redis)
+    }
+
+    fn begin(path: &Path, file: File, part: PathBuf, reads: Reads) -> io::Result<Self> {
+        let mut out = BufWriter::with_capacity(READ_BYTES, file);
         out.write_all(match reads {
             // The version is known at the end.
             Reads::Redis => b"REDIS0000",
             Reads::Valkey => b"VALKEY080",
         })?;
-        Ok(Self { path: path.to_owned(), out, reads, version: super::VERSION_WRITTEN, is_complete: false })
+        Ok(Self { path: path.to_owned(), part, out, reads, version: super::VERSION_WRITTEN, is_complete: false })
     }
 
     fn write(&mut self, opcode: u8, write: impl FnOnce(&mut Writer)) -> io::Result<()> {
         let mut writer = Writer::new(opcode);
         write(&mut writer);
         self.out.write_all(&writer.into_bytes())
+    }
+
+    /// Adds an auxiliary field.
+    pub fn aux_field(&mut self, name: &[u8], value: &[u8]) -> io::Result<()> {
+        self.write(AUX_FIELD, |writer| {
+            writer.string(name);
+            writer.string(value);
+        })
     }
 
     /// The items that follow are in this database.
@@ -84,15 +129,14 @@ impl FileWriter {
         self.reads == Reads::Redis && self.version >= super::VERSION_OF_TIMED_HASHES
     }
 
-    /// Ends the file and gives it its name.
+    /// Ends the file and gives it its name. Both are on disk when this returns.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.write_all(&[END])?;
         self.out.flush()?;
-        let part = self.path.with_added_extension("part");
         if self.reads == Reads::Redis {
             self.out.get_ref().write_all_at(format!("{:04}", self.version).as_bytes(), 5)?;
         }
-        let (mut sum, mut written, mut buffer) = (0, File::open(&part)?, vec![0; READ_BYTES]);
+        let (mut sum, mut written, mut buffer) = (0, File::open(&self.part)?, vec![0; READ_BYTES]);
         loop {
             let read = written.read(&mut buffer)?;
             if read == 0 {
@@ -103,8 +147,8 @@ impl FileWriter {
         self.out.write_all(&sum.to_le_bytes())?;
         self.out.flush()?;
         self.out.get_ref().sync_all()?;
-        fs::rename(part, &self.path)?;
+        fs::rename(&self.part, &self.path)?;
         self.is_complete = true;
-        Ok(())
+        File::open(directory_of(&self.path))?.sync_all()
     }
 }

@@ -16,7 +16,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { Reads::Valkey } else { Reads::Redis };
     let told = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
-    let Written { keys, has_timed_fields } = write_file(&mut source, Path::new(path), reads, false, told).await?;
+    let Written { keys, has_timed_fields } = write_file(&mut source, Path::new(path), reads, told).await?;
     progress.end();
     if has_timed_fields {
         complain(
@@ -31,18 +31,17 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
 }
 
 /// What a file has.
-pub(in crate::app) struct Written {
+struct Written {
     keys: u64,
     /// Whether that keeps older servers from reading it.
     has_timed_fields: bool,
 }
 
-/// Writes all that `source` has to a file, or only its functions. `told` hears how many keys are written, and of how many.
-pub(in crate::app) async fn write_file(
+/// Writes all that `source` has to a file. `told` hears how many keys are written, and of how many.
+async fn write_file(
     source: &mut Source,
     path: &Path,
     reads: Reads,
-    functions_only: bool,
     told: impl Fn(u64, u64),
 ) -> Result<Written, (Failure, String)> {
     let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
@@ -50,7 +49,7 @@ pub(in crate::app) async fn write_file(
     for code in source.libraries().await {
         writer.library(&code).map_err(explained)?;
     }
-    let databases = if functions_only { Vec::new() } else { source.databases().await? };
+    let databases = source.databases().await?;
     let total: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let mut keys = 0;
     for (database, _) in databases {

@@ -1,16 +1,15 @@
-//! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER and show progress. `import`
-//! and `export` have files of their own.
+//! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER and show progress. `import`,
+//! `export`, `backup` and `restore` have files of their own.
 
+mod backup;
 mod compare;
 mod export;
 mod follow;
 mod import;
 mod remote_keys;
+mod restore;
 mod screen;
 mod tls;
-
-pub(super) use export::write_file;
-pub(super) use remote_keys::Source;
 
 use self::screen::{Progress, Screen};
 use super::takeover::Server;
@@ -54,6 +53,8 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "keys" => keys(&mut remote, matches.get_one::<String>("PLACE").map_or("", String::as_str)).await,
             "import" => import::run(&remote, matches).await,
             "export" => export::run(&remote, matches).await,
+            "backup" => backup::run(&mut remote, matches).await,
+            "restore" => restore::run(&mut remote, matches).await,
             "upgrade" => upgrade(&mut remote, matches.get_flag("finish")).await,
             _ => remove(&mut remote, &node_of(matches), matches.get_flag("force-quorum")).await,
         }

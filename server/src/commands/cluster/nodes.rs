@@ -63,7 +63,11 @@ fn nodes(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     if context.session.port == PortKind::Client && is_stack_exchange(context.session) {
         return Err(CommandError::text("ERR This instance has cluster support disabled"));
     }
-    reply.verbatim(lines(&context.node.topology()).as_bytes());
+    let topology = context.node.topology();
+    if context.session.port == PortKind::Cluster {
+        context.session.wanted_file.slots = Some(shape::ranges_of(&shape::ranges(&topology), topology.me).collect());
+    }
+    reply.verbatim(lines(&topology).as_bytes());
     Ok(Flow::Done)
 }
 

@@ -32,6 +32,9 @@ pub static ECHO: CommandSpec = CommandSpec {
 };
 
 fn ping(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    if context.node.is_loading() {
+        return Err(CommandError::text("LOADING Larder is loading the dataset in memory"));
+    }
     if context.session.only_messages() && args.len() <= 2 {
         // It has to look like a message.
         reply.array_header(2);

@@ -4,6 +4,27 @@ use crate::commands::spec::Databases;
 use crate::commands::{CommandError, CommandSpec, Context, Family, Fanout, Handler};
 use crate::keyspace::reclaim;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::Notify;
+
+/// Counts how often FLUSHALL has emptied a replica in this process, whether for a client, a transaction, a script or a leader.
+static FLUSHES: AtomicU64 = AtomicU64::new(0);
+static FLUSHED: Notify = Notify::const_new();
+
+/// A checkpoint that begins after this has returned a number includes so many flushes.
+pub fn flushes() -> u64 {
+    FLUSHES.load(Ordering::Acquire)
+}
+
+/// Resolves when [`flushes`] has grown. For one task: the one that writes checkpoints.
+pub async fn until_flushed() {
+    FLUSHED.notified().await;
+}
+
+/// Whether this is the row of FLUSHALL.
+pub fn is_flushall(spec: &CommandSpec) -> bool {
+    spec.id == FLUSHALL.id
+}
 
 pub static FLUSHALL: CommandSpec = CommandSpec {
     name: "flushall",
@@ -14,7 +35,7 @@ pub static FLUSHALL: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "[ASYNC | SYNC]",
     summary: "Delete everything, in all databases.",
-    differs: "Memory is freed in the background, even with SYNC. Not atomic across partitions.",
+    differs: "Memory is freed in the background, even with SYNC. Not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply.",
     categories: &["@dangerous"],
     databases: Databases::All,
     handler: Handler::WriteAll(flush_all, Fanout::AllOk),
@@ -30,7 +51,7 @@ pub static FLUSHDB: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "[ASYNC | SYNC]",
     summary: "Delete everything in this database.",
-    differs: "As FLUSHALL.",
+    differs: "As FLUSHALL, but no checkpoint follows.",
     categories: &["@dangerous"],
     handler: Handler::WriteAll(flush_selected, Fanout::AllOk),
     ..CommandSpec::BASE
@@ -46,6 +67,8 @@ fn check_mode(args: Args<'_>) -> Result<(), CommandError> {
 fn flush_all(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     check_mode(args)?;
     reclaim::later(context.keyspace.clear_all());
+    FLUSHES.fetch_add(1, Ordering::Release);
+    FLUSHED.notify_one();
     reply.ok();
     Ok(())
 }

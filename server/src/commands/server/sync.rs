@@ -5,11 +5,14 @@
 //! REPLCONF rdb-filter-only functions      -->  +OK, if only these are wanted
 //! SYNC                                    -->  line ends while the file is made, "$" length, the file
 //! ```
-//! Nobody can follow Larder like a replica: who does not ask for the file alone is refused.
+//! `redis-cli --cluster backup` sends CLUSTER NODES and then SYNC, without REPLCONF, to the cluster port of each node. It gets the
+//! keys of the slots that this reply gave the node, wherever they are led by now. So the files fit together despite a failover.
+//!
+//! No replica can follow Larder: any other SYNC is refused.
 
 use super::SERVER;
 use crate::commands::connection::arguments::is;
-use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::port::{ConnectionContext, Flow, SentKeys};
 use crate::commands::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -36,18 +39,20 @@ pub static SYNC: CommandSpec = CommandSpec {
     flags: FLAGS.union(Flags::NO_MULTI),
     summary: "Get all items of all nodes as an RDB file.",
     complexity: "O(N), N keys",
-    differs: "Only after `REPLCONF rdb-only 1`, as from `redis-cli --rdb`. The file is made in the data directory first.",
+    differs: "Only after `REPLCONF rdb-only 1`, as from `redis-cli --rdb`; or on the cluster port after CLUSTER NODES, as from `redis-cli --cluster backup`, for the slots of this node. The file is made in the data directory first.",
     handler: Handler::Connection(sync),
     ..SERVER
 };
 
 /// What a client wants of SYNC.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WantedFile {
     /// Whether it wants the file alone, and not what is written later.
     pub alone: bool,
     /// Whether it wants functions, and no items.
     pub functions_only: bool,
+    /// The slots of this node in the last reply to CLUSTER NODES on the cluster port, unless REPLCONF has followed.
+    pub slots: Option<Vec<(u16, u16)>>,
 }
 
 fn replconf(
@@ -58,7 +63,8 @@ fn replconf(
     if args.len().is_multiple_of(2) {
         return Err(CommandError::Syntax);
     }
-    let mut wanted = context.session.wanted_file;
+    context.session.wanted_file.slots = None;
+    let mut wanted = context.session.wanted_file.clone();
     for at in (1..args.len()).step_by(2) {
         let (option, value) = (&args[at], &args[at + 1]);
         match () {
@@ -81,11 +87,13 @@ fn replconf(
 }
 
 fn sync(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let wanted = context.session.wanted_file;
-    if !wanted.alone {
-        return Err(NOT_FOLLOWED);
-    }
-    let sent = context.node.send_items(&context.session.client, context.session.user_name(), wanted.functions_only);
+    let keys = match &context.session.wanted_file {
+        WantedFile { alone: true, functions_only: true, .. } => SentKeys::None,
+        WantedFile { alone: true, .. } => SentKeys::All,
+        WantedFile { slots: Some(slots), .. } => SentKeys::OfSlots(slots.clone()),
+        WantedFile { .. } => return Err(NOT_FOLLOWED),
+    };
+    let sent = context.node.send_items(&context.session.client, context.session.user_name(), keys);
     sent.map_err(|reason| CommandError::Other(reason.into()))?;
     Ok(Flow::Done)
 }

@@ -309,6 +309,10 @@ impl Status {
         }
         warnings.extend(self.upgrade());
         warnings.extend(self.troubles());
+        for node in &self.nodes {
+            let unloaded = node.load.iter().flat_map(|load| &load.news.unloaded);
+            warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
+        }
         let me = self.nodes.iter().find(|node| node.id == self.me).map_or("", |node| &node.client);
         // Until all copies are where they belong, nobody knows who gets none.
         let is_placed = self.together && self.moves.is_empty();
@@ -505,7 +509,8 @@ mod tests {
         let shown = |state, repeated, trouble: Option<&str>| {
             let (host, trouble) = ("old".to_owned(), trouble.map(str::to_owned));
             let followed = Followed { host, port: 7, state, copied_percent: 40, trouble, received: 2048, repeated };
-            let loads = [(2, Load { news: News { follows: Some(followed), trouble: None }, ..Load::default() })].into();
+            let loads =
+                [(2, Load { news: News { follows: Some(followed), ..News::default() }, ..Load::default() })].into();
             let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
             let note = status.notes().concat();
             (
@@ -521,7 +526,7 @@ mod tests {
 
     #[test]
     fn the_full_disk_of_another_node_is_named() {
-        let news = News { follows: None, trouble: Some("its disk is full".into()) };
+        let news = News { trouble: Some("its disk is full".into()), ..News::default() };
         let loads = [(2, Load { news, ..Load::default() })].into();
         let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
         // As `larder status` gets it.

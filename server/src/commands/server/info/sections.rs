@@ -169,7 +169,9 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
 fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
     let (saves, now) = (context.saves(), clock::unix_ms());
     let seconds = |since_ms: Option<u64>| since_ms.map_or(-1, |since_ms| (now.saturating_sub(since_ms) / 1000) as i64);
-    field(out, "loading", u8::from(saves.loading.is_some()));
+    // A script holds the lock of its partition.
+    let is_loading = saves.loading.is_some() || context.session.in_script.is_none() && context.node.is_loading();
+    field(out, "loading", u8::from(is_loading));
     field(out, "async_loading", 0);
     field(out, "rdb_changes_since_last_save", saves.changes);
     field(out, "rdb_bgsave_in_progress", u8::from(saves.since_ms.is_some()));

@@ -1,0 +1,149 @@
+//! A file that `larder restore` loads: a backup or a node's checkpoint.
+
+use super::super::failed;
+use super::manifest::Manifest;
+use super::{Fault, checkpoint};
+use crate::ids::PartitionId;
+use crate::rdb::file::{FileItem, FileReader, FileValue, Record};
+use crate::saves::SaveFile;
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::{Read, Seek};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// One key with its value as DUMP encodes it.
+pub(super) struct Key {
+    pub database: u64,
+    pub name: Vec<u8>,
+    pub expiry_ms: Option<u64>,
+    pub payload: Vec<u8>,
+    /// Its partition in a checkpoint.
+    pub partition: Option<PartitionId>,
+}
+
+pub(super) enum Entry {
+    Key(Key),
+    Library(Vec<u8>),
+}
+
+pub(super) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
+
+enum Content {
+    Backup(File),
+    Checkpoint(SaveFile),
+}
+
+/// A file that was read to its end and found intact. It stays open, so a newer file of the same name is not mixed in.
+pub(in crate::app) struct Archive {
+    path: PathBuf,
+    content: Content,
+    pub manifest: Manifest,
+    /// The code of the function libraries.
+    pub libraries: Vec<Vec<u8>>,
+    pub keys: u64,
+    /// How many databases a cluster needs for it.
+    pub(super) databases: u64,
+    pub(super) largest_payload_bytes: u64,
+    /// The partitions of a checkpoint that does not have all of its cluster's.
+    pub only_partitions: Option<Vec<u16>>,
+}
+
+/// Whether a regular file begins as a checkpoint does, whatever its name is.
+pub(in crate::app) fn is_checkpoint(path: &Path) -> bool {
+    let mut magic = [0; 6];
+    path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && &magic == b"LARDER"
+}
+
+impl Archive {
+    /// Opens a file and verifies all of it. `progress` is called with the number of keys so far.
+    pub fn verify(path: &Path, progress: impl Fn(u64)) -> Result<Self, Fault> {
+        let (content, manifest) = open(path).map_err(|reason| unreadable(path, reason))?;
+        let (mut libraries, mut keys, mut databases, mut largest_payload_bytes) = (Vec::new(), 0, 0, 0);
+        let mut coverage = checkpoint::Coverage::default();
+        for entry in content.entries() {
+            match entry.map_err(|reason| unreadable(path, reason))? {
+                Entry::Library(code) => libraries.push(code),
+                Entry::Key(key) => {
+                    keys += 1;
+                    databases = key.database.saturating_add(1).max(databases);
+                    largest_payload_bytes = (key.payload.len() as u64).max(largest_payload_bytes);
+                    coverage.add(&key);
+                    if keys % 16_384 == 0 {
+                        progress(keys);
+                    }
+                }
+            }
+        }
+        let only_partitions = match &content {
+            Content::Backup(_) => None,
+            Content::Checkpoint(file) => coverage.only_partitions(file),
+        };
+        let path = path.to_owned();
+        Ok(Self { path, content, manifest, libraries, keys, databases, largest_payload_bytes, only_partitions })
+    }
+
+    /// Reads the keys from the beginning.
+    pub(super) fn read_keys(&self) -> impl Iterator<Item = Result<Key, Fault>> {
+        self.content.entries().filter_map(|entry| match entry {
+            Ok(Entry::Key(key)) => Some(Ok(key)),
+            Ok(Entry::Library(_)) => None,
+            Err(reason) => Some(Err(unreadable(&self.path, reason))),
+        })
+    }
+}
+
+fn unreadable(path: &Path, reason: impl Display) -> Fault {
+    // The errors of a checkpoint have its path already.
+    let (path, reason) = (path.display().to_string(), reason.to_string());
+    let text = if reason.starts_with(&path) { reason } else { format!("{path}: {reason}") };
+    failed(text.replace(char::is_control, "?"))
+}
+
+fn open(path: &Path) -> Result<(Content, Manifest), String> {
+    let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
+    if !metadata.is_file() {
+        return Err("it is not a regular file".to_owned());
+    }
+    if is_checkpoint(path) {
+        let file = SaveFile::open(path).map_err(|error| error.to_string())?.ok_or("it does not exist")?;
+        return Ok((Content::Checkpoint(file), Manifest::default()));
+    }
+    let file = File::open(path).map_err(|error| error.to_string())?;
+    let manifest = Manifest::read(&file)?
+        .ok_or("it is neither a backup nor a checkpoint of Larder. `larder import` loads the files of Redis")?;
+    // An RDB file may have zeros instead of a checksum. A backup never has.
+    let mut checksum = [0; 8];
+    file.read_exact_at(&mut checksum, metadata.len().saturating_sub(8)).map_err(|error| error.to_string())?;
+    if checksum == [0; 8] {
+        return Err("it is damaged: its checksum is missing".to_owned());
+    }
+    Ok((Content::Backup(file), manifest))
+}
+
+impl Content {
+    fn entries(&self) -> Entries<'_> {
+        match self {
+            Self::Backup(file) => backup_entries(file).unwrap_or_else(|reason| Box::new(std::iter::once(Err(reason)))),
+            Self::Checkpoint(file) => checkpoint::entries(file),
+        }
+    }
+}
+
+fn backup_entries(mut file: &File) -> Result<Entries<'_>, String> {
+    file.rewind().map_err(|error| error.to_string())?;
+    let mut database = 0;
+    let records = FileReader::new(file).map_err(|error| error.to_string())?;
+    Ok(Box::new(records.filter_map(move |record| match record {
+        Ok(Record::Database(number)) => {
+            database = number;
+            None
+        }
+        Ok(Record::Library(code)) => Some(Ok(Entry::Library(code))),
+        Ok(Record::Item(FileItem { key, deadline_ms, value: FileValue::Payload(payload), .. })) => {
+            Some(Ok(Entry::Key(Key { database, name: key, expiry_ms: deadline_ms, payload, partition: None })))
+        }
+        Ok(_) => Some(Err("it is damaged: it has a record that no backup has".to_owned())),
+        Err(error) => Some(Err(error.to_string())),
+    })))
+}

@@ -1,0 +1,78 @@
+//! Reads the keys of a node's checkpoint. One partition is in memory at a time.
+
+use super::archive::{Entries, Entry, Key};
+use crate::clock;
+use crate::commands::generic::dump::payload;
+use crate::ids::{DatabaseNo, PartitionId};
+use crate::keyspace::{Extent, HashSeed, Keyspace};
+use crate::saves::SaveFile;
+use larder_protocol::{SLOTS, slot_of};
+use std::collections::BTreeMap;
+
+/// All keys, also those that have expired.
+pub(super) fn entries(file: &SaveFile) -> Entries<'_> {
+    Box::new(file.sections().iter().flat_map(|section| -> Entries<'static> {
+        match file.load(section, HashSeed::default(), clock::tick(), |_| {}) {
+            Ok(keyspace) => Box::new(keys(keyspace, section.partition).map(|key| Ok(Entry::Key(key)))),
+            Err(error) => Box::new(std::iter::once(Err(error.to_string()))),
+        }
+    }))
+}
+
+fn keys(mut keyspace: Keyspace, partition: PartitionId) -> impl Iterator<Item = Key> {
+    let mut databases: Vec<DatabaseNo> = keyspace.figures(0).into_iter().map(|(database, _)| database).collect();
+    let mut position = 0;
+    let step = move || {
+        let (database, mut found) = (*databases.last()?, Vec::new());
+        keyspace.select(database);
+        position = keyspace.scan(position, 1, 0, &mut |name, item| {
+            let (database, payload) = (u64::from(database.0), payload(item.value));
+            found.push(Key {
+                database,
+                name: name.to_vec(),
+                expiry_ms: item.deadline,
+                payload,
+                partition: Some(partition),
+            });
+        });
+        if position == 0 {
+            databases.pop();
+        }
+        Some(found)
+    };
+    std::iter::from_fn(step).flatten()
+}
+
+/// Finds out whether a checkpoint has all partitions. The file does not say how many its cluster had, but its keys do.
+#[derive(Default)]
+pub(super) struct Coverage {
+    /// The lowest and the highest slot among the keys of each partition.
+    slots: BTreeMap<PartitionId, (u16, u16)>,
+}
+
+impl Coverage {
+    pub fn add(&mut self, key: &Key) {
+        let Some(partition) = key.partition else { return };
+        let slot = slot_of(&key.name);
+        let (lowest, highest) = self.slots.entry(partition).or_insert((slot, slot));
+        (*lowest, *highest) = (slot.min(*lowest), slot.max(*highest));
+    }
+
+    /// The partitions whose keys the file has, unless these are all.
+    pub fn only_partitions(&self, file: &SaveFile) -> Option<Vec<u16>> {
+        let sections = file.sections();
+        if sections.iter().any(|section| section.extent() == Some(Extent::All)) {
+            return None;
+        }
+        let own = sections.iter().filter(|section| section.extent() == Some(Extent::Own));
+        let mut partitions: Vec<u16> = own.map(|section| section.partition.0).collect();
+        partitions.sort_unstable();
+        let count = u16::try_from(partitions.len()).unwrap_or(SLOTS).min(SLOTS);
+        // If the last partitions are missing, keys are not where they would be among so many.
+        let fits = |(partition, (lowest, highest)): (&PartitionId, &(u16, u16))| {
+            [*lowest, *highest].into_iter().all(|slot| PartitionId::of_slot(slot, count) == *partition)
+        };
+        let is_complete = count > 0 && partitions.iter().copied().eq(0..count) && self.slots.iter().all(fits);
+        (!is_complete).then_some(partitions)
+    }
+}

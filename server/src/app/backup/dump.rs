@@ -1,0 +1,142 @@
+//! Reads the keys and functions of a cluster into an RDB file.
+//!
+//! A SCAN cursor is a slot and a position in the order of the keys' hashes. That order is the same on all replicas, and whether
+//! keys are together or spread. So a step that has failed is repeated from the same cursor at any node, and no key is missed.
+
+use super::super::failed;
+use super::Fault;
+use super::client::{ClusterClient, Reply};
+use crate::rdb::file_writer::FileWriter;
+use bytes::Bytes;
+use larder_client::Value;
+use std::collections::HashSet;
+
+/// The COUNT of SCAN.
+const SCAN_COUNT: &[u8] = b"250";
+/// The values that are requested together take about this much memory, unless a single one is larger.
+const BATCH_BYTES: u64 = 8 << 20;
+
+/// The code of the cluster's function libraries.
+pub(super) async fn libraries(client: &mut ClusterClient) -> Result<Vec<Bytes>, Fault> {
+    let list = client.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await?;
+    let code = |library: &Value| library.get("library_code")?.as_bytes().cloned();
+    list.as_slice().and_then(|list| list.iter().map(code).collect()).ok_or_else(|| failed("FUNCTION LIST: no code"))
+}
+
+/// Writes the function libraries, and returns their number.
+pub(in crate::app) async fn dump_libraries(client: &mut ClusterClient, file: &mut FileWriter) -> Result<usize, Fault> {
+    let libraries = libraries(client).await?;
+    libraries.iter().try_for_each(|code| file.library(code)).map_err(unwritten)?;
+    Ok(libraries.len())
+}
+
+/// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is called with
+/// the keys written and the keys that there were at the beginning.
+pub(in crate::app) async fn dump_keys(
+    client: &mut ClusterClient,
+    file: &mut FileWriter,
+    databases: u64,
+    wanted: impl Fn(&[u8]) -> bool,
+    progress: impl Fn(u64, u64),
+) -> Result<u64, Fault> {
+    let sizes = client.sizes(databases).await?;
+    let total = sizes.iter().map(|(_, keys)| keys).sum();
+    let mut written = 0;
+    for (database, _) in sizes {
+        client.select(database).await?;
+        file.database(database).map_err(unwritten)?;
+        let (mut cursor, mut previous) = (Bytes::from_static(b"0"), HashSet::new());
+        loop {
+            let mut keys;
+            (cursor, keys) = scan(client, &cursor).await?;
+            // A cursor is rounded down, so a step may begin with the last keys of the step before. It never goes back further.
+            let repeated = std::mem::replace(&mut previous, keys.iter().cloned().collect());
+            keys.retain(|key| !repeated.contains(key) && wanted(key));
+            for batch in batches(client, keys).await? {
+                written += dump_batch(client, file, &batch).await?;
+            }
+            progress(written, total);
+            if &cursor[..] == b"0" {
+                break;
+            }
+        }
+    }
+    Ok(written)
+}
+
+async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), Fault> {
+    let reply = client.call(&[b"SCAN", cursor, b"COUNT", SCAN_COUNT]).await?;
+    let parse = || {
+        let [next, keys] = reply.as_slice()? else { return None };
+        let keys = keys.as_slice()?.iter().map(|key| key.as_bytes().cloned()).collect::<Option<Vec<_>>>()?;
+        Some((next.as_bytes()?.clone(), keys))
+    };
+    parse().ok_or_else(|| failed("SCAN: the reply has no cursor and keys"))
+}
+
+/// Groups keys by the size of their values, so that memory stays bounded here and on the node.
+async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec<Bytes>>, Fault> {
+    let commands: Vec<[&[u8]; 3]> = keys.iter().map(|key| [&b"MEMORY"[..], b"USAGE", key]).collect();
+    let sizes = client.pipeline(&commands).await?;
+    let (mut batches, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
+    for (key, size) in keys.into_iter().zip(sizes) {
+        // Without the permission to ask, keys are read one by one.
+        let size = size.map_or(BATCH_BYTES, |size| size.as_i64().unwrap_or(0).unsigned_abs());
+        match batches.last_mut() {
+            Some(batch) if bytes + size <= BATCH_BYTES => {
+                batch.push(key);
+                bytes += size;
+            }
+            _ => {
+                batches.push(vec![key]);
+                bytes = size;
+            }
+        }
+    }
+    Ok(batches)
+}
+
+async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, Fault> {
+    // A transaction for each key would cost a round trip between nodes each. It is needed only where the expiry time changes.
+    let names: [&[u8]; 3] = [b"PEXPIRETIME", b"DUMP", b"PEXPIRETIME"];
+    let commands: Vec<[&[u8]; 2]> = keys.iter().flat_map(|key| names.map(|name| [name, &key[..]])).collect();
+    let mut replies = client.pipeline(&commands).await?.into_iter();
+    let mut written = 0;
+    for key in keys {
+        let mut next = || value_of(key, replies.next());
+        let (before, mut payload, mut expiry) = (next()?, next()?, next()?);
+        if before.as_i64() != expiry.as_i64() || (expiry.as_i64() == Some(-2)) != payload.is_null() {
+            (payload, expiry) = dump_atomically(client, key).await?;
+        }
+        match (payload.as_bytes(), expiry.as_i64()) {
+            (Some(payload), Some(expiry @ -1..)) => {
+                file.item(key, u64::try_from(expiry).ok(), payload).map_err(unwritten)?;
+                written += 1;
+            }
+            // It was deleted or has expired since the scan.
+            (_, Some(-2)) => {}
+            _ => return Err(unread(key, "DUMP or PEXPIRETIME has failed")),
+        }
+    }
+    Ok(written)
+}
+
+async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Value, Value), Fault> {
+    let commands: [&[&[u8]]; 4] = [&[b"MULTI"], &[b"DUMP", key], &[b"PEXPIRETIME", key], &[b"EXEC"]];
+    match value_of(key, client.pipeline(&commands).await?.pop())?.as_slice() {
+        Some([payload, expiry]) => Ok((payload.clone(), expiry.clone())),
+        _ => Err(unread(key, "EXEC has failed")),
+    }
+}
+
+fn value_of(key: &[u8], reply: Option<Reply>) -> Result<Value, Fault> {
+    reply.unwrap_or_else(|| Err("no reply".to_owned())).map_err(|reason| unread(key, &reason))
+}
+
+fn unread(key: &[u8], reason: &str) -> Fault {
+    failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
+}
+
+fn unwritten(error: std::io::Error) -> Fault {
+    failed(format!("the file cannot be written: {error}"))
+}

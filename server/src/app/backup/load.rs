@@ -1,0 +1,98 @@
+//! Stores the functions and keys of a file in a cluster, and checks that the keys have stayed there.
+
+use super::super::failed;
+use super::archive::Key;
+use super::client::ClusterClient;
+use super::{Archive, Fault};
+use crate::rdb;
+use std::iter::Peekable;
+
+/// A batch ends at so many keys or bytes.
+const BATCH_KEYS: usize = 256;
+const BATCH_BYTES: usize = 4 << 20;
+/// The clocks of the nodes may differ by this much, so a key that expires so soon may be gone already.
+const CLOCK_MARGIN_MS: u64 = 1000;
+
+/// The next keys, all of one database. Empty at the end.
+fn next_batch(keys: &mut Peekable<impl Iterator<Item = Result<Key, Fault>>>) -> Result<Vec<Key>, Fault> {
+    let (mut batch, mut bytes) = (Vec::<Key>::new(), 0);
+    while batch.len() < BATCH_KEYS && bytes < BATCH_BYTES {
+        let database = batch.first().map(|key| key.database);
+        let belongs = |next: &Result<Key, Fault>| match (next, database) {
+            (Ok(next), Some(database)) => next.database == database,
+            _ => true,
+        };
+        let Some(key) = keys.next_if(belongs).transpose()? else { break };
+        bytes += key.name.len() + key.payload.len();
+        batch.push(key);
+    }
+    Ok(batch)
+}
+
+/// Stores everything, in place of what has the same name. Returns how many keys were left out because they have expired.
+/// `progress` is called with the number of keys so far.
+pub(in crate::app) async fn load(
+    client: &mut ClusterClient,
+    archive: &Archive,
+    progress: impl Fn(u64),
+) -> Result<u64, Fault> {
+    for code in &archive.libraries {
+        client.call(&[b"FUNCTION", b"LOAD", b"REPLACE", code]).await?;
+    }
+    let now_ms = client.now_ms().await?;
+    let (mut keys, mut done, mut expired) = (archive.read_keys().peekable(), 0, 0);
+    loop {
+        let mut batch = next_batch(&mut keys)?;
+        let Some(first) = batch.first() else { return Ok(expired) };
+        client.select(first.database).await?;
+        let count = batch.len();
+        batch.retain(|key| key.expiry_ms.is_none_or(|expiry_ms| expiry_ms > now_ms));
+        let expiries: Vec<String> = batch.iter().map(|key| key.expiry_ms.unwrap_or(0).to_string()).collect();
+        let commands: Vec<[&[u8]; 6]> = (batch.iter().zip(&expiries))
+            .map(|(key, expiry)| [&b"RESTORE"[..], &key.name, expiry.as_bytes(), &key.payload, b"ABSTTL", b"REPLACE"])
+            .collect();
+        for (key, reply) in batch.iter().zip(client.pipeline(&commands).await?) {
+            reply.map_err(|reason| failed(format!("key {} cannot be stored: {reason}", key.name.escape_ascii())))?;
+        }
+        expired += (count - batch.len()) as u64;
+        done += count as u64;
+        progress(done);
+    }
+}
+
+/// How many keys of the file the cluster lacks although they have not expired. RESTORE succeeds even if it evicts other keys.
+pub(in crate::app) async fn count_missing(
+    client: &mut ClusterClient,
+    archive: &Archive,
+    progress: impl Fn(u64),
+) -> Result<u64, Fault> {
+    let (mut keys, mut done, mut missing) = (archive.read_keys().peekable(), 0, 0);
+    loop {
+        let batch = next_batch(&mut keys)?;
+        let Some(first) = batch.first() else { return Ok(missing) };
+        client.select(first.database).await?;
+        let commands: Vec<[&[u8]; 2]> = batch.iter().map(|key| [&b"EXISTS"[..], &key.name]).collect();
+        let mut absent = Vec::new();
+        for (key, reply) in batch.iter().zip(client.pipeline(&commands).await?) {
+            let found = reply.map_err(|reason| failed(format!("EXISTS: {reason}")))?;
+            absent.extend((found.as_i64() != Some(1)).then_some(key));
+        }
+        if !absent.is_empty() {
+            let now_ms = client.now_ms().await? + CLOCK_MARGIN_MS;
+            missing += absent.iter().filter(|key| !may_have_expired(key, now_ms)).count() as u64;
+        }
+        done += batch.len() as u64;
+        progress(done);
+    }
+}
+
+fn may_have_expired(key: &Key, now_ms: u64) -> bool {
+    // A hash goes with its last field. Its payload begins with the earliest expiry time of a field.
+    let first_field_ms = match key.payload.split_first() {
+        Some((&(rdb::TYPE_HASH_METADATA | rdb::TYPE_HASH_LISTPACK_EX), rest)) => {
+            rdb::Reader::new(rest).milliseconds().ok()
+        }
+        _ => None,
+    };
+    [key.expiry_ms, first_field_ms].into_iter().flatten().any(|expiry_ms| expiry_ms <= now_ms)
+}

@@ -1,0 +1,25 @@
+//! Backups of a whole cluster, and restoring them. Both use ordinary commands on the client port, so they work with any number
+//! of nodes and partitions.
+//!
+//! ```text
+//! cluster --SCAN, DUMP--> dump --> RDB file with a manifest --> Archive --> load --RESTORE, EXISTS--> cluster
+//!                                             checkpoint -------^
+//! ```
+
+mod archive;
+mod checkpoint;
+mod client;
+mod dump;
+mod load;
+mod manifest;
+mod preflight;
+
+pub(super) use archive::{Archive, is_checkpoint};
+pub(super) use client::ClusterClient;
+pub(super) use dump::{dump_keys, dump_libraries};
+pub(super) use load::{count_missing, load};
+pub(super) use manifest::Manifest;
+pub(super) use preflight::{Existing, check_target};
+
+/// How the process ends, and the message.
+type Fault = (super::Failure, String);

@@ -1,0 +1,42 @@
+//! Whether a node that has started is still loading its data, so that PING answers LOADING.
+
+use crate::cluster::node::ClusterNode;
+use crate::partition::{Partition, Role};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(super) struct StartupLoad {
+    /// Set once every partition was served, here or by another node. From then on, asking costs one atomic read.
+    is_over: AtomicBool,
+}
+
+impl StartupLoad {
+    pub fn new(has_data: bool) -> Self {
+        Self { is_over: AtomicBool::new(!has_data) }
+    }
+
+    /// Whether some partition cannot be served yet, and that ends by itself. It does not while the node waits for another one.
+    #[inline]
+    pub fn is_under_way(&self, cluster: &ClusterNode) -> bool {
+        !self.is_over.load(Ordering::Relaxed) && self.check(cluster)
+    }
+
+    /// Takes no partition's lock while it loads.
+    #[cold]
+    fn check(&self, cluster: &ClusterNode) -> bool {
+        let routes = cluster.routes();
+        let topology = routes.topology();
+        let is_served = |partition: &Arc<Partition>| {
+            routes.leader(partition.id()).is_some_and(|leader| leader != topology.me)
+                || !partition.is_loading() && matches!(partition.role(), Role::Solo | Role::Leader)
+        };
+        if routes.partitions().iter().all(is_served) {
+            self.is_over.store(true, Ordering::Relaxed);
+            return false;
+        }
+        // With all nodes present, the load is about to begin or has just ended.
+        topology.nodes.iter().all(|node| node.connected)
+            || routes.partitions().iter().any(|partition| partition.is_loading())
+            || cluster.copies().kept().is_some_and(|kept| kept.loading().is_some())
+    }
+}

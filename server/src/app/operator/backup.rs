@@ -1,0 +1,60 @@
+//! `larder backup`: writes the keys, functions, users and settings of a cluster to one file.
+
+use super::super::backup::{ClusterClient, Manifest, dump_keys, dump_libraries};
+use super::super::unloaded::shown;
+use super::super::{Outcome, failed, say};
+use super::{Progress, Remote};
+use crate::rdb::file_writer::FileWriter;
+use clap::ArgMatches;
+use serde_json::json;
+use std::path::Path;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Runs the command. After a failure or a signal, no new file is left and an earlier one is untouched.
+pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
+    let path = Path::new(matches.get_one::<String>("FILE").map_or("", String::as_str));
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let progress = Progress::new(remote.json);
+    let outcome = tokio::select! {
+        outcome = write(remote, path, &progress) => outcome,
+        _ = interrupt.recv() => Err(failed("interrupted")),
+        _ = terminate.recv() => Err(failed("terminated")),
+    };
+    progress.end();
+    outcome.map_err(|(failure, reason)| (failure, format!("no backup was written: {reason}")))
+}
+
+async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome {
+    let unwritten = |error: std::io::Error| failed(format!("{}: {error}", shown(path)));
+    let status = remote.status().await?;
+    let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await?;
+    let databases = client.number_setting("databases").await?;
+    let hidden = status.nodes.iter().filter_map(|node| node.load.as_ref()?.news.hidden_database).max();
+    if let Some(hidden) = hidden.map(u64::from).filter(|hidden| *hidden >= databases) {
+        let needed = hidden + 1;
+        return Err(failed(format!(
+            "database {hidden} has keys that cannot be read: restart the nodes with --databases {needed}"
+        )));
+    }
+    let mut file = FileWriter::create_private(path).map_err(unwritten)?;
+    let manifest = Manifest::of_cluster(&mut client, &status).await?;
+    manifest.write(&mut file).map_err(unwritten)?;
+    let libraries = dump_libraries(&mut client, &mut file).await?;
+    let show = |keys, total| progress.show_bar("backing up", (keys, total), format_args!("{keys} keys"));
+    let keys = dump_keys(&mut client, &mut file, databases, |_| true, show).await?;
+    file.finish().map_err(unwritten)?;
+    progress.end();
+    let (users, settings) = (manifest.users.len(), manifest.settings.len());
+    match remote.json {
+        true => {
+            let file = path.to_string_lossy();
+            say(json!({ "file": file, "keys": keys, "libraries": libraries, "users": users, "settings": settings }));
+        }
+        false => say(format_args!(
+            "wrote {} (keys: {keys}, function libraries: {libraries}, users: {users}, settings: {settings})",
+            shown(path)
+        )),
+    }
+    Ok(())
+}

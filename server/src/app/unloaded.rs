@@ -1,0 +1,179 @@
+//! Data that is on a node's disk or in its memory and is not served. The node leaves it untouched, and names it in the log and in
+//! `larder status`, with the command that loads it.
+
+use super::backup::is_checkpoint;
+use crate::clock;
+use crate::config::Settings;
+use crate::journal::segments;
+use crate::saves::FILE_NAME;
+use crate::setting;
+use crate::topology::HostPort;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the files are looked for again: recovery may set some aside, and operators remove them.
+const PERIOD: Duration = Duration::from_secs(5);
+/// So many files are named. All nodes exchange the list.
+const NAMED_MAX: usize = 20;
+/// Followed by the client port, the name of the data directory if none is configured.
+pub(super) const DEFAULT_DIRECTORY: &str = "larder-data-";
+
+pub(super) struct Unloaded {
+    data_dir: PathBuf,
+    /// Where Redis would have its files with the same settings.
+    redis_files: BTreeSet<PathBuf>,
+    /// Whether this start has begun a new default data directory: then the port may have been changed by mistake.
+    is_new_default: bool,
+    /// The node's client address, for the commands.
+    address: String,
+    found: Mutex<Found>,
+}
+
+#[derive(Default)]
+struct Found {
+    files: Vec<String>,
+    databases: Option<String>,
+}
+
+impl Unloaded {
+    /// Looks for the first time. From now on `dbfilename` names the checkpoint, so that a backup script written for Redis copies
+    /// that, and not a dump that Redis has left.
+    pub fn find(settings: &Settings, is_first_start: bool, address: &HostPort) -> Arc<Self> {
+        let data_dir = PathBuf::from(settings.get(setting!("data-dir")));
+        let mut names = vec!["dump.rdb".to_owned(), "appendonly.aof".to_owned(), "appendonlydir".to_owned()];
+        let configured = [setting!("dbfilename"), setting!("appendfilename"), setting!("appenddirname")];
+        names.extend(configured.into_iter().filter_map(|name| settings.text(name)).filter(|name| name != FILE_NAME));
+        settings.settle(setting!("dbfilename"), FILE_NAME);
+        let directories = [Some(data_dir.as_path()), settings.redis_directory()];
+        let directories = directories.into_iter().flatten().filter_map(|path| path.canonicalize().ok());
+        let unloaded = Self {
+            redis_files: directories.flat_map(|path| names.iter().map(move |name| path.join(name))).collect(),
+            data_dir,
+            is_new_default: is_first_start && !settings.has_data_dir(),
+            address: address.to_string(),
+            found: Mutex::default(),
+        };
+        unloaded.scan();
+        Arc::new(unloaded)
+    }
+
+    /// One sentence for each finding.
+    pub fn warnings(&self) -> Vec<String> {
+        let found = self.found.lock();
+        found.files.iter().chain(&found.databases).cloned().collect()
+    }
+
+    /// Scans again and again, until the task is dropped.
+    pub async fn watch(self: Arc<Self>) {
+        loop {
+            clock::beat(PERIOD).await;
+            let unloaded = Arc::clone(&self);
+            let _ = tokio::task::spawn_blocking(move || unloaded.scan()).await;
+        }
+    }
+
+    /// Looks for files, and logs those that are new.
+    pub fn scan(&self) {
+        let redis = self.redis_files.iter().filter(|path| has_content(path)).map(|path| self.describe(path));
+        let is_set_aside = |path: &PathBuf| name_of(path).contains(".unread") && has_content(path);
+        let set_aside = list(&self.data_dir).into_iter().filter(is_set_aside).map(|path| self.describe(&path));
+        let mut files: Vec<String> = redis.chain(self.other_default_directories()).chain(set_aside).collect();
+        if files.len() > NAMED_MAX {
+            let more = files.drain(NAMED_MAX..).count();
+            files.push(format!("{more} more files in or beside {} are not loaded", shown(&self.data_dir)));
+        }
+        let before = std::mem::replace(&mut self.found.lock().files, files.clone());
+        files.iter().filter(|text| !before.contains(text)).for_each(|text| tracing::warn!("{text}"));
+    }
+
+    /// Records the highest database that has keys here although `databases` ends before it.
+    pub fn set_hidden_database(&self, highest: Option<u16>, databases: u16) {
+        let text = highest.map(|highest| {
+            format!(
+                "keys in databases up to {highest} are kept but cannot be selected, since databases is {databases}: restart \
+                 the node with `--databases {}`",
+                u32::from(highest) + 1
+            )
+        });
+        let mut found = self.found.lock();
+        if let Some(text) = text.as_ref().filter(|_| found.databases != text) {
+            tracing::warn!("{text}");
+        }
+        found.databases = text;
+    }
+
+    fn describe(&self, path: &Path) -> String {
+        let (file, address) = (shown(path), &self.address);
+        let name = name_of(path);
+        let advice = if is_checkpoint(path) {
+            format!("`larder restore {file} --node {address}` loads this checkpoint")
+        } else if !name.contains(".unread") {
+            format!("`larder import {file} --node {address}` loads it")
+        } else if name.starts_with(FILE_NAME) {
+            "it is a checkpoint with a damaged header, which no command loads".to_owned()
+        } else {
+            "it was set aside from the write-ahead log, and no command loads it".to_owned()
+        };
+        format!("{file} is not loaded: {advice}. Move it away to end this warning")
+    }
+
+    /// The default data directories of other ports that have data and no running node.
+    fn other_default_directories(&self) -> Vec<String> {
+        let Some(parent) = self.data_dir.parent().filter(|_| self.is_new_default) else { return Vec::new() };
+        let is_other = |path: &PathBuf| {
+            let has_port =
+                name_of(path).strip_prefix(DEFAULT_DIRECTORY).is_some_and(|port| port.parse::<u16>().is_ok());
+            has_port && *path != self.data_dir && has_data(path) && !is_locked(&path.join("lock"))
+        };
+        let describe = |path: PathBuf| {
+            let other = shown(&path);
+            format!(
+                "{other}, the data directory of another port, is not loaded: this node has begun a new one. \
+                 `larder serve --data-dir {other}` starts with its data"
+            )
+        };
+        list(parent).into_iter().filter(is_other).map(describe).collect()
+    }
+}
+
+/// Whether a data directory has a checkpoint or a write-ahead log.
+pub(super) fn has_data(data_dir: &Path) -> bool {
+    data_dir.join(FILE_NAME).exists() || segments(data_dir).is_ok_and(|log| !log.is_empty())
+}
+
+/// A path as text without control characters, quoted for a shell where it needs that.
+pub(super) fn shown(path: &Path) -> String {
+    let bytes = path.as_os_str().as_encoded_bytes();
+    match bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@,".contains(byte)) {
+        true => bytes.escape_ascii().to_string(),
+        false => format!("$'{}'", bytes.escape_ascii()),
+    }
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// The entries of a directory, sorted.
+fn list(directory: &Path) -> BTreeSet<PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+fn has_content(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| match found.is_dir() {
+        true => fs::read_dir(path).map_or(true, |mut entries| entries.next().is_some()),
+        false => found.len() > 0,
+    })
+}
+
+/// Whether a process has locked the file. Trying the lock instead could make a node fail that is just starting there.
+fn is_locked(path: &Path) -> bool {
+    let (Ok(file), Ok(locks)) = (fs::metadata(path), fs::read_to_string("/proc/locks")) else { return false };
+    let inode = format!(":{} ", file.ino());
+    locks.lines().any(|line| line.contains("FLOCK") && line.contains(&inode))
+}
