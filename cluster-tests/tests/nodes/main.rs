@@ -2,6 +2,7 @@
 
 mod access;
 mod answers;
+mod backups;
 mod blocking;
 mod changes;
 mod comebacks;
@@ -10,9 +11,11 @@ mod crashes;
 mod dashboard;
 mod databases;
 mod farewells;
+mod flushes;
 mod guide;
 mod importing;
 mod keys;
+mod loading;
 mod long_commands;
 mod messages;
 mod migrate;
@@ -23,6 +26,8 @@ mod repairs;
 mod restarts;
 mod saving;
 mod scripts;
+mod shutdowns;
 mod tls;
 mod together;
+mod unloaded;
 mod waiting;

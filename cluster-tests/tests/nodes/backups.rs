@@ -1,0 +1,205 @@
+//! `larder backup`, `larder restore` and `redis-cli --cluster backup`.
+
+use cluster_tests::process::{
+    Client, Cluster, Node, NodeOptions, RedisServer, Value, larder_binary, run_larder, wait_until,
+};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const LIBRARY: &str = "#!lua name=shop\nredis.register_function('hello', function() return 'hi' end)";
+
+pub fn ask(node: &Node, command: &str) -> Value {
+    node.connect().unwrap().words(command).unwrap()
+}
+
+pub fn fill(client: &mut Client, keys: usize, value_bytes: usize) {
+    let value = vec![b'v'; value_bytes];
+    for first in (0..keys).step_by(500) {
+        let batch = first..keys.min(first + 500);
+        batch.clone().for_each(|key| client.queue(&[b"SET", format!("key:{key}").as_bytes(), &value]));
+        client.flush().unwrap();
+        batch.for_each(|_| assert_eq!(client.read().unwrap().text(), "OK"));
+    }
+}
+
+/// Runs `larder COMMAND FILE` at a node. Returns the exit code and all output.
+fn larder(command: &str, file: &Path, node: &Node, flags: &[&str]) -> (i32, String) {
+    let address = node.address().to_string();
+    let output = run_larder(&[&[command, file.to_str().unwrap(), "--node", &address], flags].concat()).unwrap();
+    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+#[track_caller]
+fn expect((code, output): (i32, String), wanted: i32, text: &str) {
+    assert!(code == wanted && output.contains(text), "exit code {code}: {output}");
+}
+
+/// A node that is a cluster of its own.
+fn lone(name: &str, directory: &Path, flags: &[&str]) -> Node {
+    let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    let mut node = Node::start(name, directory, NodeOptions { flags, ..NodeOptions::default() });
+    node.wait_ready(LIMIT);
+    node
+}
+
+/// The number of keys in database 0 of an RDB file. redis-server refuses a file that has a key twice.
+fn keys_for_redis(file: &Path) -> i64 {
+    let (directory, name) = (file.parent().unwrap().to_str().unwrap(), file.file_name().unwrap().to_str().unwrap());
+    let redis = RedisServer::start_with(false, &["--dir", directory, "--dbfilename", name].map(String::from)).unwrap();
+    let loaded = || match redis.connect().unwrap().words("DBSIZE").unwrap() {
+        Value::Integer(keys) => Ok(keys),
+        reply => Err(format!("{reply:?}")),
+    };
+    wait_until("redis-server loads the file", LIMIT, loaded).0
+}
+
+#[test]
+fn a_backup_brings_everything_to_a_cluster_of_another_size() {
+    let (cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
+    let mut client = cluster[0].connect().unwrap();
+    fill(&mut client, 1000, 10);
+    client.command(&[b"FUNCTION", b"LOAD", LIBRARY.as_bytes()]).unwrap();
+    for command in [
+        "SELECT 9",
+        "HSET hash field value",
+        "PEXPIREAT hash 4000000000000",
+        "CONFIG SET repair-after 77",
+        "ACL SETUSER shop on >secret ~shop:* +get (~other:* +set)",
+        "ACL SETUSER root on >secret ~* &* +@all",
+        "ACL SETUSER default off",
+    ] {
+        assert!(!matches!(client.words(command).unwrap(), Value::Error(_)), "{command}");
+    }
+    let (file, root) = (directory.path().join("all.backup"), ["--user", "root", "--password", "secret"]);
+    expect(larder("backup", &file, &cluster[1], &root), 0, "keys: 1001, function libraries: 1, users: 3, settings: 1");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    assert_eq!(keys_for_redis(&file), 1000);
+
+    // The restore runs as the user that it switches off.
+    let target = lone("target", directory.path(), &["--partitions", "5"]);
+    expect(larder("restore", &file, &target, &[]), 0, "rules of the backup: default");
+    let mut restored = target.connect().unwrap();
+    assert_eq!(restored.words("AUTH root secret").unwrap().text(), "OK");
+    client.words("AUTH root secret").unwrap();
+    for command in [
+        "SELECT 0",
+        "DBSIZE",
+        "FCALL hello 0",
+        "SELECT 9",
+        "HGETALL hash",
+        "PEXPIRETIME hash",
+        "ACL LIST",
+        "CONFIG GET repair-after",
+    ] {
+        assert_eq!(restored.words(command).unwrap(), client.words(command).unwrap(), "{command}");
+    }
+}
+
+#[test]
+fn a_restore_fails_unless_everything_arrives() {
+    let (source, directory) = (Cluster::start(1, &[]), tempfile::tempdir().unwrap());
+    let mut client = source[0].connect().unwrap();
+    client.words("SELECT 5").unwrap();
+    fill(&mut client, 400, 20_000);
+    let (file, damaged) = (directory.path().join("backup"), directory.path().join("damaged"));
+    expect(larder("backup", &file, &source[0], &[]), 0, "keys: 400");
+    let cluster_port = format!("127.0.0.1:{}", source[0].ports().cluster);
+    let refused = run_larder(&["backup", file.to_str().unwrap(), "--node", &cluster_port]).unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("is a cluster port"), "{refused:?}");
+
+    let mut target = lone("target", directory.path(), &["--databases", "2"]);
+    expect(larder("restore", &file, &target, &[]), 1, "--databases 6");
+    target.kill();
+    target.set_flags(&[]);
+    target.start_again();
+    target.wait_ready(LIMIT);
+    ask(&target, "SET mine 1");
+    let whole = fs::read(&file).unwrap();
+    let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
+    flipped[whole.len() / 2] ^= 1;
+    zeroed[whole.len() - 8..].fill(0);
+    for bytes in [&flipped[..], &zeroed, &whole[..whole.len() - 1], &whole[..20], b""] {
+        fs::write(&damaged, bytes).unwrap();
+        expect(larder("restore", &damaged, &target, &["--flush"]), 1, "nothing was changed");
+    }
+    expect(larder("restore", &file, &target, &[]), 1, "not empty");
+    ask(&target, "ACL SETUSER limited on >secret ~* +@all -restore");
+    let limited = ["--flush", "--user", "limited", "--password", "secret"];
+    expect(larder("restore", &file, &target, &limited), 1, "nothing was changed");
+    expect(larder("restore", &file, &target, &["--merge"]), 0, "keys: 400");
+    assert_eq!(ask(&target, "GET mine").text(), "1");
+    expect(larder("restore", &file, &target, &["--flush"]), 0, "keys: 400");
+    assert_eq!(ask(&target, "DBSIZE"), Value::Integer(0));
+    for (policy, reason) in [("allkeys-lru", "evicted"), ("noeviction", "OOM")] {
+        ask(&target, &format!("CONFIG SET maxmemory 4mb maxmemory-policy {policy}"));
+        expect(larder("restore", &file, &target, &["--flush"]), 1, reason);
+    }
+}
+
+#[test]
+fn a_backup_has_each_key_once_while_keys_are_joined_and_its_node_dies() {
+    const KEYS: usize = 20_000;
+    let (mut cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
+    fill(&mut cluster[0].connect().unwrap(), KEYS, 10);
+    let file = directory.path().join("backup.rdb");
+    let mut backup = Command::new(larder_binary());
+    backup.arg("backup").arg(&file).args(["--node", &cluster[0].address().to_string()]);
+    let mut backup = backup.stdout(Stdio::null()).spawn().unwrap();
+    wait_until("keys are being read", LIMIT, || {
+        ask(&cluster[0], "INFO commandstats").text().contains("cmdstat_scan").then_some(()).ok_or("no SCAN yet")
+    });
+    for place in ["TOGETHER", "SPREAD"] {
+        assert_eq!(ask(&cluster[1], &format!("LARDER KEYS {place}")).text(), "OK");
+    }
+    cluster[0].kill();
+    assert!(backup.wait().unwrap().success());
+    assert_eq!(keys_for_redis(&file), KEYS as i64);
+}
+
+#[test]
+fn checkpoints_are_restored_and_say_if_they_are_partial() {
+    let (cluster, directory) = (Cluster::start(2, &["--replicas", "1"]), tempfile::tempdir().unwrap());
+    cluster.wait_even();
+    fill(&mut cluster[0].connect().unwrap(), 500, 10);
+    let target = lone("target", directory.path(), &[]);
+    wait_until("each node has dropped the partitions of the other", LIMIT, || {
+        assert_eq!(ask(&cluster[0], "SAVE").text(), "OK");
+        [(0, "--flush"), (1, "--merge")].into_iter().try_for_each(|(node, flag)| {
+            let (code, output) = larder("restore", &cluster[node].data_dir().join("items.saved"), &target, &[flag]);
+            assert_eq!(code, 0, "{output}");
+            if output.contains("only some partitions") { Ok(()) } else { Err(output) }
+        })
+    });
+    assert_eq!(ask(&target, "DBSIZE"), Value::Integer(500));
+
+    // As a backup script for Redis finds the file.
+    assert_eq!(ask(&target, "SAVE").text(), "OK");
+    let setting = |name| ask(&target, &format!("CONFIG GET {name}")).elements()[1].text();
+    let copy = directory.path().join("dump.rdb");
+    fs::copy(Path::new(&setting("dir")).join(setting("dbfilename")), &copy).unwrap();
+    let (code, output) = larder("restore", &copy, &target, &["--flush"]);
+    assert!(code == 0 && output.contains("keys: 500") && !output.contains("only some"), "{output}");
+}
+
+#[test]
+fn redis_cli_gets_each_key_in_the_file_of_one_node() {
+    let (cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
+    cluster.wait_even();
+    fill(&mut cluster[0].connect().unwrap(), 300, 10);
+    let address = format!("127.0.0.1:{}", cluster[0].ports().cluster);
+    let output =
+        Command::new("redis-cli").args(["--cluster", "backup", &address]).arg(directory.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let files = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().path());
+    let keys: Vec<i64> = files.filter(|path| !path.ends_with("nodes.json")).map(|path| keys_for_redis(&path)).collect();
+    assert_eq!((keys.len(), keys.iter().sum::<i64>()), (3, 300), "{keys:?}");
+
+    let (file, port) = (directory.path().join("all.rdb"), cluster[1].ports().client.to_string());
+    assert!(Command::new("redis-cli").args(["-p", &port, "--rdb"]).arg(&file).output().unwrap().status.success());
+    assert_eq!(keys_for_redis(&file), 300);
+}

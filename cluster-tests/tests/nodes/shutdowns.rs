@@ -1,0 +1,61 @@
+//! A shutdown that is called off or replaced while it waits.
+
+use crate::backups::ask;
+use cluster_tests::process::{Cluster, Node, Place, wait_until};
+use rustix::process::Signal;
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+fn wait_for_log(node: &Node, text: &str) {
+    wait_until(text, LIMIT, || node.log().contains(text).then_some(()).ok_or("not in the log"));
+}
+
+#[test]
+fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("systemd");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(LIMIT)).unwrap();
+    // Returns what systemd is told up to this text.
+    let until = |text: &str| {
+        let (mut told, mut buffer) = (String::new(), [0; 256]);
+        while !told.contains(text) {
+            let length = systemd.recv(&mut buffer).unwrap();
+            told.push_str(&String::from_utf8_lossy(&buffer[..length]));
+        }
+        told
+    };
+    let launcher = vec!["env".to_owned(), format!("NOTIFY_SOCKET={}", path.display())];
+    let mut cluster = Cluster::start_at(vec![Place { launcher, ..Place::default() }], &["--shutdown-delay", "60"]);
+    until("STATUS=serving");
+    assert_eq!(ask(&cluster[0], "SET key value").text(), "OK");
+
+    cluster[0].signal(Signal::TERM);
+    let mut told = until("STATUS=handing over");
+    assert_eq!(ask(&cluster[0], "SHUTDOWN ABORT").text(), "OK");
+    told += &until("STATUS=serving");
+    cluster[0].signal(Signal::TERM);
+    told += &until("STATUS=handing over");
+    assert!(!told.contains("STOPPING"), "{told}");
+
+    let _ = cluster[0].connect().unwrap().words("SHUTDOWN SAVE NOW");
+    until("STOPPING=1");
+    cluster[0].wait_exit(LIMIT);
+    cluster[0].start_again();
+    cluster.wait_ready();
+    assert_eq!(ask(&cluster[0], "GET key").text(), "value");
+}
+
+#[test]
+fn a_node_that_stays_gives_its_permit_back() {
+    let cluster = Cluster::start(3, &["--shutdown-delay", "60", "--shutdown-grace", "600"]);
+    for node in 0..2 {
+        cluster[node].signal(Signal::TERM);
+        wait_for_log(&cluster[node], "handing leaderships over");
+        assert_eq!(ask(&cluster[node], "SHUTDOWN ABORT").text(), "OK");
+        wait_for_log(&cluster[node], "the shutdown was called off");
+    }
+    cluster.wait_even();
+}

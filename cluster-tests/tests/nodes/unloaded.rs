@@ -1,0 +1,67 @@
+//! Data that a node has and does not load is named in its log and in the status of every node.
+
+use crate::backups::ask;
+use cluster_tests::process::{Cluster, Node, NodeOptions, Place, wait_until};
+use std::fs;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// Waits until the log of `node` and the status at `asked` have all of the texts.
+fn expect_named(node: &Node, asked: &Node, texts: &[&str]) {
+    wait_until("all is named", LIMIT, || {
+        let (log, status) = (node.log(), ask(asked, "LARDER STATUS").text());
+        let is_named = texts.iter().all(|text| log.contains(text) && status.contains(text));
+        if is_named { Ok(()) } else { Err(status) }
+    });
+}
+
+#[test]
+fn files_are_named_at_a_restart_and_stay_untouched() {
+    let mut cluster = Cluster::start(2, &["--dbfilename", "shop.rdb"]);
+    assert_eq!(ask(&cluster[1], "SAVE").text(), "OK");
+    cluster[1].kill();
+    let data = cluster[1].data_dir().canonicalize().unwrap();
+    fs::create_dir(data.join("appendonlydir")).unwrap();
+    let files = ["shop.rdb", "dump.rdb", "appendonlydir/appendonly.aof.manifest", "changes.log.1\x1b[2J.unread"];
+    files.iter().for_each(|name| fs::write(data.join(name), "data").unwrap());
+    fs::copy(data.join("items.saved"), data.join("items.saved.unread-1")).unwrap();
+    cluster[1].start_again();
+    cluster.wait_ready();
+    let commands = [
+        ("import", "shop.rdb"),
+        ("import", "dump.rdb"),
+        ("import", "appendonlydir"),
+        ("restore", "items.saved.unread-1"),
+    ]
+    .map(|(command, name)| format!("larder {command} {}", data.join(name).display()));
+    expect_named(&cluster[1], &cluster[0], &commands.each_ref().map(String::as_str));
+    expect_named(&cluster[1], &cluster[0], &["changes.log.1\\x1b[2J.unread"]);
+    files.iter().for_each(|name| assert_eq!(fs::read(data.join(name)).unwrap(), b"data"));
+}
+
+#[test]
+fn keys_beyond_a_lowered_number_of_databases_are_named() {
+    let mut cluster = Cluster::start(1, &["--save", "86400 1"]);
+    let mut client = cluster[0].connect().unwrap();
+    ["SELECT 7", "SET key value"].iter().for_each(|command| assert_eq!(client.words(command).unwrap().text(), "OK"));
+    cluster[0].stop(LIMIT);
+    cluster[0].set_flags(&["--databases", "2"]);
+    cluster[0].start_again();
+    cluster.wait_ready();
+    expect_named(&cluster[0], &cluster[0], &["--databases 8"]);
+}
+
+#[test]
+fn a_new_default_directory_names_that_of_another_port_and_the_dump_beside_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let working = directory.path().join("node");
+    fs::create_dir_all(working.join("larder-data-1")).unwrap();
+    fs::write(working.join("larder-data-1/items.saved"), "data").unwrap();
+    fs::write(working.join("dump.rdb"), "data").unwrap();
+    // An empty `--data-dir` stands for the default.
+    let place = Place { data: Some("".into()), ..Place::default() };
+    let mut node = Node::start("node", directory.path(), NodeOptions { place, ..NodeOptions::default() });
+    node.wait_ready(LIMIT);
+    expect_named(&node, &node, &["larder-data-1, the data directory of another port", "node/dump.rdb is not loaded"]);
+}
