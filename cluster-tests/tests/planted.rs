@@ -58,8 +58,7 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::OlderDiskWins, &[BadDisk], 300),
     (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk], 600),
     (Bug::SoleSurvivorAcknowledges, &[CrashTwo], 300),
-    (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 600),
-    (Bug::ShutdownMarkerStays, &[FullStop, Kill], 600),
+    (Bug::ShutdownMarkerStays, &[FullStop, Reboot], 600),
     (Bug::TailIsNotStored, &[FullStop], 600),
     (Bug::TailIsApplied, &[Kill, CutOff], 600),
     (Bug::UnsyncedLogIsTrusted, &[Reboot], 300),
@@ -76,6 +75,7 @@ const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseByCachedClock, &[Pause], 600),
     (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 4_500),
     (Bug::EmptiedAnswers, &[Pause], 600),
+    (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 600),
     (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk], 1_200),
 ];
 

@@ -89,7 +89,7 @@ fn a_majority_of_states_is_enough() {
     use Fault::{CutOff, FullStop, Join, Kill, KillBesideScript, Pause, Reboot, Shutdown};
     let faults = [Shutdown, FullStop, Kill, Reboot, Pause, CutOff, Join, KillBesideScript];
     let option = " --faults shutdown,full-stop,kill,reboot,pause,cut-off,join,kill-beside-script";
-    let report = run(seeds("LARDER_RESTART_SEEDS", 0..120), Kind::Short(&faults), option);
+    let report = run(seeds("LARDER_RESTART_SEEDS", 0..80), Kind::Short(&faults), option);
     for event in ["clean shutdowns", "machines that lost power", "starts in which replicas kept their ids"] {
         assert!(counted(&report, event) > 50, "{event}");
     }

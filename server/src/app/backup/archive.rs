@@ -77,7 +77,10 @@ impl Archive {
         }
         let only_partitions = match &content {
             Content::Backup(_) => None,
-            Content::Checkpoint(file) => coverage.only_partitions(file),
+            Content::Checkpoint(file) => {
+                libraries.extend(file.metadata().libraries.texts.values().map(|code| code.0.clone()));
+                coverage.only_partitions(file)
+            }
         };
         let path = path.to_owned();
         Ok(Self { path, content, manifest, libraries, keys, databases, largest_payload_bytes, only_partitions })
@@ -107,7 +110,10 @@ fn open(path: &Path) -> Result<(Content, Manifest), String> {
     }
     if is_checkpoint(path) {
         let file = SaveFile::open(path).map_err(|error| error.to_string())?.ok_or("it does not exist")?;
-        return Ok((Content::Checkpoint(file), Manifest::default()));
+        let mut manifest = Manifest::default();
+        manifest.users =
+            file.metadata().users.all.iter().map(|(name, user)| (name.clone(), user.rules.clone())).collect();
+        return Ok((Content::Checkpoint(file), manifest));
     }
     let file = File::open(path).map_err(|error| error.to_string())?;
     let manifest = Manifest::read(&file)?
