@@ -5,11 +5,19 @@
 //! record:  a byte below 128: the type of an item, then its key and value; or an opcode and what belongs to it
 //! ```
 
-use super::{Malformed, Reader, crc64, packed, stream};
+use super::payload::VERSION_OF_VALKEY_9;
+use super::skip::{skip_array, skip_key_metadata, skip_lengths, skip_module, skip_value};
+use super::templates::{self, Template, Templates};
+use super::{KEY_METADATA, Malformed, Reader, crc64};
 use std::io::{self, Read};
 
 /// Opcodes: what a record is that is no item. The first one is of Redis Enterprise, and says how a key was used.
 const ENTERPRISE_USE: u8 = 107;
+/// The next key is protected from eviction (after Redis 8.10). Nothing belongs to it.
+const NO_EVICTION: u8 = 241;
+const HASH_TEMPLATE: u8 = 242;
+/// What Valkey means by the opcode of key metadata: slots were on their way to the server.
+const VALKEY_SLOT_IMPORT: u8 = 243;
 pub(super) const FUNCTION: u8 = 245;
 const SLOT_INFO: u8 = 244;
 const MODULE_AUX: u8 = 247;
@@ -79,6 +87,11 @@ pub enum FileError {
     Foreign,
     #[error("it is damaged, or newer than this program, at byte {0}")]
     Malformed(u64),
+    /// Records have no lengths, so nothing behind this one can be read.
+    #[error("it is damaged, or newer than this program, at byte {at}: type {type_byte} is unknown")]
+    Unknown { type_byte: u8, at: u64 },
+    #[error("it was written during a slot migration, and has only a part of some slots")]
+    SlotImport,
     /// It cannot be read, and does not end as files do.
     #[error("its end is missing after {0} bytes, as if it was not copied completely")]
     Short(u64),
@@ -99,11 +112,22 @@ pub struct FileReader<R> {
     is_at_end: bool,
     version: u16,
     is_over: bool,
+    templates: Templates,
+    keys_with_metadata: u64,
+    stream_database: u64,
 }
 
 /// A record, or the end with its checksum.
 enum Next {
     Record(Record),
+    Item {
+        item: FileItem,
+        has_metadata: bool,
+    },
+    Template(Template),
+    StreamDatabase(u64),
+    Unknown(u8),
+    SlotImport,
     /// Something that nobody needs.
     Nothing,
     End,
@@ -120,6 +144,9 @@ impl<R: Read> FileReader<R> {
             is_at_end: false,
             version: 0,
             is_over: false,
+            templates: Templates::default(),
+            keys_with_metadata: 0,
+            stream_database: 0,
         };
         reader.fill()?;
         let head = reader.buffer.get(..9).ok_or(FileError::Foreign)?;
@@ -131,7 +158,17 @@ impl<R: Read> FileReader<R> {
         Ok(reader)
     }
 
-    /// The position up to which the file was read.
+    /// How many of the items so far had metadata, which is left out.
+    pub fn keys_with_metadata(&self) -> u64 {
+        self.keys_with_metadata
+    }
+
+    /// The database that is selected when the replication stream behind this file begins.
+    pub fn stream_database(&self) -> u64 {
+        self.stream_database
+    }
+
+    /// The position up to which the file was read. After the last record, that is behind the checksum.
     pub fn bytes_read(&self) -> u64 {
         self.offset + self.read as u64
     }
@@ -151,11 +188,22 @@ impl<R: Read> FileReader<R> {
     fn next_record(&mut self) -> Result<Option<Record>, FileError> {
         while !self.is_over {
             let mut reader = Reader::new(&self.buffer[self.read..]);
-            match next(&mut reader, self.version) {
+            match next(&mut reader, self.version, &self.templates) {
                 Ok(next) => {
+                    let at = self.bytes_read();
                     self.read = self.buffer.len() - reader.rest().len();
                     match next {
                         Next::Record(record) => return Ok(Some(record)),
+                        Next::Item { item, has_metadata } => {
+                            self.keys_with_metadata += u64::from(has_metadata);
+                            return Ok(Some(Record::Item(item)));
+                        }
+                        Next::Template(template) => {
+                            self.templates.add(template).map_err(|Malformed| FileError::Malformed(at))?;
+                        }
+                        Next::StreamDatabase(number) => self.stream_database = number,
+                        Next::Unknown(type_byte) => return Err(FileError::Unknown { type_byte, at }),
+                        Next::SlotImport => return Err(FileError::SlotImport),
                         Next::Nothing => {}
                         Next::End => self.end()?,
                     }
@@ -187,9 +235,11 @@ impl<R: Read> FileReader<R> {
         let expected = crc64::continued(self.sum, &self.buffer[..self.read]);
         let found = Reader::new(&self.buffer[self.read..]).milliseconds();
         match found {
-            // The server was told to write none.
-            Ok(0) => Ok(()),
-            Ok(sum) if sum == expected => Ok(()),
+            // 0: the server was told to write none.
+            Ok(sum) if sum == 0 || sum == expected => {
+                self.read += 8;
+                Ok(())
+            }
             Ok(_) => Err(FileError::Checksum),
             Err(Malformed) => Err(FileError::Short(self.offset + self.buffer.len() as u64)),
         }
@@ -206,11 +256,17 @@ impl<R: Read> Iterator for FileReader<R> {
     }
 }
 
-/// Reads one record.
-fn next(reader: &mut Reader<'_>, version: u16) -> Result<Next, Malformed> {
-    let mut item = FileItem::default();
+/// Whether the end of an item of this type can be found. From 22 on, Valkey's types are not those of Redis.
+fn is_known(type_byte: u8, version: u16) -> bool {
+    let last = if version >= VERSION_OF_VALKEY_9 { super::TYPE_VALKEY_TIMED_HASH } else { templates::TYPE_LAST };
+    type_byte <= last && !matches!(type_byte, 6 | 8)
+}
+
+/// Reads one record. `Malformed` may only mean that its end is not in the buffer yet.
+fn next(reader: &mut Reader<'_>, version: u16, templates: &Templates) -> Result<Next, Malformed> {
+    let (mut item, mut has_metadata) = (FileItem::default(), false);
+    let is_valkey = version >= VERSION_OF_VALKEY_9;
     loop {
-        let before = reader.rest();
         match reader.byte()? {
             END => return Ok(Next::End),
             DATABASE => return Ok(Next::Record(Record::Database(reader.length()?))),
@@ -220,52 +276,57 @@ fn next(reader: &mut Reader<'_>, version: u16) -> Result<Next, Malformed> {
             ENTERPRISE_USE => drop(reader.length()?),
             IDLE => item.idle_seconds = Some(reader.length()?),
             FREQUENCY => item.frequency = Some(reader.byte()?),
+            VALKEY_SLOT_IMPORT if is_valkey => return Ok(Next::SlotImport),
+            KEY_METADATA => {
+                skip_key_metadata(reader)?;
+                has_metadata = true;
+            }
+            NO_EVICTION if !is_valkey => has_metadata = true,
+            HASH_TEMPLATE if !is_valkey => return Template::read(reader).map(Next::Template),
             AUX => {
-                skip_strings(reader, 2)?;
-                return Ok(Next::Nothing);
+                if *reader.string()? != *b"repl-stream-db" {
+                    return reader.skip_string().map(|()| Next::Nothing);
+                }
+                let number = std::str::from_utf8(&reader.string()?).ok().and_then(|text| text.parse().ok());
+                return Ok(number.map_or(Next::Nothing, Next::StreamDatabase));
             }
-            SIZES => {
-                skip_lengths(reader, 2)?;
-                return Ok(Next::Nothing);
-            }
-            SLOT_INFO => {
-                skip_lengths(reader, 3)?;
-                return Ok(Next::Nothing);
-            }
+            SIZES => return skip_lengths(reader, 2).map(|()| Next::Nothing),
+            SLOT_INFO => return skip_lengths(reader, 3).map(|()| Next::Nothing),
             MODULE_AUX => {
                 skip_lengths(reader, 3)?;
-                skip_module(reader)?;
-                return Ok(Next::Nothing);
+                return skip_module(reader).map(|()| Next::Nothing);
             }
+            type_byte if !is_known(type_byte, version) => return Ok(Next::Unknown(type_byte)),
             type_byte => {
                 item.key = reader.string()?.into_owned();
-                let value = reader.rest();
-                if type_byte == MODULE_2 {
-                    item.value = FileValue::Foreign(module_name(reader.length()?));
-                    skip_module(reader)?;
-                } else if type_byte == ARRAY {
-                    item.value = FileValue::Foreign("array".into());
-                    skip_array(reader)?;
-                } else {
-                    skip_value(reader, type_byte, version)?;
-                    let value = &value[..value.len() - reader.rest().len()];
-                    let mut payload = Vec::with_capacity(value.len() + 11);
-                    payload.push(before[0]);
-                    payload.extend_from_slice(value);
-                    item.value = FileValue::Payload(super::payload::footed(version, payload));
-                }
-                return Ok(Next::Record(Record::Item(item)));
+                item.value = value(reader, type_byte, version, templates)?;
+                return Ok(Next::Item { item, has_metadata });
             }
         }
     }
 }
 
-fn skip_lengths(reader: &mut Reader<'_>, count: u64) -> Result<(), Malformed> {
-    (0..count).try_for_each(|_| reader.length().map(drop))
-}
-
-fn skip_strings(reader: &mut Reader<'_>, count: u64) -> Result<(), Malformed> {
-    (0..count).try_for_each(|_| reader.skip_string())
+/// Reads the value of an item.
+fn value(reader: &mut Reader<'_>, type_byte: u8, version: u16, templates: &Templates) -> Result<FileValue, Malformed> {
+    let payload = match type_byte {
+        MODULE_2 => {
+            let name = module_name(reader.length()?);
+            return skip_module(reader).map(|()| FileValue::Foreign(name));
+        }
+        ARRAY => return skip_array(reader).map(|()| FileValue::Foreign("array".into())),
+        templates::TYPE_LISTPACK_REFERENCE => templates.inline_listpack(reader)?,
+        templates::TYPE_REFERENCE => templates.inline(reader)?,
+        _ => {
+            let value = reader.rest();
+            skip_value(reader, type_byte, version)?;
+            let value = &value[..value.len() - reader.rest().len()];
+            let mut payload = Vec::with_capacity(value.len() + 11);
+            payload.push(type_byte);
+            payload.extend_from_slice(value);
+            payload
+        }
+    };
+    Ok(FileValue::Payload(super::payload::footed(version, payload)))
 }
 
 /// The name of a module's type: nine characters of six bits, before a version of ten bits.
@@ -274,256 +335,6 @@ fn module_name(id: u64) -> String {
     (0..9).rev().map(|at| char::from(CHARACTERS[(id >> (10 + 6 * at)) as usize & 63])).collect()
 }
 
-fn skip_array(reader: &mut Reader<'_>) -> Result<(), Malformed> {
-    let count = reader.length()?;
-    if reader.length()? != 0 {
-        reader.length()?;
-    }
-    for _ in 0..count {
-        reader.length()?;
-        match reader.byte()? {
-            // A string, or a short one.
-            0 | 3 => reader.skip_string()?,
-            // A number: integer or floating point.
-            1 | 2 => drop(reader.bytes(8)?),
-            _ => return Err(Malformed),
-        }
-    }
-    Ok(())
-}
-
-/// Skips what a module has written: each part says what it is.
-fn skip_module(reader: &mut Reader<'_>) -> Result<(), Malformed> {
-    loop {
-        match reader.length()? {
-            0 => return Ok(()),
-            1 | 2 => drop(reader.length()?),
-            3 => drop(reader.bytes(4)?),
-            4 => drop(reader.bytes(8)?),
-            5 => reader.skip_string()?,
-            _ => return Err(Malformed),
-        }
-    }
-}
-
-/// Skips a value of a type that RESTORE knows.
-fn skip_value(reader: &mut Reader<'_>, type_byte: u8, version: u16) -> Result<(), Malformed> {
-    match type_byte {
-        super::TYPE_STRING
-        | super::TYPE_HASH_ZIPMAP..=super::TYPE_HASH_ZIPLIST
-        | super::TYPE_HASH_LISTPACK
-        | super::TYPE_SORTED_SET_LISTPACK
-        | super::TYPE_SET_LISTPACK
-        | super::TYPE_HASH_LISTPACK_EX_PRE_GA => reader.skip_string(),
-        super::TYPE_LIST | super::TYPE_SET | super::TYPE_LIST_QUICKLIST_ZIPLIST => {
-            let count = reader.length()?;
-            skip_strings(reader, count)
-        }
-        super::TYPE_HASH => {
-            let count = reader.length()?;
-            skip_strings(reader, count.checked_mul(2).ok_or(Malformed)?)
-        }
-        super::TYPE_SORTED_SET_TEXT | super::TYPE_SORTED_SET => {
-            let is_text = type_byte == super::TYPE_SORTED_SET_TEXT;
-            for _ in 0..reader.length()? {
-                reader.skip_string()?;
-                if is_text {
-                    reader.double_text()?
-                } else {
-                    reader.double()?
-                };
-            }
-            Ok(())
-        }
-        super::TYPE_LIST_QUICKLIST => {
-            for _ in 0..reader.length()? {
-                reader.length()?;
-                reader.skip_string()?;
-            }
-            Ok(())
-        }
-        super::TYPE_VALKEY_TIMED_HASH if version >= super::payload::VERSION_OF_VALKEY_9 => {
-            for _ in 0..reader.length()? {
-                skip_strings(reader, 2)?;
-                reader.milliseconds()?;
-            }
-            Ok(())
-        }
-        super::TYPE_HASH_METADATA | super::TYPE_HASH_METADATA_PRE_GA => {
-            if type_byte == super::TYPE_HASH_METADATA {
-                reader.milliseconds()?;
-            }
-            for _ in 0..reader.length()? {
-                reader.length()?;
-                skip_strings(reader, 2)?;
-            }
-            Ok(())
-        }
-        super::TYPE_HASH_LISTPACK_EX => {
-            reader.milliseconds()?;
-            reader.skip_string()
-        }
-        super::TYPE_HASH_TEMPLATE_LISTPACK | super::TYPE_HASH_TEMPLATE => {
-            let names = match reader.length()? {
-                0 => packed::listpack(&reader.string()?)?.len() as u64,
-                1 => {
-                    let count = reader.length()?;
-                    skip_strings(reader, count)?;
-                    count
-                }
-                _ => return Err(Malformed),
-            };
-            skip_strings(reader, if type_byte == super::TYPE_HASH_TEMPLATE { names } else { 1 })
-        }
-        super::TYPE_STREAM
-        | super::TYPE_STREAM_2
-        | super::TYPE_STREAM_3
-        | super::TYPE_STREAM_4
-        | super::TYPE_STREAM_5 => stream::Stream::read(reader, type_byte).map(drop),
-        _ => Err(Malformed),
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::super::Writer;
-    use super::super::file_writer::{FileWriter, Reads};
-    use super::*;
-    use proptest::prelude::*;
-    use std::fs::{self, File};
-
-    /// A file of redis-server 7.0 with a string, a list in database 2 that expires, and a library.
-    fn sample() -> Vec<u8> {
-        let mut bytes = b"REDIS0010\xfa\x03key\x05value\xfe\0\xfb\x02\0\0\x01a\xc0\x07".to_vec();
-        bytes.extend_from_slice(b"\xfe\x02\xfc\x10\x27\0\0\0\0\0\0\xf8\x05\x01\x01l\x02\x01x\x01y\xf5\x04code\xff");
-        let sum = crc64::continued(0, &bytes);
-        bytes.extend_from_slice(&sum.to_le_bytes());
-        bytes
-    }
-
-    #[test]
-    fn streams_of_redis_8_8_are_read() {
-        // An empty stream with a group without consumers, and what it remembers of a producer.
-        let mut value = b"\0\0\x05\x01\0\0\0\0\x01\x01\x01g\x05\x01\x01\0\0\0".to_vec();
-        value.extend_from_slice(b"\x40\x64\x40\x64\x01\x01p\x01\x03iid\x05\x01\x01\x02");
-        let mut bytes = b"REDIS0014\xfe\0\x1b\x01s".to_vec();
-        bytes.extend_from_slice(&value);
-        bytes.extend_from_slice(b"\0\x01a\x01b\xff");
-        let sum = crc64::continued(0, &bytes);
-        bytes.extend_from_slice(&sum.to_le_bytes());
-        let items = FileReader::new(&bytes[..]).unwrap().filter_map(|record| match record.unwrap() {
-            Record::Item(item) => Some(item.key),
-            _ => None,
-        });
-        assert_eq!(items.collect::<Vec<_>>(), [b"s", b"a"]);
-    }
-
-    /// Reads in steps of `step` bytes, as from a slow pipe.
-    struct Slow<'a>(&'a [u8], usize);
-
-    impl Read for Slow<'_> {
-        fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-            let count = self.1.min(self.0.len()).min(out.len());
-            out[..count].copy_from_slice(&self.0[..count]);
-            self.0 = &self.0[count..];
-            Ok(count)
-        }
-    }
-
-    fn records(bytes: &[u8]) -> Result<Vec<Record>, String> {
-        let reader = FileReader::new(Slow(bytes, 7)).map_err(|error| error.to_string())?;
-        reader.collect::<Result<_, _>>().map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn items_come_as_payloads() {
-        let records = records(&sample()).unwrap();
-        let number = |bytes: &[u8]| {
-            let mut writer = Writer::new(bytes[0]);
-            writer.raw(&bytes[1..]);
-            FileValue::Payload(crate::rdb::seal(writer))
-        };
-        let string = FileItem { key: b"a".to_vec(), value: number(b"\0\xc0\x07"), ..FileItem::default() };
-        let list = FileItem {
-            key: b"l".to_vec(),
-            deadline_ms: Some(10_000),
-            idle_seconds: Some(5),
-            value: number(b"\x01\x02\x01x\x01y"),
-            frequency: None,
-        };
-        let expected = [
-            Record::Database(0),
-            Record::Item(string),
-            Record::Database(2),
-            Record::Item(list),
-            Record::Library(b"code".to_vec()),
-        ];
-        assert_eq!(records, expected);
-    }
-
-    #[test]
-    fn what_is_written_reads_back() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("dump.rdb");
-        let mut writer = FileWriter::create(&path, Reads::Redis).unwrap();
-        let records = records(&sample()).unwrap();
-        for record in &records {
-            match record {
-                Record::Database(number) => writer.database(*number),
-                Record::Library(code) => writer.library(code),
-                Record::Item(FileItem { key, deadline_ms, value: FileValue::Payload(payload), .. }) => {
-                    writer.item(key, *deadline_ms, payload)
-                }
-                Record::Item(item) => unreachable!("{item:?}"),
-            }
-            .unwrap();
-        }
-        writer.finish().unwrap();
-        let read = FileReader::new(File::open(&path).unwrap()).unwrap().map(Result::unwrap);
-        let without_use = |record: &Record| match record.clone() {
-            Record::Item(item) => Record::Item(FileItem { idle_seconds: None, ..item }),
-            record => record,
-        };
-        assert_eq!(read.collect::<Vec<_>>(), records.iter().map(without_use).collect::<Vec<_>>());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-    }
-
-    #[test]
-    fn damage_is_named() {
-        let whole = sample();
-        for length in 0..whole.len() {
-            assert!(records(&whole[..length]).is_err(), "{length} bytes");
-        }
-        for length in [whole.len() / 2, whole.len() - 9, whole.len() - 1] {
-            let error = records(&whole[..length]).unwrap_err();
-            assert!(error.starts_with(&format!("its end is missing after {length} bytes")), "{error}");
-        }
-        let mut changed = whole.clone();
-        changed[24] ^= 1;
-        assert!(records(&changed).is_err());
-        let mut last = whole.clone();
-        *last.last_mut().unwrap() ^= 1;
-        assert_eq!(records(&last).unwrap_err(), "its checksum is wrong");
-        assert_eq!(records(b"REDIS is not here").unwrap_err(), "it is no RDB file");
-    }
-
-    /// The array and its bytes are of Redis 8.8, the name of the other type is that of its vector sets.
-    #[test]
-    fn types_that_only_the_server_has_are_named() {
-        let mut bytes = b"REDIS0014\x1c\x01a\x04\x01\x01\0\x03\x01x\x01\x01\x05\0\0\0\0\0\0\0".to_vec();
-        bytes.extend_from_slice(b"\x02\x02\0\0\0\0\0\0\xf8\x3f\x43\x88\0\x02qq\0\x01b\x01y\xff");
-        let sum = crc64::continued(0, &bytes);
-        bytes.extend_from_slice(&sum.to_le_bytes());
-        let foreign = FileItem { key: b"a".to_vec(), value: FileValue::Foreign("array".into()), ..FileItem::default() };
-        let records = records(&bytes).unwrap();
-        assert_eq!((&records[0], records.len()), (&Record::Item(foreign), 2));
-        assert_eq!(module_name(0xbde7_2da2_bb1e_b400), "vectorset");
-    }
-
-    proptest! {
-        #[test]
-        fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = records(&[b"REDIS0012", &bytes[..]].concat());
-        }
-    }
-}
+#[path = "file_tests.rs"]
+mod tests;

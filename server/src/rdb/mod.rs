@@ -14,7 +14,10 @@ pub mod lzf;
 pub mod packed;
 mod payload;
 mod read;
+pub mod rewrite;
+mod skip;
 pub mod stream;
+mod templates;
 pub mod valkey;
 mod write;
 pub mod ziplist;
@@ -83,6 +86,9 @@ pub const TYPE_STREAM_5: u8 = 27;
 pub const TYPE_HASH_TEMPLATE_LISTPACK: u8 = 29;
 /// Type byte of such a hash that is too large for a listpack: names, then values.
 pub const TYPE_HASH_TEMPLATE: u8 = 31;
+
+/// Stands before the type byte of a key to which modules have attached metadata (Redis 8.6), in files and in payloads.
+pub const KEY_METADATA: u8 = 243;
 
 /// The bytes are not a value of a known type.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone, Copy)]
