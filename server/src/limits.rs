@@ -24,3 +24,7 @@ pub const REPLY_BYTES_MAX: usize = 1 << 30;
 /// Most elements that one step of SCAN, HSCAN, SSCAN or ZSCAN visits, whatever COUNT says, which Redis documents as a hint:
 /// nobody else can use the partition meanwhile.
 pub const SCAN_COUNT_MAX: usize = 10_000;
+
+/// Expiry times that a migration holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is earlier by the
+/// start of this range (`app::takeover::expiry`).
+pub const HELD_EXPIRY_MS: std::ops::Range<u64> = (1 << 45)..(1 << 45) + (1 << 44);

@@ -212,6 +212,14 @@ impl Region {
         some.map(move |(database, items)| (database, DatabaseFigures::of(items, now)))
     }
 
+    /// How many items, and hashes with fields, have an expiry time that a migration holds.
+    pub fn held_expiries(&self) -> usize {
+        let held = crate::limits::HELD_EXPIRY_MS;
+        let hashes =
+            |items: &Items| items.field_deadlines.due(held.end - 1) - items.field_deadlines.due(held.start - 1);
+        self.all_items().map(|(_, items)| items.deadlines.held() + hashes(items)).sum()
+    }
+
     /// Whether `key` of a database holds an item whose deadline has passed at `now`.
     pub fn is_due_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
         self.items_of(database).is_some_and(|items| {

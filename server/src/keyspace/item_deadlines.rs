@@ -4,17 +4,20 @@ use super::arena::{Arena, Mark, NO_MARK, Ref};
 use super::chunk::{Parts, Window};
 use super::order::{Order, Rank, Ranked, Walk};
 use crate::clock::UnixMs;
+use crate::limits::HELD_EXPIRY_MS;
 
 /// The order, and figures on all deadlines.
 pub(super) struct ItemDeadlines {
     order: Order,
     len: usize,
     sum: u128,
+    /// How many are within [`HELD_EXPIRY_MS`].
+    held: usize,
 }
 
 impl ItemDeadlines {
     pub(super) fn new() -> Self {
-        Self { order: Order::new(Mark::Deadline), len: 0, sum: 0 }
+        Self { order: Order::new(Mark::Deadline), len: 0, sum: 0, held: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -23,6 +26,10 @@ impl ItemDeadlines {
 
     pub(super) fn sum(&self) -> u128 {
         self.sum
+    }
+
+    pub(super) fn held(&self) -> usize {
+        self.held
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -34,10 +41,12 @@ impl ItemDeadlines {
         if let Some(old) = old {
             self.len -= 1;
             self.sum -= u128::from(old);
+            self.held -= usize::from(HELD_EXPIRY_MS.contains(&old));
         }
         if let Some(new) = new {
             self.len += 1;
             self.sum += u128::from(new);
+            self.held += usize::from(HELD_EXPIRY_MS.contains(&new));
         }
     }
 

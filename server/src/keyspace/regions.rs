@@ -472,6 +472,11 @@ impl Keyspace {
         all
     }
 
+    /// How many items, and hashes with fields, have an expiry time that a migration holds.
+    pub fn held_expiries(&self) -> usize {
+        self.own.held_expiries() + self.others.iter().map(|region| region.held_expiries()).sum::<usize>()
+    }
+
     /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of them. An
     /// open view goes with its items.
     pub fn swap_databases(&mut self, one: DatabaseNo, other: DatabaseNo) {

@@ -164,7 +164,7 @@ impl OtherNodes {
     }
 
     /// Number of subscribers of a name.
-    pub(super) fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
+    pub fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
         self.all.read().values().map(|peer| peer.audience.read().subscribers(topic, name)).sum()
     }
 

@@ -204,7 +204,7 @@ impl Subscriptions {
     }
 
     /// Number of subscribers of a name.
-    pub(super) fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
+    pub fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
         self.names.read()[topic as usize].get(name).map_or(0, |subscribers| subscribers.len() as u64)
     }
 
