@@ -95,11 +95,11 @@ pub(super) fn command() -> Command {
         ))
         .subcommand(
             operator("import")
-                .about("Take over the data of Redis or Valkey: from an RDB file, or from a running server")
+                .about("Take over the data of Redis or Valkey: from an RDB file, an AOF, or a running server")
                 .arg(
                     Arg::new("SOURCE")
-                        .required(true)
-                        .help("The file, or redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; rediss:// for TLS"),
+                        .required_unless_present("finish")
+                        .help("The file, an appendonlydir, or redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; rediss:// for TLS"),
                 )
                 .arg(
                     Arg::new("replace")
@@ -115,7 +115,20 @@ pub(super) fn command() -> Command {
                 )
                 .arg(Arg::new("follow").long("follow").action(ArgAction::SetTrue).help(
                     "Then repeat what the server writes, until Ctrl-C. With --replace all data here is deleted first",
-                )),
+                ))
+                .arg(
+                    Arg::new("master-name")
+                        .long("master-name")
+                        .value_name("NAME")
+                        .help("Which primary to take, if SOURCE is a Sentinel that monitors several"),
+                )
+                .arg(
+                    Arg::new("finish")
+                        .long("finish")
+                        .action(ArgAction::SetTrue)
+                        .conflicts_with_all(["SOURCE", "follow", "replace"])
+                        .help("Import nothing, but restore the TTLs that a killed import has left on hold"),
+                ),
         )
         .subcommand(
             operator("export")
