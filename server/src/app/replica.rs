@@ -1,32 +1,47 @@
 //! REPLICAOF: the cluster follows another server, by way of this node.
+//!
+//! Expiry times are held meanwhile (`takeover::Hold`), and released when it ends. A stop of the node ends it, too, but leaves no time for
+//! that. So a file in the data directory says that a release is owed, and the next start makes up for it.
 
 use super::node::Node;
 use super::system::random_hex;
-use super::takeover::{Follower, Phase, Server, Status};
+use super::takeover::{ADVICE, Evictions, Follower, HOLDING, Hold, Origin, Phase, RELEASING, Server, Status};
 use crate::commands::port::{FollowState, Followed, NodePort};
+use crate::commands::pubsub::subscriptions::Topic;
 use crate::config::Settings;
 use crate::setting;
+use crate::telemetry::Stats;
 use larder_client::{Address, Options, Tls};
 use parking_lot::Mutex;
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Pause before everything begins anew.
+/// Pause before everything begins anew. Also the time that a node which has started takes to hear of other followers.
 const PAUSE: Duration = Duration::from_secs(2);
+/// The file that says that a release is owed. It has the name of the user who sent REPLICAOF.
+const MARKER: &str = "ttls-held";
 
 /// What this node follows, if anything.
 #[derive(Default)]
-pub(super) struct Replica(Mutex<Option<Running>>);
+pub(super) struct Replica {
+    running: Mutex<Option<Running>>,
+    /// Counts the followers of this process. Only the latest one removes the marker.
+    generation: Mutex<u64>,
+    /// Whether the marker of an earlier process was looked for.
+    has_resumed: AtomicBool,
+}
 
 struct Running {
-    /// With which the node logs in to itself.
-    password: String,
     host: String,
     port: u16,
     status: Arc<Status>,
+    /// The node's counters, and how many keys it had evicted before.
+    stats: Arc<Stats>,
+    evicted_before: u64,
     /// Dropped to end it.
     _stop: oneshot::Sender<()>,
 }
@@ -34,55 +49,110 @@ struct Running {
 impl Replica {
     /// Begins to follow a server, with the rights of `user` here, or ends that.
     pub fn follow(&self, node: &Node, source: Option<(String, u16)>, user: &[u8]) -> Result<(), String> {
-        let mut running = self.0.lock();
+        let mut running = self.running.lock();
         if let Some(before) = running.take() {
             tracing::info!(source = %Address::new(&before.host, before.port), "not following any more");
-            node.clients.access.remove_own_password(&before.password);
         }
         let Some((host, port)) = source else { return Ok(()) };
-        let password = random_hex(32).map_err(|error| format!("ERR {error}"))?;
         let text = |name| node.settings.find(name).filter(|text| !text.is_empty());
         let (status, address) = (Arc::<Status>::default(), Address::new(&host, port));
         let options = Options { user: text("masteruser"), password: text("masterauth"), ..Options::default() };
-        let follower = Follower {
-            source: Server { address: address.clone(), options, tls: tls(&node.settings)? },
-            target: own_server(node, user, &password),
-            directory: node.settings.text(setting!("data-dir")).map_or_else(std::env::temp_dir, PathBuf::from),
-            may_begin_again: true,
-            complain: |text| tracing::warn!("following: {text}"),
-            status: Arc::clone(&status),
-        };
+        let server = Server { address: address.clone(), options, tls: tls(&node.settings)? };
+        let directory = node.settings.text(setting!("data-dir")).map_or_else(std::env::temp_dir, PathBuf::from);
         let (stop, stopped) = oneshot::channel::<()>();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("ERR {error}"))?;
-        // Reading the items occupies a thread.
-        let work = move || {
-            runtime.block_on(async {
-                tokio::select! {
-                    () = keep_on(&follower) => {}
-                    _ = stopped => {}
-                }
-            });
+        let (shared, is_owed) = (Arc::clone(&status), marker(node).is_some_and(|path| path.exists()));
+        let work = async move |target: Server| {
+            let hold = Arc::new(if is_owed { Hold::abandoned(target.clone()) } else { Hold::new(target.clone()) });
+            let follower = Follower {
+                origin: Origin { server, master_name: None },
+                target,
+                hold: Arc::clone(&hold),
+                directory,
+                may_begin_again: true,
+                complain: |text| tracing::warn!("following: {text}"),
+                status: shared,
+            };
+            tokio::select! {
+                () = keep_on(&follower) => {}
+                _ = stopped => {}
+            }
+            hold
         };
-        std::thread::Builder::new().name("replica".into()).spawn(work).map_err(|error| format!("ERR {error}"))?;
-        node.clients.access.add_own_password(&password);
+        self.spawn(node, user, work).map_err(|error| format!("ERR {error}"))?;
         tracing::info!(source = %address, "following another server: the cluster gets its items and writes");
-        *running = Some(Running { password, host, port, status, _stop: stop });
+        let (stats, evicted_before) = (Arc::clone(&node.stats), node.stats.evicted_keys.load(Ordering::Relaxed));
+        *running = Some(Running { host, port, status, stats, evicted_before, _stop: stop });
         Ok(())
     }
 
+    /// Releases what an earlier process of this node has held, once the node serves.
+    pub fn resume_release(&self, node: &Node) {
+        if self.has_resumed.load(Ordering::Relaxed)
+            || node.cluster.serves().is_err()
+            || self.has_resumed.swap(true, Ordering::Relaxed)
+            || *self.generation.lock() > 0
+        {
+            return;
+        }
+        let Some(user) = marker(node).and_then(|path| fs::read(path).ok()) else { return };
+        let work = async |target: Server| {
+            tokio::time::sleep(PAUSE).await;
+            Arc::new(Hold::abandoned(target))
+        };
+        if let Err(error) = self.spawn(node, &user, work) {
+            tracing::error!(%error, "TTLs that REPLICAOF has put on hold stay so. {ADVICE}");
+        }
+    }
+
+    /// Runs `work` as a client of this node, and then releases the hold that it returns. Reading items occupies a thread, so it gets one.
+    fn spawn(
+        &self,
+        node: &Node,
+        user: &[u8],
+        work: impl AsyncFnOnce(Server) -> Arc<Hold> + Send + 'static,
+    ) -> Result<(), String> {
+        let password = random_hex(32).map_err(|error| error.to_string())?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| error.to_string())?;
+        let (target, weak, marker) = (own_server(node, user, &password), node.me.clone(), marker(node));
+        let mut latest = self.generation.lock();
+        *latest += 1;
+        let generation = *latest;
+        if let Some(path) = &marker
+            && let Err(error) = fs::write(path, user)
+        {
+            tracing::warn!(%error, path = %path.display(), "if this node stops, TTLs stay on hold. {ADVICE}");
+        }
+        let run = move || {
+            weak.upgrade().inspect(|node| node.clients.access.add_own_password(&password));
+            let released = runtime.block_on(async { work(target).await.release(|_| {}).await });
+            let Some(node) = weak.upgrade() else { return };
+            node.clients.access.remove_own_password(&password);
+            match released {
+                Ok(released) if released.is_deferred => tracing::info!("TTLs stay on hold for another import"),
+                Ok(released) => tracing::info!(count = released.keys, "TTLs are restored: keys expire again"),
+                Err((_, reason)) => return tracing::error!("{reason}"),
+            }
+            let latest = node.replica.generation.lock();
+            if let Some(path) = marker.filter(|_| *latest == generation) {
+                let _ = fs::remove_file(path);
+            }
+        };
+        std::thread::Builder::new().name("replica".into()).spawn(run).map(drop).map_err(|error| error.to_string())
+    }
+
     pub fn followed(&self) -> Option<Followed> {
-        let running = self.0.lock();
-        let Running { host, port, status, .. } = running.as_ref()?;
+        let running = self.running.lock();
+        let Running { host, port, status, stats, evicted_before, .. } = running.as_ref()?;
         let trouble = status.trouble();
         let state = match (status.phase(), &trouble) {
             (Phase::Waiting, _) | (_, Some(_)) => FollowState::Connecting,
             (Phase::Following, None) => FollowState::Connected,
             (Phase::Receiving(..) | Phase::Storing(..), None) => FollowState::Copying,
         };
-        let offset = |offset: &std::sync::atomic::AtomicU64| offset.load(Ordering::Relaxed);
-        let (received, repeated) = (offset(&status.received), offset(&status.repeated));
-        let trouble = trouble.or_else(|| status.missing());
+        let (repeated, received) = (status.repeated(), status.received());
+        let evicted = stats.evicted_keys.load(Ordering::Relaxed).saturating_sub(*evicted_before);
+        let trouble = trouble.or_else(|| status.missing()).or_else(|| Evictions::reason(evicted));
         let copied_percent = match status.phase() {
             Phase::Waiting | Phase::Receiving(..) => 0,
             Phase::Storing(loaded) => loaded.percent(),
@@ -92,13 +162,34 @@ impl Replica {
     }
 }
 
+fn marker(node: &Node) -> Option<PathBuf> {
+    node.settings.text(setting!("data-dir")).map(|directory| PathBuf::from(directory).join(MARKER))
+}
+
+/// A warning if this node has keys whose expiry times are held, and no process in the cluster holds or releases them.
+pub(super) fn abandoned_ttls(node: &Node) -> Option<String> {
+    let subscribers = |name: &str| {
+        node.clients.subscriptions.subscribers(Topic::Channel, name.as_bytes())
+            + node.clients.other_nodes.subscribers(Topic::Channel, name.as_bytes())
+    };
+    let is_attended = || subscribers(HOLDING) + subscribers(RELEASING) > 0 || node.replica.running.lock().is_some();
+    if is_attended() {
+        return None;
+    }
+    let held = node.partitions().iter().map(|partition| partition.see(|state| state.keyspace.held_expiries(), |_| 0));
+    let held: usize = held.sum();
+    (held > 0 && !is_attended()).then(|| {
+        format!("an interrupted import has left the TTLs of {held} keys on hold, so they do not expire. {ADVICE}")
+    })
+}
+
 /// Follows whatever happens, as a replica does.
 async fn keep_on(follower: &Follower) {
     let mut last = String::new();
     loop {
         let Err((_, reason)) = follower.run().await;
         if reason != last {
-            tracing::warn!(source = %follower.source.address, %reason, "cannot follow; trying again");
+            tracing::warn!(source = %follower.origin.server.address, %reason, "cannot follow; trying again");
         }
         follower.status.begin_again(reason.clone());
         last = reason;

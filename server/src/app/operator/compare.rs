@@ -1,5 +1,6 @@
 //! Compares what a node holds with where it came from: how many keys, and the values of some.
 
+use super::super::takeover::info::{self, Database};
 use super::super::takeover::{Sample, Sampled, Server};
 use super::super::{Failure, failed};
 use super::remote_keys::libraries;
@@ -20,15 +21,6 @@ const LOOKS: usize = 4;
 const NAMED_MAX: usize = 10;
 
 type Result<T> = std::result::Result<T, (Failure, String)>;
-
-/// A database of a server.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Database {
-    pub number: u64,
-    pub keys: u64,
-    /// How many of them expire: one server may still count what another has removed.
-    pub expiring: u64,
-}
 
 /// How many keys a database has on both servers.
 pub(super) struct Count {
@@ -101,14 +93,7 @@ impl Compared {
 
 /// The databases of a server that have keys.
 pub(super) async fn databases(connection: &mut Connection) -> Result<Vec<Database>> {
-    let info = connection.call(&[b"INFO", b"keyspace"]).await.map_err(failed)?;
-    let line = |line: &str| {
-        let (name, figures) = line.trim().strip_prefix("db")?.split_once(":keys=")?;
-        let mut figures = figures.split(',');
-        let (keys, expiring) = (figures.next()?.parse().ok()?, figures.next()?.strip_prefix("expires=")?.parse().ok()?);
-        Some(Database { number: name.parse().ok()?, keys, expiring })
-    };
-    Ok(info.as_str().unwrap_or_default().lines().filter_map(line).collect())
+    info::databases(connection).await.map_err(failed)
 }
 
 fn unreachable(error: larder_client::Error) -> (Failure, String) {
@@ -118,38 +103,49 @@ fn unreachable(error: larder_client::Error) -> (Failure, String) {
 /// How far the writes of a server have come.
 pub(super) async fn offset(source: &Server) -> Result<u64> {
     let mut connection = source.connect().await.map_err(unreachable)?;
-    let info = connection.call(&[b"INFO", b"replication"]).await.map_err(failed)?;
-    let field = |name: &str| info.as_str()?.lines().find_map(|line| line.trim().strip_prefix(name)?.parse().ok());
-    field("master_repl_offset:").ok_or_else(|| failed(format!("{} does not say how far it is", source.address)))
+    let text = info::section(&mut connection, "replication").await.map_err(failed)?;
+    let offset = info::field(&text, "master_repl_offset");
+    offset.ok_or_else(|| failed(format!("{} does not say how far it is", source.address)))
 }
 
-/// Compares a node with the server that its items came from, or `only` one of their databases.
-pub(super) async fn run(source: &Server, target: &Server, only: Option<u64>) -> Result<Compared> {
-    let mut there = source.connect_plainly().await.map_err(unreachable)?;
+/// Compares a node with the servers that its items came from, or `only` one of their databases.
+pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) -> Result<Compared> {
     let mut here = target.connect_plainly().await.map_err(unreachable)?;
     let mut compared = Compared::default();
-    // A user who may not list functions can still have keys compared.
-    if let (Ok(theirs), Ok(ours)) = (libraries(&mut there).await, libraries(&mut here).await) {
-        compared.libraries_missing = theirs.iter().filter(|code| !ours.contains(code)).count();
+    let (mut theirs, mut their_libraries) = (Vec::new(), BTreeSet::new());
+    for source in sources {
+        let mut there = source.connect_plainly().await.map_err(unreachable)?;
+        // A user who may not list functions can still have keys compared.
+        their_libraries.extend(libraries(&mut there).await.unwrap_or_default());
+        theirs.push((databases(&mut there).await?, there));
     }
-    let (theirs, ours) = (databases(&mut there).await?, databases(&mut here).await?);
-    let numbers: BTreeSet<u64> = theirs.iter().chain(&ours).map(|database| database.number).collect();
+    if let Ok(ours) = libraries(&mut here).await {
+        compared.libraries_missing = their_libraries.iter().filter(|code| !ours.contains(code)).count();
+    }
+    let ours = databases(&mut here).await?;
+    let all = theirs.iter().flat_map(|(databases, _)| databases).chain(&ours);
+    let numbers: BTreeSet<u64> = all.map(|database| database.number).collect();
     for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {
-        let find = |all: &[Database]| all.iter().find(|one| one.number == number).copied().unwrap_or_default();
-        let (their, our) = (find(&theirs), find(&ours));
-        let expiring = (our.expiring, their.expiring);
-        compared.counts.push(Count { number, here: our.keys, there: their.keys, expiring });
+        let find = |all: &[Database]| all.iter().find(|one| one.number == number).copied();
+        let our = find(&ours).unwrap_or_default();
+        let mut count = Count { number, here: our.keys, there: 0, expiring: (our.expiring, 0) };
         let select: [&[u8]; 2] = [b"SELECT", &number.to_string().into_bytes()];
-        there.call(&select).await.map_err(failed)?;
         here.call(&select).await.map_err(failed)?;
-        for key in sample(&mut there).await? {
-            let mut is_same = false;
-            // It may expire between two looks, or some of its fields.
-            for _ in 0..LOOKS {
-                is_same = is_same || value(&mut there, &key).await? == value(&mut here, &key).await?;
+        for (databases, there) in &mut theirs {
+            let Some(their) = find(databases) else { continue };
+            count.there += their.keys;
+            count.expiring.1 += their.expiring;
+            there.call(&select).await.map_err(failed)?;
+            for key in sample(there, SAMPLE.div_ceil(sources.len())).await? {
+                let mut is_same = false;
+                // It may expire between two looks, or some of its fields.
+                for _ in 0..LOOKS {
+                    is_same = is_same || value(there, &key).await? == value(&mut here, &key).await?;
+                }
+                compared.note(number, &key, is_same);
             }
-            compared.note(number, &key, is_same);
         }
+        compared.counts.push(count);
     }
     Ok(compared)
 }
@@ -176,8 +172,8 @@ pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Compa
     Ok(compared)
 }
 
-async fn sample(connection: &mut Connection) -> Result<BTreeSet<Vec<u8>>> {
-    let replies = connection.pipeline(&vec![["RANDOMKEY"]; SAMPLE]).await;
+async fn sample(connection: &mut Connection, count: usize) -> Result<BTreeSet<Vec<u8>>> {
+    let replies = connection.pipeline(&vec![["RANDOMKEY"]; count]).await;
     let key = |reply: std::result::Result<Value, _>| Some(reply.ok()?.as_bytes()?.to_vec());
     Ok(replies.into_iter().filter_map(key).collect())
 }
@@ -228,6 +224,9 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
             .map(|pair| [format!("{} ", pair[0].len()).as_bytes(), &pair.concat()].concat())
             .collect();
     }
+    if kind == "string" {
+        elements.iter_mut().for_each(|string| forget_cached_count(string));
+    }
     if kind == "zset" {
         // Redis 7.0 writes 0.1 with 17 digits, later versions and Larder do not.
         for score in elements.iter_mut().skip(1).step_by(2) {
@@ -247,6 +246,15 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
         elements.sort_unstable();
     }
     Ok(Some(Content { kind, length, elements, left_ms }))
+}
+
+/// Clears the cardinality that PFCOUNT caches in the header of a HyperLogLog on Redis, and not here.
+fn forget_cached_count(string: &mut [u8]) {
+    if string.starts_with(b"HYLL")
+        && let Some(cache) = string.get_mut(8..16)
+    {
+        cache.fill(0);
+    }
 }
 
 /// A number in one notation, whatever server has written it.

@@ -1,23 +1,28 @@
 //! `larder import --follow`: takes over a running server, and repeats its writes until the operator has switched its clients over.
 
-use super::super::takeover::{Follower, Phase, Server, Status, Target};
+use super::super::takeover::{Evictions, Follower, Hold, Origin, Phase, Server, Status, Target};
 use super::super::{Outcome, failed, say};
-use super::import::{complain, show_loaded};
+use super::import::{Signals, complain, release, show_loaded};
 use super::{Progress, Remote, compare};
 use serde_json::json;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// How often progress is shown.
 const PERIOD: Duration = Duration::from_millis(200);
 /// How long nothing may arrive at the end, although the server says that there is more.
 const END_MAX: Duration = Duration::from_secs(30);
 
-/// Follows `source` until a signal comes, and compares both then.
-pub(super) async fn run(remote: &Remote, source: Server, mut target: Target, progress: &Progress) -> Outcome {
+/// Follows `origin` until a signal comes, and compares both then.
+pub(super) async fn run(
+    remote: &Remote,
+    origin: Origin,
+    mut target: Target,
+    evictions: &Evictions,
+    progress: &Progress,
+) -> Outcome {
     let has_keys = compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0);
     if has_keys && !target.replace {
         return Err(failed(format!("{} has keys. --replace deletes them all first", remote.address)));
@@ -25,20 +30,24 @@ pub(super) async fn run(remote: &Remote, source: Server, mut target: Target, pro
     let may_begin_again = target.replace;
     drop(target);
     let follower = Follower {
-        source,
+        origin,
         target: remote.server(),
+        hold: Arc::new(Hold::new(remote.server())),
         directory: std::env::temp_dir(),
         may_begin_again,
         complain,
         status: Arc::default(),
     };
-    let followed = until_told(&follower, remote.json, progress).await;
-    progress.end();
-    followed?;
+    let mut signals = Signals::new()?;
+    let followed = until_told(&follower, remote.json, &mut signals, progress).await;
+    release(followed, &follower.hold, &mut signals, progress).await?;
     progress.show("comparing");
-    let compared = compare::run(&follower.source, &follower.target, None).await?;
+    let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
+    primaries.check_slots().await?;
+    let compared = compare::run(&primaries.servers(), &follower.target, None).await?;
+    let evicted = evictions.count().await;
     progress.end();
-    let refused = follower.status.refused.load(Ordering::Relaxed);
+    let refused = follower.status.refused();
     let keys: u64 = compared.counts.iter().map(|count| count.here).sum();
     if remote.json {
         say(json!({
@@ -46,34 +55,31 @@ pub(super) async fn run(remote: &Remote, source: Server, mut target: Target, pro
             "compared": compared.values,
             "different": compared.different.len(),
             "refused": refused,
+            "evicted": evicted,
         }));
     } else {
         say(format_args!("keys: {keys}; values compared: {}", compared.values));
     }
     compared.doubts().for_each(complain);
     let mut wrong = compared.reasons();
-    if refused > 0 {
-        wrong.push(format!("writes that could not be repeated: {refused}"));
-    }
+    wrong.extend(follower.status.missing());
+    wrong.extend(Evictions::reason(evicted));
     if wrong.is_empty() { Ok(()) } else { Err(failed(wrong.join("; "))) }
 }
 
 /// Follows until a signal comes, and then until the writes up to that moment are repeated.
-async fn until_told(follower: &Follower, json: bool, progress: &Progress) -> Outcome {
+async fn until_told(follower: &Follower, json: bool, signals: &mut Signals, progress: &Progress) -> Outcome {
     let status = &follower.status;
     let mut work = pin!(follower.run());
     let (mut shown, mut before, mut is_told) = (tokio::time::interval(PERIOD), u64::MAX, !json);
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt()).map_err(failed)?, signal(SignalKind::terminate()).map_err(failed)?);
     loop {
         tokio::select! {
             ended = &mut work => return ended.map(|never| match never {}),
-            _ = interrupt.recv() => break,
-            _ = terminate.recv() => break,
+            () = signals.next() => break,
             _ = shown.tick() => {
                 let is_in_step = is_in_step(status, before);
-                before = status.received.load(Ordering::Relaxed);
-                show(&follower.source, status, is_in_step, progress);
+                before = status.received();
+                show(&follower.origin.server, status, is_in_step, progress);
                 if is_in_step && !std::mem::replace(&mut is_told, true) {
                     say(json!({ "in_step": true }));
                 }
@@ -86,30 +92,45 @@ async fn until_told(follower: &Follower, json: bool, progress: &Progress) -> Out
         ));
     }
     progress.show("taking over the last writes");
-    let goal = compare::offset(&follower.source).await?;
-    let (mut last, mut moved) = (0, Instant::now());
-    while last < goal {
-        tokio::select! {
-            ended = &mut work => return ended.map(|never| match never {}),
-            _ = interrupt.recv() => return Err(failed("interrupted before the last writes were taken over")),
-            _ = shown.tick() => {}
-        }
-        let now = status.repeated.load(Ordering::Relaxed);
-        if now != last {
-            (last, moved) = (now, Instant::now());
-        } else if moved.elapsed() > END_MAX {
-            let trouble = status.trouble().unwrap_or_else(|| "it sends nothing".into());
-            return Err(failed(format!("{}: {trouble}. Its last writes are missing here", follower.source.address)));
+    tokio::select! {
+        ended = &mut work => ended.map(|never| match never {}),
+        () = signals.next() => Err(failed("interrupted before the last writes were taken over")),
+        caught_up = catch_up(status) => caught_up,
+    }
+}
+
+/// Waits until the writes that the primaries have at present are repeated. Of one that does not answer, those that have arrived.
+async fn catch_up(status: &Status) -> Outcome {
+    let mut outcome = Ok(());
+    for stream in status.streams() {
+        let source = stream.primary.locate().await;
+        let missing = |why: String| failed(format!("{}: {why}. Its last writes may be missing here", source.address));
+        let goal = compare::offset(&source).await.unwrap_or_else(|(failure, why)| {
+            outcome = Err((failure, missing(why).1));
+            stream.received.load(Ordering::Relaxed)
+        });
+        let (mut last, mut moved) = (0, Instant::now());
+        loop {
+            if status.phase() != Phase::Following || !status.streams().iter().any(|one| Arc::ptr_eq(one, &stream)) {
+                return Err(missing("a new copy has begun".into()));
+            }
+            let now = stream.repeated.load(Ordering::Relaxed);
+            if now >= goal {
+                break;
+            } else if now != last {
+                (last, moved) = (now, Instant::now());
+            } else if moved.elapsed() > END_MAX {
+                return Err(missing(status.trouble().unwrap_or_else(|| "it sends nothing".into())));
+            }
+            tokio::time::sleep(PERIOD / 10).await;
         }
     }
-    Ok(())
+    outcome
 }
 
 /// Whether all has been repeated that had arrived `before`.
 fn is_in_step(status: &Status, before: u64) -> bool {
-    status.phase() == Phase::Following
-        && status.trouble().is_none()
-        && status.repeated.load(Ordering::Relaxed) >= before
+    status.phase() == Phase::Following && status.trouble().is_none() && status.repeated() >= before
 }
 
 fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress) {
@@ -127,7 +148,8 @@ fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress)
             progress.show("following, in step. Ctrl-C when no client writes any more");
         }
         (Phase::Following, None) => {
-            progress.show_often(&format!("following, {} KiB behind", status.behind().div_ceil(1024)));
+            let behind = status.received().saturating_sub(status.repeated());
+            progress.show_often(&format!("following, {} KiB behind", behind.div_ceil(1024)));
         }
     }
 }

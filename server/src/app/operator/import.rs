@@ -1,72 +1,187 @@
-//! `larder import`: takes over the items of an RDB file, or of a running server.
+//! `larder import`: takes over the items of an RDB file, of an AOF, or of running servers.
 
-use super::super::takeover::{Figures, Loaded, Sample, Server, Target};
-use super::super::{Outcome, failed, misconfigured, say};
+use super::super::takeover::{
+    ADVICE, Evictions, Figures, Files, Hold, Loaded, Origin, Released, Sample, Server, Target,
+};
+use super::super::{Failure, Outcome, failed, misconfigured, say};
 use super::compare::Compared;
 use super::remote_keys::Source;
 use super::{Progress, Remote, compare, follow, tls};
+use crate::clock;
 use crate::rdb::file::{FileItem, FileValue};
+use crate::rdb::{KEY_METADATA, rewrite};
 use clap::ArgMatches;
 use larder_client::Url;
 use serde_json::json;
 use siphasher::sip::SipHasher13;
-use std::collections::HashSet;
-use std::fs::File;
+use std::collections::{BTreeSet, HashSet};
 use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// How far the clocks of the nodes may be ahead of this machine's.
+const CLOCK_SKEW_MS: u64 = 5000;
+
+/// What is known of an import beside the figures of its target.
+#[derive(Default)]
+struct Findings {
+    compared: Option<Compared>,
+    /// How many commands of an AOF were replayed.
+    commands: u64,
+    /// How many keys are gone again, by the number of keys and by the nodes' counters.
+    missing: Option<u64>,
+    evicted: u64,
+}
 
 /// Carries out the command.
 pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let from = matches.get_one::<String>("SOURCE").map_or("", String::as_str);
     let (replace, follow) = (matches.get_flag("replace"), matches.get_flag("follow"));
+    let master_name = matches.get_one::<String>("master-name").cloned();
     let progress = Progress::new(remote.json);
     let url = from.parse::<Url>().ok();
     if follow && url.as_ref().is_none_or(|url| url.database.is_some()) {
         return Err(misconfigured("--follow wants a running server with all its databases: redis://HOST:PORT"));
     }
+    if master_name.is_some() && url.is_none() {
+        return Err(misconfigured("--master-name wants a Sentinel: redis://HOST:PORT"));
+    }
     let target = Target::connect(remote.server(), replace, complain).await;
     let mut target = target.map_err(|error| remote.explain(error))?;
+    if matches.get_flag("finish") {
+        return finish(remote, &progress).await;
+    }
     if matches.get_flag("fast") {
         target.hurry();
     }
     let before = keys(&mut target).await;
-    let mut compared = None;
-    match url {
+    let evictions = Evictions::watch(&mut target).await;
+    let found = match url {
         Some(url) => {
             let tls = if url.is_secure { Some(tls::from_files(matches).map_err(misconfigured)?) } else { None };
-            let server = Server { address: url.address, options: url.options, tls };
+            let origin = Origin { server: Server { address: url.address, options: url.options, tls }, master_name };
             if follow {
-                return follow::run(remote, server, target, &progress).await;
+                return follow::run(remote, origin, target, &evictions, &progress).await;
             }
-            let mut source = Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await?;
-            from_server(&mut source, url.database, &mut target, &progress).await?;
-            progress.end();
-            match compare::run(&server, &remote.server(), url.database).await {
-                Ok(found) => compared = Some(found),
-                Err((_, why)) => complain(format!("values cannot be compared: {why}")),
-            }
+            from_servers(remote, &origin, url.database, &mut target, &progress).await
         }
         None if from.contains("://") => {
             return Err(misconfigured(format!("{from}: give a file, redis://HOST:PORT or rediss://HOST:PORT")));
         }
-        None => {
-            let has_port = from.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-            let hint = if has_port { format!(". A running server is redis://{from}") } else { String::new() };
-            let file = File::open(from).map_err(|error| failed(format!("{from}: {error}{hint}")))?;
-            target.sample = Some(Sample::default());
-            progress.show_often("checking the file");
-            let loaded = target.load(from, file, |loaded| show_loaded(&progress, loaded)).await;
-            progress.end();
-            loaded?;
-            match compare::with_sample(target.sample.take().unwrap_or_default(), &remote.server()).await {
-                Ok(found) => compared = Some(found),
-                Err((_, why)) => complain(format!("values cannot be compared: {why}")),
-            }
+        None => from_files(remote, from, &mut target, &progress).await,
+    };
+    progress.end();
+    let mut found = found?;
+    // Commands create and delete keys, so the number of keys says nothing after an AOF.
+    if found.commands == 0 {
+        let counts = before.zip(keys(&mut target).await);
+        let by_ms = clock::unix_ms() + CLOCK_SKEW_MS;
+        found.missing = counts.map(|(before, (here, _))| missing(before, here, (replace, &target.figures), by_ms));
+    }
+    found.evicted = evictions.count().await;
+    report(&target.figures, &found, remote.json)
+}
+
+async fn from_files(
+    remote: &Remote,
+    from: &str,
+    target: &mut Target,
+    progress: &Progress,
+) -> Result<Findings, (Failure, String)> {
+    if let Err(error) = std::fs::metadata(from) {
+        let has_port = from.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let hint = if has_port { format!(". A running server is redis://{from}") } else { String::new() };
+        return Err(failed(format!("{from}: {error}{hint}")));
+    }
+    progress.show_often("checking the file");
+    let files = Files::check(Path::new(from), complain).await?;
+    if files.commands > 0 {
+        replay(remote, &files, target, progress).await?;
+        return Ok(Findings { commands: files.commands, ..Findings::default() });
+    }
+    target.sample = Some(Sample::default());
+    files.store(target, |loaded| show_loaded(progress, loaded)).await?;
+    progress.end();
+    let compared = compare::with_sample(target.sample.take().unwrap_or_default(), &remote.server()).await;
+    Ok(Findings { compared: if_compared(compared), ..Findings::default() })
+}
+
+/// Replays an AOF. A later command may renew any key, so expiry times count only at the end.
+async fn replay(remote: &Remote, files: &Files, target: &mut Target, progress: &Progress) -> Outcome {
+    if compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0) {
+        return Err(failed(format!(
+            "{} has keys, which the commands of an AOF would change or delete. It needs an empty cluster, also with --replace",
+            remote.address
+        )));
+    }
+    let (hold, mut signals) = (Arc::new(Hold::new(remote.server())), Signals::new()?);
+    hold.begin(&mut target.connection).await;
+    target.hold = Some(Arc::clone(&hold));
+    let stored = tokio::select! {
+        stored = files.store(target, |loaded| show_loaded(progress, loaded)) => stored,
+        () = signals.next() => Err(failed("interrupted before the end of the AOF: delete what was imported, and begin again")),
+    };
+    target.figures.expired = release(stored, &hold, &mut signals, progress).await?.expired;
+    if let Some((here, _)) = keys(target).await {
+        target.figures.stored = here;
+    }
+    Ok(())
+}
+
+/// `larder import --finish`.
+async fn finish(remote: &Remote, progress: &Progress) -> Outcome {
+    let released = release(Ok(()), &Hold::abandoned(remote.server()), &mut Signals::new()?, progress).await?;
+    match remote.json {
+        true => say(json!({ "restored": released.keys, "expired": released.expired })),
+        false => say(format_args!("TTLs restored: {}; keys that had expired: {}", released.keys, released.expired)),
+    }
+    Ok(())
+}
+
+/// SIGINT and SIGTERM, which must not end the process while it holds expiry times.
+pub(super) struct Signals([Signal; 2]);
+
+impl Signals {
+    pub fn new() -> Result<Self, (Failure, String)> {
+        Ok(Self([signal(SignalKind::interrupt()).map_err(failed)?, signal(SignalKind::terminate()).map_err(failed)?]))
+    }
+
+    pub async fn next(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
         }
     }
+}
+
+/// Ends a hold, whatever the `outcome` of the work under it was. Fails if either does.
+pub(super) async fn release(
+    outcome: Outcome,
+    hold: &Hold,
+    signals: &mut Signals,
+    progress: &Progress,
+) -> Result<Released, (Failure, String)> {
     progress.end();
-    let after = keys(&mut target).await;
-    let missing = before.zip(after).map(|(before, (here, _))| missing(before, here, (target.replace, &target.figures)));
-    report(&target.figures, missing, compared.as_ref(), remote.json)
+    let released = tokio::select! {
+        released = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys"))) => released,
+        () = signals.next() => Err(failed(format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}"))),
+    };
+    progress.end();
+    let released = released.and_then(|released| match released.is_deferred {
+        true => Err(failed("TTLs stay on hold until another import, or REPLICAOF, has ended")),
+        false => Ok(released),
+    });
+    match (outcome, released) {
+        (Ok(()), released) => released,
+        (Err(failure), Ok(_)) => Err(failure),
+        (Err((failure, reason)), Err((_, more))) => Err((failure, format!("{reason}; {more}"))),
+    }
+}
+
+fn if_compared(compared: Result<Compared, (Failure, String)>) -> Option<Compared> {
+    compared.map_err(|(_, why)| complain(format!("values cannot be compared: {why}"))).ok()
 }
 
 pub(super) fn show_loaded(progress: &Progress, Loaded { bytes, total_bytes, keys }: Loaded) {
@@ -79,10 +194,10 @@ async fn keys(target: &mut Target) -> Option<(u64, u64)> {
     Some(databases.iter().fold((0, 0), |(keys, expiring), one| (keys + one.keys, expiring + one.expiring)))
 }
 
-/// How many keys are gone again, at least. Those that expire may be, without a fault.
-fn missing((before, expiring): (u64, u64), here: u64, (replaces, figures): (bool, &Figures)) -> u64 {
+/// How many keys are gone again, at least. Those that expire by `by_ms` may be, without a fault.
+fn missing((before, expiring): (u64, u64), here: u64, (replaces, figures): (bool, &Figures), by_ms: u64) -> u64 {
     let expected = if replaces { before.max(figures.stored) } else { before + figures.stored };
-    expected.saturating_sub(here + expiring + figures.expiring)
+    expected.saturating_sub(here + expiring + figures.expiry_times.passed(by_ms))
 }
 
 /// Says what goes wrong on the way.
@@ -90,19 +205,26 @@ pub(super) fn complain(text: String) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-fn report(figures: &Figures, missing: Option<u64>, compared: Option<&Compared>, json: bool) -> Outcome {
-    let Figures { stored, expired, existed, libraries_existed, libraries_failed, failed: lost, .. } = *figures;
+fn report(figures: &Figures, found: &Findings, json: bool) -> Outcome {
+    let Findings { commands, missing, evicted, .. } = *found;
+    let compared = found.compared.as_ref();
+    let Figures { stored, expired, existed, libraries_existed, libraries_failed, failed: lost, refused, .. } = *figures;
     if json {
         say(json!({
             "imported": stored, "expired": expired, "existed": existed, "libraries_existed": libraries_existed,
             "libraries_failed": libraries_failed, "failed": lost,
             "missing": missing, "compared": compared.map(|found| found.values),
             "different": compared.map(|found| found.different.len()),
+            "evicted": evicted, "commands": commands, "refused": refused,
         }));
     } else {
         say(format_args!("keys imported: {stored}; expired, and left out: {expired}"));
+        if commands > 0 {
+            say(format_args!("commands replayed: {}", commands.saturating_sub(refused)));
+        }
         compared.inspect(|found| say(format_args!("values compared: {}", found.values)));
     }
+    figures.notes().for_each(complain);
     // No failure: the source may be in use.
     if let Some(differences) = compared.and_then(Compared::differences) {
         complain(format!("{differences}. Was anything written meanwhile, or here before, or evicted?"));
@@ -124,6 +246,11 @@ fn report(figures: &Figures, missing: Option<u64>, compared: Option<&Compared>, 
             "keys that are gone again: {missing}. Unless clients have deleted them, maxmemory is too small for the data, and \
              maxmemory-policy has keys evicted"
         ));
+    } else {
+        reasons.extend(Evictions::reason(evicted));
+    }
+    if refused > 0 {
+        reasons.push(format!("commands that could not be replayed: {refused}"));
     }
     if lost > 0 {
         reasons.push(format!("keys that could not be stored: {lost}"));
@@ -131,38 +258,82 @@ fn report(figures: &Figures, missing: Option<u64>, compared: Option<&Compared>, 
     if reasons.is_empty() { Ok(()) } else { Err(failed(reasons.join("; "))) }
 }
 
-async fn from_server(source: &mut Source, only: Option<u64>, target: &mut Target, progress: &Progress) -> Outcome {
+/// Copies the keys of each primary, by SCAN and DUMP.
+async fn from_servers(
+    remote: &Remote,
+    origin: &Origin,
+    only: Option<u64>,
+    target: &mut Target,
+    progress: &Progress,
+) -> Result<Findings, (Failure, String)> {
+    let primaries = origin.primaries().await?;
+    let servers = primaries.servers();
+    let connect = async |server: &Server| Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await;
+    // Nothing is copied unless all primaries answer.
+    let (mut total, mut libraries) = (0, BTreeSet::new());
+    for server in &servers {
+        let mut source = connect(server).await?;
+        total += databases(&mut source, only).await?.iter().map(|(_, keys)| keys).sum::<u64>();
+        libraries.extend(source.all_libraries().await?);
+    }
+    for code in libraries {
+        target.add_library(&code).await?;
+    }
+    let mut read = 0;
+    for server in &servers {
+        let mut source = connect(server).await?;
+        for (database, _) in databases(&mut source, only).await? {
+            copy_database(&mut source, database, target, |count, stored| {
+                read += count;
+                progress.show_bar("copying", (read, total), format_args!("{stored} keys"));
+            })
+            .await?;
+        }
+    }
+    target.send().await?;
+    progress.end();
+    primaries.check_slots().await?;
+    Ok(Findings { compared: if_compared(compare::run(&servers, &remote.server(), only).await), ..Findings::default() })
+}
+
+/// The databases to copy, and how many keys each has.
+async fn databases(source: &mut Source, only: Option<u64>) -> Result<Vec<(u64, u64)>, (Failure, String)> {
     let mut databases = source.databases().await?;
     databases.retain(|(database, _)| only.is_none_or(|only| only == *database));
     if let (Some(only), true) = (only, databases.is_empty()) {
         // It is empty, or the source has no such database and says so.
         source.select(only).await?;
     }
-    let total: u64 = databases.iter().map(|(_, keys)| keys).sum();
-    let mut read = 0;
-    for code in source.libraries().await {
-        target.add_library(&code).await?;
-    }
-    for (database, _) in databases {
-        source.select(database).await?;
-        target.select(database).await?;
-        let (mut more, mut seen) = (true, HashSet::new());
-        while more {
-            let items;
-            (items, more) = source.next().await?;
-            let items_read = items.len() as u64;
-            for item in items {
-                if !seen.insert(SipHasher13::new().hash(&item.key)) {
-                    target.again.insert(item.key.clone());
-                }
-                let (key, deadline_ms, value) = (item.key, item.deadline_ms, FileValue::Payload(item.payload));
-                target.store(FileItem { key, value, deadline_ms, ..FileItem::default() }).await?;
+    Ok(databases)
+}
+
+/// `told` hears how many more keys were read, and how many are stored in all.
+async fn copy_database(
+    source: &mut Source,
+    database: u64,
+    target: &mut Target,
+    mut told: impl FnMut(u64, u64),
+) -> Outcome {
+    source.select(database).await?;
+    target.select(database).await?;
+    let (mut more, mut seen) = (true, HashSet::new());
+    while more {
+        let items;
+        (items, more) = source.next().await?;
+        let count = items.len() as u64;
+        for item in items {
+            if !seen.insert(SipHasher13::new().hash(&item.key)) {
+                target.again.insert(item.key.clone());
             }
-            read += items_read;
-            progress.show_bar("copying", (read, total), format_args!("{} keys", target.figures.stored));
+            target.figures.with_metadata += u64::from(item.payload.first() == Some(&KEY_METADATA));
+            let value = FileValue::Payload(rewrite::portable(&item.payload).unwrap_or(item.payload));
+            target
+                .store(FileItem { key: item.key, value, deadline_ms: item.deadline_ms, ..FileItem::default() })
+                .await?;
         }
+        told(count, target.figures.stored);
     }
-    target.send().await
+    Ok(())
 }
 
 #[cfg(test)]
@@ -171,10 +342,13 @@ mod tests {
 
     #[test]
     fn keys_that_were_evicted_are_missed() {
-        let figures = Figures { stored: 100, expiring: 10, ..Figures::default() };
-        assert_eq!(missing((0, 0), 100, (false, &figures)), 0);
-        assert_eq!(missing((0, 0), 40, (false, &figures)), 50, "ten may have expired");
-        assert_eq!(missing((30, 5), 70, (false, &figures)), 45);
-        assert_eq!(missing((30, 5), 100, (true, &figures)), 0, "the same names");
+        let mut figures = Figures { stored: 100, ..Figures::default() };
+        (0..10).for_each(|_| figures.expiry_times.add(9000, 0));
+        (0..90).for_each(|_| figures.expiry_times.add(86_400_000, 0));
+        assert_eq!(missing((0, 0), 100, (false, &figures), 9000), 0);
+        assert_eq!(missing((0, 0), 40, (false, &figures), 9000), 50, "ten may have expired");
+        assert_eq!(missing((0, 0), 40, (false, &figures), 5000), 60, "none has expired yet");
+        assert_eq!(missing((30, 5), 70, (false, &figures), 9000), 45);
+        assert_eq!(missing((30, 5), 100, (true, &figures), 9000), 0, "the same names");
     }
 }

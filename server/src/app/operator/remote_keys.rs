@@ -1,6 +1,6 @@
 //! Where `larder import` and `larder export` get items from: the keys of a running server.
 
-use super::super::takeover::Server;
+use super::super::takeover::{Server, info};
 use super::super::{Failure, failed};
 use crate::clock;
 use larder_client::{Address, Connection, Error, Value};
@@ -40,7 +40,11 @@ impl Source {
         })?;
         // A backup must not make cold keys look used. Older servers than Redis 7.2 do not know this.
         let _ = connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"]).await;
-        let has_deadlines = connection.call(&[&b"PEXPIRETIME"[..], b""]).await.is_ok();
+        let has_deadlines = match connection.call(&[&b"PEXPIRETIME"[..], b""]).await {
+            Err(Error::Reply(reason)) => !reason.starts_with("ERR") && !reason.starts_with("NOPERM"),
+            // Also a redirection: a node of a Redis Cluster knows the command, and does not have that key.
+            _ => true,
+        };
         Ok(Self { address, connection, cursor: b"0".to_vec(), has_deadlines })
     }
 
@@ -50,12 +54,22 @@ impl Source {
 
     /// The databases that have keys, and how many each has.
     pub async fn databases(&mut self) -> Result<Vec<(u64, u64)>, (Failure, String)> {
-        let info = self.call(&[b"INFO", b"keyspace"]).await?;
-        let line = |line: &str| {
-            let (name, figures) = line.trim().strip_prefix("db")?.split_once(":keys=")?;
-            Some((name.parse().ok()?, figures.split(',').next()?.parse().ok()?))
+        let databases = info::databases(&mut self.connection).await;
+        let databases = databases.map_err(|error| failed(format!("{}: {error}", self.address)))?;
+        Ok(databases.iter().map(|database| (database.number, database.keys)).collect())
+    }
+
+    /// The code of its libraries of functions. Fails if it may have some and does not list them.
+    pub async fn all_libraries(&mut self) -> Result<Vec<Vec<u8>>, (Failure, String)> {
+        let error = match libraries(&mut self.connection).await {
+            Ok(libraries) => return Ok(libraries),
+            Err(error) => error,
         };
-        Ok(info.as_str().unwrap_or_default().lines().filter_map(line).collect())
+        let memory = info::section(&mut self.connection, "memory").await;
+        match memory.map(|text| info::field::<u64>(&text, "number_of_libraries")) {
+            Ok(None | Some(0)) => Ok(Vec::new()),
+            _ => Err(failed(format!("{}: its functions cannot be read: {error}", self.address))),
+        }
     }
 
     /// The code of its libraries of functions; none if it has no functions.
@@ -90,7 +104,9 @@ impl Source {
         for key in keys {
             let (Some(payload), Some(expires)) = (replies.next(), replies.next()) else { break };
             let payload = payload.map_err(|error| failed(format!("{}: {error}", self.address)))?;
-            let expires = expires.ok().and_then(|expires| expires.as_i64()).unwrap_or(-1);
+            let unread = |why: String| failed(format!("{}: TTLs cannot be read: {why}", self.address));
+            let expires = expires.map_err(|error| unread(error.to_string()))?;
+            let expires = expires.as_i64().ok_or_else(|| unread(format!("the reply is {expires:?}")))?;
             // -2: it has gone since; 0: it is about to; -1: it never does.
             if let Some(payload) = payload.as_bytes().filter(|_| !matches!(expires, -2 | 0)) {
                 let deadline_ms = u64::try_from(expires).ok().map(|ms| since_ms + ms);

@@ -2,7 +2,7 @@
 
 use super::link::Link;
 use super::spool::Spool;
-use super::{Server, Status};
+use super::status::Stream;
 use bytes::{Bytes, BytesMut};
 use larder_protocol::{CommandBatch, Limits, RequestDecoder};
 use std::path::Path;
@@ -37,9 +37,9 @@ pub(super) struct Writes {
 
 impl Feed {
     /// Receives what follows the items. Writes that nobody has taken yet wait in files in `directory` if they are many.
-    pub fn begin(source: Server, link: Link, directory: &Path, status: Arc<Status>) -> Self {
+    pub fn begin(link: Link, directory: &Path, stream: Arc<Stream>) -> Self {
         let spool = Arc::new(Spool::new(directory));
-        let receiver = tokio::spawn(receive(source, link, Arc::clone(&spool), status));
+        let receiver = tokio::spawn(receive(link, Arc::clone(&spool), stream));
         let limits = Limits { bulk_bytes_max: VALUE_BYTES_MAX, command_bytes_max: u32::MAX, ..Limits::default() };
         let (buffer, batch) = (BytesMut::new(), CommandBatch::default());
         Self { spool, receiver, buffer, decoder: RequestDecoder::new(limits), batch }
@@ -71,20 +71,21 @@ impl Drop for Feed {
     }
 }
 
-async fn receive(source: Server, mut link: Link, spool: Arc<Spool>, status: Arc<Status>) {
+async fn receive(mut link: Link, spool: Arc<Spool>, stream: Arc<Stream>) {
     loop {
-        let lost = link.receive(&spool, &status.received, &status.repeated).await;
-        status.set_trouble(Some(lost.to_string()));
+        let lost = link.receive(&spool, &stream.received, &stream.repeated).await;
+        *stream.trouble.lock() = Some(lost.to_string());
         link = loop {
             tokio::time::sleep(PAUSE).await;
+            let source = stream.primary.locate().await;
             match source.link(Some(&link.place)).await {
                 Ok(next) if next.is_whole => {
                     return spool.end(format!("{} does not remember all of its writes since then", source.address));
                 }
                 Ok(next) => break next,
-                Err(error) => status.set_trouble(Some(error.to_string())),
+                Err(error) => *stream.trouble.lock() = Some(error.to_string()),
             }
         };
-        status.set_trouble(None);
+        *stream.trouble.lock() = None;
     }
 }

@@ -1,27 +1,34 @@
-//! Follows a running server: all of its items, and then each of its writes.
+//! Follows a running server, or all primaries of a Redis Cluster: all items, and then each write.
 
 use super::super::{Failure, Outcome, failed};
 use super::feed::Feed;
-use super::link::{Link, LinkError};
-use super::{Loaded, Server, Target};
+use super::link::LinkError;
+use super::origin::{Origin, Primaries, Primary, RESHARDED};
+use super::status::{Phase, Status, Stream};
+use super::{Hold, Loaded, Server, Target};
 use crate::rdb::file::{FileError, FileReader, Record};
-use parking_lot::Mutex;
+use bytes::Bytes;
+use futures::future::try_join_all;
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::Seek;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Pause before a server that is not ready is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
+/// How often a Redis Cluster is asked whether slots have moved.
+const SLOTS_PERIOD: Duration = Duration::from_secs(2);
 
-/// Lets a cluster follow a server.
+/// Lets a cluster follow a server. Its owner releases `hold` in the end, however following has ended.
 pub struct Follower {
-    pub source: Server,
+    pub origin: Origin,
     /// A node of the cluster.
     pub target: Server,
+    pub hold: Arc<Hold>,
     /// For what has arrived and is not stored yet.
     pub directory: PathBuf,
     /// Whether the cluster may be emptied once more if the server does not remember all of its writes after a pause.
@@ -29,78 +36,6 @@ pub struct Follower {
     /// Is told what goes wrong on the way.
     pub complain: fn(String),
     pub status: Arc<Status>,
-}
-
-/// How far it is, for whoever wants to know.
-#[derive(Default)]
-pub struct Status {
-    phase: Mutex<Phase>,
-    /// Why nothing arrives at present.
-    trouble: Mutex<Option<String>>,
-    /// Offsets in the history of the server: what has arrived, and what was repeated.
-    pub received: AtomicU64,
-    pub repeated: AtomicU64,
-    /// Writes that cannot be repeated.
-    pub refused: AtomicU64,
-    /// The last one of them, and why.
-    last_refused: Mutex<String>,
-    /// Keys and libraries of functions that could not be copied.
-    uncopied: AtomicU64,
-    /// Whether the cluster was filled before.
-    has_items: AtomicBool,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Phase {
-    /// Waits for the server's answer, or until it has written its items.
-    #[default]
-    Waiting,
-    /// So many bytes have come, of so many if that is known.
-    Receiving(u64, Option<u64>),
-    Storing(Loaded),
-    Following,
-}
-
-impl Status {
-    pub fn phase(&self) -> Phase {
-        self.phase.lock().clone()
-    }
-
-    fn set_phase(&self, phase: Phase) {
-        *self.phase.lock() = phase;
-    }
-
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.lock().clone()
-    }
-
-    /// What the server has and the cluster lacks.
-    pub fn missing(&self) -> Option<String> {
-        let (refused, uncopied) = (self.refused.load(Ordering::Relaxed), self.uncopied.load(Ordering::Relaxed));
-        let last = self.last_refused.lock();
-        let refused =
-            (refused > 0).then(|| format!("writes that could not be repeated: {refused}, the last one {last}"));
-        let uncopied =
-            (uncopied > 0).then(|| format!("keys and functions that could not be copied: {uncopied}; see the log"));
-        let all: Vec<String> = refused.into_iter().chain(uncopied).collect();
-        (!all.is_empty()).then(|| all.join("; "))
-    }
-
-    pub fn set_trouble(&self, trouble: Option<String>) {
-        *self.trouble.lock() = trouble;
-    }
-
-    /// Takes note that everything begins anew, because of this trouble.
-    pub fn begin_again(&self, trouble: String) {
-        self.set_phase(Phase::Waiting);
-        self.set_trouble(Some(trouble));
-    }
-
-    /// How many bytes have arrived that are not repeated yet.
-    pub fn behind(&self) -> u64 {
-        let repeated = self.repeated.load(Ordering::Relaxed);
-        self.received.load(Ordering::Relaxed).saturating_sub(repeated)
-    }
 }
 
 /// Why writes cannot go on.
@@ -116,6 +51,13 @@ impl From<(Failure, String)> for Stopped {
     }
 }
 
+/// What a primary has sent: its items, and the writes behind them, which go on arriving.
+struct Snapshot {
+    file: File,
+    feed: Feed,
+    stream: Arc<Stream>,
+}
+
 impl Follower {
     /// Empties the cluster, fills it, and repeats writes for ever.
     ///
@@ -128,6 +70,7 @@ impl Follower {
                 Err(Stopped::Failed(failure)) => return Err(failure),
                 Err(Stopped::Gap(reason)) if self.may_begin_again => {
                     (self.complain)(format!("{reason}. All is copied anew"));
+                    self.status.begin_again(reason);
                     tokio::time::sleep(PAUSE).await;
                 }
                 Err(Stopped::Gap(reason)) => {
@@ -138,86 +81,160 @@ impl Follower {
     }
 
     async fn copy_and_repeat(&self) -> Result<Infallible, Stopped> {
-        let (file, link) = self.receive_items().await?;
-        let name = self.source.address.to_string();
+        let primaries = self.find_primaries().await?;
+        let snapshots = self.receive_all(&primaries).await?;
         // A server that was restarted without its data must not take it away here.
-        if self.status.has_items.load(Ordering::Relaxed) && is_empty(&file).map_err(failed)? {
+        if self.status.has_items() && are_empty(&snapshots).map_err(failed)? {
+            let name = &self.origin.server.address;
             return Err(failed(format!("{name} has no keys any more: what was copied before stays")).into());
         }
-        let offset = link.place.offset;
-        self.status.received.store(offset, Ordering::Relaxed);
-        self.status.repeated.store(offset, Ordering::Relaxed);
-        self.status.set_trouble(None);
-        self.status.refused.store(0, Ordering::Relaxed);
-        let mut feed = Feed::begin(self.source.clone(), link, &self.directory, Arc::clone(&self.status));
-        let target = Target::connect(self.target.clone(), true, self.complain).await;
-        let mut target = target.map_err(|error| (Failure::Unreachable, error.to_string()))?;
-        // Keys that the server does not have must not stay.
-        target.empty().await?;
-        let told = |loaded| self.status.set_phase(Phase::Storing(loaded));
-        target.load(&name, file, told).await?;
-        let uncopied = target.figures.failed + target.figures.libraries_failed;
-        self.status.uncopied.store(uncopied, Ordering::Relaxed);
-        self.status.has_items.store(true, Ordering::Relaxed);
-        self.status.set_phase(Phase::Following);
-        target.settle_in().await;
-        loop {
-            let writes = feed.next().await.map_err(Stopped::Gap)?;
-            let refused = target.repeat(&writes.commands).await?;
-            self.status.refused.fetch_add(refused.len() as u64, Ordering::Relaxed);
-            if let Some(last) = refused.into_iter().last() {
-                *self.status.last_refused.lock() = last;
-            }
-            self.status.repeated.fetch_add(writes.bytes, Ordering::Relaxed);
+        self.status.begin_copy(primaries.clone(), snapshots.iter().map(|one| Arc::clone(&one.stream)).collect());
+        let shards = self.store_all(snapshots).await?;
+        let is_sharded = shards.len() > 1;
+        let repeating = shards.into_iter().map(|(target, feed, stream)| self.repeat(target, feed, stream, is_sharded));
+        tokio::select! {
+            Err(stopped) = try_join_all(repeating) => Err(stopped),
+            stopped = until_resharded(&primaries) => Err(stopped),
         }
     }
 
-    /// Receives the items. Waits for a server that is not ready.
-    async fn receive_items(&self) -> Result<(File, Link), (Failure, String)> {
-        let name = &self.source.address;
-        let told = |read, total| self.status.set_phase(Phase::Receiving(read, total));
+    async fn connect(&self) -> Result<Target, (Failure, String)> {
+        let target = Target::connect(self.target.clone(), true, self.complain).await;
+        let mut target = target.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+        target.hold = Some(Arc::clone(&self.hold));
+        Ok(target)
+    }
+
+    /// Replaces what the cluster has. Each primary gets a connection of its own, since its stream selects databases and opens
+    /// transactions.
+    async fn store_all(&self, snapshots: Vec<Snapshot>) -> Result<Vec<(Target, Feed, Arc<Stream>)>, (Failure, String)> {
+        let length = |snapshot: &Snapshot| snapshot.file.metadata().map_or(0, |metadata| metadata.len());
+        let mut done = Loaded { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
+        let (mut shards, mut uncopied) = (Vec::new(), 0);
+        for snapshot in snapshots {
+            let mut target = self.connect().await?;
+            if shards.is_empty() {
+                self.hold.begin(&mut target.connection).await;
+                // Keys that the server does not have must not stay.
+                target.empty().await?;
+            }
+            let (bytes, name) = (length(&snapshot), snapshot.stream.primary.server().address.to_string());
+            let told = |loaded| self.status.set_phase(Phase::Storing(done.and(loaded)));
+            target.load(&name, snapshot.file, told).await?;
+            target.select(target.stream_database).await?;
+            target.settle_in().await;
+            target.figures.notes().for_each(self.complain);
+            done = done.and(Loaded { bytes, total_bytes: bytes, keys: target.figures.stored });
+            uncopied += target.figures.failed + target.figures.libraries_failed;
+            shards.push((target, snapshot.feed, snapshot.stream));
+        }
+        self.status.end_copy(uncopied);
+        Ok(shards)
+    }
+
+    async fn repeat(
+        &self,
+        mut target: Target,
+        mut feed: Feed,
+        stream: Arc<Stream>,
+        is_sharded: bool,
+    ) -> Result<Infallible, Stopped> {
+        target.shares_functions = is_sharded;
+        loop {
+            let writes = feed.next().await.map_err(Stopped::Gap)?;
+            if is_sharded && let Some(reason) = writes.commands.iter().find_map(|write| beyond_shard(write)) {
+                return Err(Stopped::Gap(reason.to_owned()));
+            }
+            self.status.note_refused(target.repeat(&writes.commands).await?);
+            stream.repeated.fetch_add(writes.bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits for a server that is not ready.
+    async fn find_primaries(&self) -> Result<Primaries, (Failure, String)> {
         loop {
             self.status.set_phase(Phase::Waiting);
+            match self.origin.find().await {
+                Err(LinkError::NotNow(reason)) => self.status.set_trouble(Some(reason)),
+                found => return found.map_err(|error| error.explain(&self.origin.server)),
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn receive_all(&self, primaries: &Primaries) -> Result<Vec<Snapshot>, (Failure, String)> {
+        let sizes = vec![Cell::new((0u64, None::<u64>)); primaries.all.len()];
+        let sizes = sizes.as_slice();
+        try_join_all(primaries.all.iter().zip(sizes).map(|(primary, size)| {
+            self.receive(primary, move |read, total| {
+                size.set((read, total));
+                let read = sizes.iter().map(|size| size.get().0).sum();
+                self.status.set_phase(Phase::Receiving(read, sizes.iter().map(|size| size.get().1).sum()));
+            })
+        }))
+        .await
+    }
+
+    /// Receives the items of a primary. Waits for one that is not ready.
+    async fn receive(
+        &self,
+        primary: &Arc<Primary>,
+        told: impl Fn(u64, Option<u64>),
+    ) -> Result<Snapshot, (Failure, String)> {
+        let source = primary.server();
+        loop {
             let mut file = tempfile::tempfile_in(&self.directory)
                 .map_err(|error| failed(format!("{}: {error}", self.directory.display())))?;
             let received = async {
-                let mut link = self.source.link(None).await?;
+                let mut link = source.link(None).await?;
                 self.status.set_trouble(None);
-                link.items(&file, told).await?;
+                link.items(&file, &told).await?;
                 file.rewind()?;
-                Ok(link)
+                Ok::<_, LinkError>(link)
             };
             match received.await {
-                Ok(link) => return Ok((file, link)),
+                Ok(link) => {
+                    let stream = Arc::new(Stream::new(Arc::clone(primary), link.place.offset));
+                    return Ok(Snapshot {
+                        file,
+                        feed: Feed::begin(link, &self.directory, Arc::clone(&stream)),
+                        stream,
+                    });
+                }
                 Err(LinkError::NotNow(reason)) => self.status.set_trouble(Some(reason)),
-                Err(LinkError::Refused(reason)) if reason.starts_with("NOAUTH") => {
-                    return Err(failed(format!("{name} wants a password")));
-                }
-                Err(error @ LinkError::Unkept(_)) => return Err(failed(error)),
-                Err(LinkError::Refused(reason)) => {
-                    let reason = reason.trim_end_matches('.');
-                    let advice = "`larder import` needs none without --follow";
-                    return Err(failed(format!("{name} refuses PSYNC: {reason}. {advice}")));
-                }
-                Err(LinkError::Denied(reason)) => return Err(failed(format!("{name}: {reason}"))),
-                Err(LinkError::Lost(error)) => {
-                    let error = error.to_string();
-                    let may_want_tls = self.source.tls.is_none() && !error.contains("Connection refused");
-                    let advice = if may_want_tls { ". Perhaps it wants TLS" } else { "" };
-                    let whose = if error.contains(&name.to_string()) { String::new() } else { format!("{name}: ") };
-                    return Err((Failure::Unreachable, format!("{whose}{error}{advice}")));
-                }
+                Err(error) => return Err(error.explain(&source)),
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 }
 
-/// Whether an RDB file has no items.
-fn is_empty(mut file: &File) -> Result<bool, FileError> {
-    let has_items = FileReader::new(file)?.any(|record| matches!(record, Ok(Record::Item(_))));
-    file.rewind()?;
-    Ok(!has_items)
+/// Why a write of one primary of a Redis Cluster cannot be repeated: its effect depends on the streams of the others.
+fn beyond_shard(write: &[Bytes]) -> Option<&'static str> {
+    match write.first()?.to_ascii_uppercase().as_slice() {
+        b"FLUSHALL" | b"FLUSHDB" => Some("a primary of the Redis Cluster was flushed"),
+        b"RESTORE-ASKING" => Some(RESHARDED),
+        _ => None,
+    }
+}
+
+async fn until_resharded(primaries: &Primaries) -> Stopped {
+    loop {
+        tokio::time::sleep(SLOTS_PERIOD).await;
+        if primaries.have_resharded().await == Some(true) {
+            return Stopped::Gap(RESHARDED.to_owned());
+        }
+    }
+}
+
+/// Whether none of the RDB files has an item.
+fn are_empty(snapshots: &[Snapshot]) -> Result<bool, FileError> {
+    for snapshot in snapshots {
+        if FileReader::new(&snapshot.file)?.any(|record| matches!(record, Ok(Record::Item(_)))) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 impl Target {

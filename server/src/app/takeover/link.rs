@@ -7,6 +7,8 @@
 //! ```
 //! The server drops a replica that takes its writes too slowly, so they are received at once and wait in a [`Spool`].
 
+use super::super::{Failure, failed};
+use super::Server;
 use super::spool::Spool;
 use bytes::BytesMut;
 use larder_client::{BytesLink, Connection, Error, Value};
@@ -49,6 +51,41 @@ pub(super) enum LinkError {
     Unkept(io::Error),
     #[error(transparent)]
     Lost(#[from] io::Error),
+}
+
+impl From<Error> for LinkError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Reply(text) if text.starts_with("LOADING") => Self::NotNow(text),
+            Error::Reply(text) => Self::Denied(text),
+            error => Self::Lost(io::Error::other(error)),
+        }
+    }
+}
+
+impl LinkError {
+    /// What an operator is told.
+    pub fn explain(self, source: &Server) -> (Failure, String) {
+        let name = &source.address;
+        match self {
+            Self::Refused(reason) | Self::Denied(reason) if reason.starts_with("NOAUTH") => failed(format!(
+                "{name} wants a password: give redis://:PASSWORD@HOST:PORT, or masterauth for REPLICAOF"
+            )),
+            Self::Unkept(_) => failed(self),
+            Self::Refused(reason) => {
+                let reason = reason.trim_end_matches('.');
+                failed(format!("{name} refuses PSYNC: {reason}. `larder import` needs none without --follow"))
+            }
+            Self::Denied(reason) | Self::NotNow(reason) => failed(format!("{name}: {reason}")),
+            Self::Lost(error) => {
+                let error = error.to_string();
+                let may_want_tls = source.tls.is_none() && !error.contains("Connection refused");
+                let advice = if may_want_tls { ". Perhaps it wants TLS" } else { "" };
+                let whose = if error.contains(&name.to_string()) { String::new() } else { format!("{name}: ") };
+                (Failure::Unreachable, format!("{whose}{error}{advice}"))
+            }
+        }
+    }
 }
 
 /// A connection on which a server sends its writes.

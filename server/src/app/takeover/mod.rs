@@ -1,23 +1,41 @@
-//! Takes over the data of Redis or Valkey: from a file, or from a running server, whose writes are then followed.
+//! Takes over the data of Redis or Valkey: from files, or from running servers, whose writes are then followed.
 //!
 //! ```text
-//!                      items, as an RDB file
-//! server --PSYNC--> Link ------------------------> Target --> a node of the cluster
-//!                    |                               ^
-//!                    +--> Spool --> Feed: writes ----+        Follower: one after the other
+//!                                    items, as an RDB file
+//! Origin --> primary --PSYNC--> Link ------------------------> Target --> a node of the cluster
+//!                                |                              ^  ^
+//!                                +--> Spool --> Feed: writes ---+  |      Follower: this for each primary
+//! Files: RDB, AOF, appendonlydir --> items, then commands ---------+
 //! ```
+//! While writes are repeated, no key expires: a [`Hold`] lasts from the first item to the last write.
 
+mod aof;
+mod evictions;
+mod expiry;
 mod feed;
+mod files;
 mod follower;
+mod hold;
+pub mod info;
 mod link;
+mod manifest;
+mod origin;
+mod release;
 mod residence;
 mod sample;
 mod spool;
+mod status;
 mod target;
 mod writes;
 
-pub use follower::{Follower, Phase, Status};
+pub use evictions::Evictions;
+pub use files::Files;
+pub use follower::Follower;
+pub use hold::{ADVICE, HOLDING, Hold, RELEASING};
+pub use origin::Origin;
+pub use release::Released;
 pub use sample::{Sample, Sampled};
+pub use status::{Phase, Status};
 pub use target::{Figures, Loaded, Target};
 
 use larder_client::{Address, Connection, Error, Options, ProtocolVersion, Tls};
@@ -54,11 +72,11 @@ impl Server {
 
     /// Asks for the writes since `place`, or for all items and what follows.
     async fn link(&self, place: Option<&Place>) -> Result<Link, LinkError> {
-        let connection = self.connect_plainly().await.map_err(|error| match error {
-            Error::Reply(text) if text.starts_with("LOADING") => LinkError::NotNow(text),
-            Error::Reply(text) => LinkError::Denied(text),
-            error => LinkError::Lost(std::io::Error::other(error)),
-        })?;
-        Link::open(connection, place).await
+        Link::open(self.connect_plainly().await?, place).await
+    }
+
+    /// Another server with the same credentials.
+    fn at(&self, address: Address) -> Self {
+        Self { address, ..self.clone() }
     }
 }

@@ -5,7 +5,7 @@ use super::Target;
 use super::follower::Stopped;
 use crate::commands::cluster::larder::Status;
 use bytes::Bytes;
-use larder_client::{Address, Error};
+use larder_client::{Address, Connection, Error};
 use std::time::{Duration, Instant};
 
 /// Asks a node to say so before it stops. Older ones do not know that.
@@ -41,16 +41,21 @@ impl Residence {
     }
 }
 
+/// The client addresses of the other nodes, if the user may know them.
+pub(super) async fn other_nodes(connection: &mut Connection) -> Option<Vec<Address>> {
+    let status = connection.call(&[b"LARDER", b"STATUS", b"JSON"]).await.ok()?;
+    let status: Status = serde_json::from_str(status.as_str()?).ok()?;
+    let others = status.nodes.iter().filter(|node| node.id != status.me && node.state == "up");
+    Some(others.filter_map(|node| node.client.parse().ok()).collect())
+}
+
 impl Target {
     /// Learns what it takes to leave in time.
     pub(super) async fn settle_in(&mut self) {
         // What the user may not do is no reason to fail.
         let _ = self.connection.call(&WANTS_FAREWELL).await;
-        let status = self.connection.call(&[b"LARDER", b"STATUS", b"JSON"]).await.ok();
-        let status = status.and_then(|text| serde_json::from_str::<Status>(text.as_str()?).ok());
-        if let Some(status) = status {
-            let others = status.nodes.iter().filter(|node| node.id != status.me && node.state == "up");
-            self.residence.nodes = others.filter_map(|node| node.client.parse().ok()).collect();
+        if let Some(nodes) = other_nodes(&mut self.connection).await {
+            self.residence.nodes = nodes;
         }
     }
 

@@ -1,18 +1,20 @@
 //! The node that gets items and writes.
 
 use super::super::{Failure, Outcome, failed};
-use super::Server;
+use super::evictions::ExpiryTimes;
+use super::expiry::{held, hold_write};
 use super::follower::Stopped;
 use super::residence::Residence;
 use super::sample::Sample;
-use super::writes::{is_about_producers, translated};
+use super::writes::{is_about_producers, is_duplicate, translated};
+use super::{Hold, Server};
 use crate::clock;
-use crate::rdb::file::{FileItem, FileReader, FileValue, Record};
+use crate::rdb::file::{FileItem, FileValue};
+use crate::rdb::rewrite;
 use bytes::Bytes;
 use larder_client::{Connection, Error, Value};
 use std::collections::HashSet;
-use std::fs::File;
-use std::io::Seek;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Items that are sent together: so many, or so many bytes. Other clients wait until a batch is stored, so few items in one leave them their
@@ -20,8 +22,6 @@ use std::time::{Duration, Instant};
 const BATCH_ITEMS: usize = 64;
 const FAST_BATCH_ITEMS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
-/// Records that are read before anything else on this thread has a turn.
-const READ_AT_ONCE: usize = 1024;
 /// How long the cluster may take to answer again after it has lost a node, and the pause before it is asked again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -32,8 +32,10 @@ const NAMED_MAX: u64 = 10;
 #[derive(Default)]
 pub struct Figures {
     pub stored: u64,
-    /// How many of them expire.
-    pub expiring: u64,
+    /// When those of them expire that do.
+    pub expiry_times: ExpiryTimes,
+    /// How many of them had key metadata at the source.
+    pub with_metadata: u64,
     pub expired: u64,
     /// There was an item under that name.
     pub existed: u64,
@@ -41,6 +43,18 @@ pub struct Figures {
     pub libraries_existed: u64,
     pub libraries_failed: u64,
     pub failed: u64,
+    /// Commands of an AOF that the cluster has refused.
+    pub refused: u64,
+}
+
+impl Figures {
+    /// What an operator should know, although no key is missing.
+    pub fn notes(&self) -> impl Iterator<Item = String> + use<> {
+        let count = self.with_metadata;
+        (count > 0)
+            .then(|| format!("keys that come without their metadata, which only Redis uses: {count}"))
+            .into_iter()
+    }
 }
 
 /// How far a file is stored.
@@ -52,6 +66,11 @@ pub struct Loaded {
 }
 
 impl Loaded {
+    /// This, and the progress in the next file.
+    pub(super) fn and(self, next: Self) -> Self {
+        Self { bytes: self.bytes + next.bytes, keys: self.keys + next.keys, ..self }
+    }
+
     pub fn percent(&self) -> u64 {
         self.bytes * 100 / self.total_bytes.max(1)
     }
@@ -64,6 +83,14 @@ pub struct Target {
     pub(super) database: u64,
     pub(super) residence: Residence,
     pub replace: bool,
+    /// If there is one, expiry times are stored as held ones.
+    pub hold: Option<Arc<Hold>>,
+    /// Whether other connections repeat the same changes of functions.
+    pub(super) shares_functions: bool,
+    /// The database in which the replication stream behind the last RDB file begins.
+    pub(super) stream_database: u64,
+    /// How many keys and writes were named as refused.
+    named: u64,
     batch_items: usize,
     batch: Vec<Vec<Vec<u8>>>,
     bytes: usize,
@@ -77,11 +104,11 @@ pub struct Target {
     /// The names of its commands in capitals, once they are needed. None if it does not tell.
     commands: Option<HashSet<Vec<u8>>>,
     /// Is told what cannot be stored.
-    complain: fn(String),
+    pub(super) complain: fn(String),
 }
 
 /// Whether a node that gives this reason may carry out the same command soon.
-fn may_pass(reason: &str) -> bool {
+pub(super) fn may_pass(reason: &str) -> bool {
     ["UNCERTAIN", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY ", "MISCONF"].iter().any(|word| reason.starts_with(word))
 }
 
@@ -98,6 +125,10 @@ impl Target {
             database: 0,
             residence: Residence::default(),
             replace,
+            hold: None,
+            shares_functions: false,
+            stream_database: 0,
+            named: 0,
             batch_items: BATCH_ITEMS,
             batch: Vec::new(),
             bytes: 0,
@@ -160,19 +191,27 @@ impl Target {
 
     /// Stores an item soon.
     pub async fn store(&mut self, item: FileItem) -> Outcome {
-        let payload = match item.value {
+        let mut payload = match item.value {
             FileValue::Payload(payload) => payload,
             FileValue::Foreign(name) => {
                 self.refuse(&item.key, &format!("its type, {name}, is unknown here"));
                 return Ok(());
             }
         };
-        if item.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= clock::unix_ms()) {
+        let mut deadline_ms = item.deadline_ms;
+        if let Some(hold) = &self.hold {
+            deadline_ms = deadline_ms.map(held);
+            if let Some(with_held_fields) = rewrite::with_field_expiry(&payload, held) {
+                hold.note_fields();
+                payload = with_held_fields;
+            }
+        }
+        if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= clock::unix_ms()) {
             self.figures.expired += 1;
             return Ok(());
         }
         self.bytes += item.key.len() + payload.len();
-        let deadline = item.deadline_ms.unwrap_or(0).to_string().into_bytes();
+        let deadline = deadline_ms.unwrap_or(0).to_string().into_bytes();
         let mut command = vec![b"RESTORE".to_vec(), item.key, deadline, payload, b"ABSTTL".to_vec()];
         if self.replace {
             command.push(b"REPLACE".to_vec());
@@ -187,6 +226,10 @@ impl Target {
             self.send().await?;
         }
         Ok(())
+    }
+
+    pub(super) fn is_all_sent(&self) -> bool {
+        self.batch.is_empty()
     }
 
     /// Stores the items of the batch. While a node is lost or another one takes its place, it tries again.
@@ -245,7 +288,9 @@ impl Target {
     fn count(&mut self, command: &[Vec<u8>]) {
         let deadline_ms = std::str::from_utf8(&command[2]).ok().and_then(|text| text.parse().ok()).filter(|ms| *ms > 0);
         self.figures.stored += 1;
-        self.figures.expiring += u64::from(deadline_ms.is_some());
+        if let Some(deadline_ms) = deadline_ms {
+            self.figures.expiry_times.add(deadline_ms, clock::unix_ms());
+        }
         if let Some(sample) = &mut self.sample {
             sample.offer(self.database, &command[1], deadline_ms, &command[3]);
         }
@@ -253,43 +298,14 @@ impl Target {
 
     fn refuse(&mut self, key: &[u8], reason: &str) {
         self.figures.failed += 1;
-        if self.figures.failed <= NAMED_MAX {
-            (self.complain)(format!("{}: {reason}", key.escape_ascii()));
-        }
+        self.name(format!("{}: {reason}", key.escape_ascii()));
     }
 
-    /// Stores what is in an RDB file, which came from `name`. `told` hears how far that is.
-    pub async fn load(&mut self, name: &str, file: File, told: impl Fn(Loaded)) -> Outcome {
-        let explained = |error: &dyn std::fmt::Display| failed(format!("{name}: {error}"));
-        let total_bytes = file.metadata().map_or(0, |metadata| metadata.len());
-        (&file).rewind().map_err(|_| explained(&"it is read twice, so it has to be a file and no pipe"))?;
-        // Nothing is taken from a file that cannot be read to its end.
-        for (number, record) in FileReader::new(&file).map_err(|error| explained(&error))?.enumerate() {
-            record.map_err(|error| failed(format!("{name}: {error}. Nothing was imported")))?;
-            if number % READ_AT_ONCE == 0 {
-                // What follows the items may be arriving meanwhile.
-                tokio::task::yield_now().await;
-            }
+    fn name(&mut self, refused: String) {
+        self.named += 1;
+        if self.named <= NAMED_MAX {
+            (self.complain)(refused);
         }
-        (&file).rewind().map_err(|error| explained(&error))?;
-        let mut reader = FileReader::new(file).map_err(|error| explained(&error))?;
-        while let Some(record) = reader.next() {
-            match record {
-                Ok(Record::Database(number)) => self.select(number).await?,
-                Ok(Record::Library(code)) => self.add_library(&code).await?,
-                Ok(Record::Item(item)) => self.store(item).await?,
-                Err(error) => {
-                    // What came before the damage is there.
-                    self.send().await?;
-                    let stored = self.figures.stored;
-                    return Err(failed(format!("{name}: {error}. Keys imported before that: {stored}")));
-                }
-            }
-            if self.batch.is_empty() {
-                told(Loaded { bytes: reader.bytes_read(), total_bytes, keys: self.figures.stored });
-            }
-        }
-        self.send().await
     }
 
     /// Asks which commands the cluster has. A user need not have the right to.
@@ -312,11 +328,19 @@ impl Target {
         let commands = self.commands.as_ref().filter(|commands| !commands.is_empty());
         // One unknown command would void a whole transaction.
         let writes = writes.iter().flat_map(|write| translated(write));
-        let (writes, unknown): (Vec<_>, Vec<_>) =
+        let (mut writes, unknown): (Vec<_>, Vec<_>) =
             writes.partition(|write| commands.is_none_or(|known| known.contains(&write[0].to_ascii_uppercase())));
         let mut refused = Vec::new();
         for write in unknown.into_iter().filter(|write| !is_about_producers(write)) {
             refused.push(self.refuse_write(&write, "the cluster has no such command"));
+        }
+        if let Some(hold) = &self.hold {
+            let now_ms = clock::unix_ms();
+            for write in &mut writes {
+                if hold_write(write, now_ms) {
+                    hold.note_fields();
+                }
+            }
         }
         let replies = self.connection.pipeline(&writes).await;
         writes.iter().for_each(|write| self.residence.note(write, &mut self.database));
@@ -332,6 +356,7 @@ impl Target {
                     Error::Reply(reason) if reason.starts_with("OOM") => {
                         return Err(failed(format!("the memory is full: {reason}")).into());
                     }
+                    Error::Reply(reason) if self.shares_functions && is_duplicate(write, &reason) => {}
                     Error::Reply(reason) if !may_pass(&reason) => {
                         refused.push(self.refuse_write(write, &reason));
                     }
@@ -346,9 +371,9 @@ impl Target {
 impl Target {
     fn refuse_write(&mut self, write: &[Bytes], reason: &str) -> String {
         let words: Vec<_> = write.iter().take(2).map(|word| word.escape_ascii().to_string()).collect();
-        let words = words.join(" ");
-        self.refuse(words.as_bytes(), reason);
-        format!("{words}: {reason}")
+        let refused = format!("{}: {reason}", words.join(" "));
+        self.name(refused.clone());
+        refused
     }
 }
 

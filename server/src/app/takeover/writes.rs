@@ -1,12 +1,21 @@
 //! The writes of a server in terms of what Larder knows.
 
+use crate::rdb::rewrite;
 use bytes::Bytes;
 
 /// What to repeat for a write: nothing if it changes nothing here.
 pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
     let name = write.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
     match name.as_slice() {
-        b"" | b"PING" | b"REPLCONF" => Vec::new(),
+        // PFCOUNT is replicated because Redis caches the count in the value. Larder does not.
+        b"" | b"PING" | b"REPLCONF" | b"PFCOUNT" => Vec::new(),
+        b"RESTORE" | b"RESTORE-ASKING" => {
+            let mut write = write.to_vec();
+            if let Some(payload) = write.get(3).and_then(|payload| rewrite::portable(payload)) {
+                write[3] = payload.into();
+            }
+            vec![write]
+        }
         b"XADD" => added_once(write),
         _ => vec![write.to_vec()],
     }
@@ -15,6 +24,11 @@ pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
 /// Whether a write only says what a stream remembers of idempotent producers. Earlier versions remember nothing.
 pub(super) fn is_about_producers(write: &[Bytes]) -> bool {
     [&b"XCFGSET"[..], b"XIDMPRECORD"].iter().any(|name| write[0].eq_ignore_ascii_case(name))
+}
+
+/// Whether a write was refused only because another primary of a Redis Cluster has sent the same one: each has all functions.
+pub(super) fn is_duplicate(write: &[Bytes], reason: &str) -> bool {
+    write[0].eq_ignore_ascii_case(b"FUNCTION") && (reason.contains("already exists") || reason.contains("not found"))
 }
 
 /// XADD without IDMP or IDMPAUTO: the server has chosen an id if the entry is new, and leaves `*` if it was sent before. What IDMP has

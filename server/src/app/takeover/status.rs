@@ -1,0 +1,150 @@
+//! How far a follower is.
+
+use super::Loaded;
+use super::origin::{Primaries, Primary};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The progress of a follower, for `larder import` and INFO.
+#[derive(Default)]
+pub struct Status(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    phase: Phase,
+    /// Why no copy is under way.
+    trouble: Option<String>,
+    primaries: Option<Primaries>,
+    streams: Vec<Arc<Stream>>,
+    /// Writes that cannot be repeated; the last one of them, and why.
+    refused: u64,
+    last_refused: String,
+    /// Keys and libraries of functions that could not be copied.
+    uncopied: u64,
+    /// Whether the cluster was filled before.
+    has_items: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// Waits for the server's answer, or until it has written its items.
+    #[default]
+    Waiting,
+    /// So many bytes have come, of so many if that is known.
+    Receiving(u64, Option<u64>),
+    Storing(Loaded),
+    Following,
+}
+
+/// The replication stream of one primary.
+pub struct Stream {
+    pub primary: Arc<Primary>,
+    /// Replication offsets: what has arrived, and what was repeated.
+    pub received: AtomicU64,
+    pub repeated: AtomicU64,
+    /// Why nothing arrives at present.
+    pub(super) trouble: Mutex<Option<String>>,
+}
+
+impl Stream {
+    pub(super) fn new(primary: Arc<Primary>, offset: u64) -> Self {
+        Self { primary, received: offset.into(), repeated: offset.into(), trouble: Mutex::default() }
+    }
+}
+
+impl Status {
+    pub fn phase(&self) -> Phase {
+        self.0.lock().phase.clone()
+    }
+
+    pub(super) fn set_phase(&self, phase: Phase) {
+        self.0.lock().phase = phase;
+    }
+
+    /// Why nothing arrives from some primary at present.
+    pub fn trouble(&self) -> Option<String> {
+        let state = self.0.lock();
+        let of_stream = |stream: &Arc<Stream>| {
+            let trouble = stream.trouble.lock().clone()?;
+            Some(if state.streams.len() > 1 {
+                format!("{}: {trouble}", stream.primary.server().address)
+            } else {
+                trouble
+            })
+        };
+        state.trouble.clone().or_else(|| state.streams.iter().find_map(of_stream))
+    }
+
+    pub(super) fn set_trouble(&self, trouble: Option<String>) {
+        self.0.lock().trouble = trouble;
+    }
+
+    /// Takes note that everything begins anew, because of this trouble.
+    pub fn begin_again(&self, trouble: String) {
+        let mut state = self.0.lock();
+        (state.phase, state.trouble) = (Phase::Waiting, Some(trouble));
+        state.streams.iter().for_each(|stream| *stream.trouble.lock() = None);
+    }
+
+    /// Takes note that the items of these primaries have arrived.
+    pub(super) fn begin_copy(&self, primaries: Primaries, streams: Vec<Arc<Stream>>) {
+        let mut state = self.0.lock();
+        (state.primaries, state.streams, state.trouble) = (Some(primaries), streams, None);
+        (state.refused, state.uncopied) = (0, 0);
+    }
+
+    /// Takes note that they are stored, but for so many.
+    pub(super) fn end_copy(&self, uncopied: u64) {
+        let mut state = self.0.lock();
+        (state.phase, state.uncopied, state.has_items) = (Phase::Following, uncopied, true);
+    }
+
+    pub(super) fn has_items(&self) -> bool {
+        self.0.lock().has_items
+    }
+
+    pub(super) fn note_refused(&self, mut writes: Vec<String>) {
+        let mut state = self.0.lock();
+        state.refused += writes.len() as u64;
+        if let Some(last) = writes.pop() {
+            state.last_refused = last;
+        }
+    }
+
+    /// How many writes could not be repeated.
+    pub fn refused(&self) -> u64 {
+        self.0.lock().refused
+    }
+
+    /// What the server has and the cluster lacks.
+    pub fn missing(&self) -> Option<String> {
+        let state = self.0.lock();
+        let State { refused, uncopied, last_refused, .. } = &*state;
+        let refused = (*refused > 0)
+            .then(|| format!("writes that could not be repeated: {refused}, the last one {last_refused}"));
+        let uncopied =
+            (*uncopied > 0).then(|| format!("keys and functions that could not be copied: {uncopied}; see the log"));
+        let all: Vec<String> = refused.into_iter().chain(uncopied).collect();
+        (!all.is_empty()).then(|| all.join("; "))
+    }
+
+    /// The primaries of the last copy.
+    pub fn primaries(&self) -> Option<Primaries> {
+        self.0.lock().primaries.clone()
+    }
+
+    pub fn streams(&self) -> Vec<Arc<Stream>> {
+        self.0.lock().streams.clone()
+    }
+
+    /// The offset up to which writes have arrived; of several primaries, the sum.
+    pub fn received(&self) -> u64 {
+        self.0.lock().streams.iter().map(|stream| stream.received.load(Ordering::Relaxed)).sum()
+    }
+
+    /// The same for the writes that were repeated.
+    pub fn repeated(&self) -> u64 {
+        self.0.lock().streams.iter().map(|stream| stream.repeated.load(Ordering::Relaxed)).sum()
+    }
+}
