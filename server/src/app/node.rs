@@ -201,7 +201,9 @@ impl Node {
 
     /// Brings what other nodes show of this one up to date.
     pub(super) fn tell_news(&self) {
-        self.cluster.member().set_news(News { follows: self.replica.followed(), trouble: self.disk_trouble() });
+        self.replica.resume_release(self);
+        let trouble = self.disk_trouble().or_else(|| super::replica::abandoned_ttls(self));
+        self.cluster.member().set_news(News { follows: self.replica.followed(), trouble });
     }
 }
 
@@ -433,6 +435,7 @@ impl NodePort for Node {
         let repairs = members.filter_map(|no| Some((no.0, outlook(self.cluster.member(), &state, *no)?))).collect();
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
         let trouble = self.unreachable.reason().or_else(|| self.disk_trouble());
+        let trouble = trouble.or_else(|| super::replica::abandoned_ttls(self));
         let together = self.cluster.routes().is_together();
         let (stay_spread, gathering) = (state.keys.stay_spread, state.keys.gathering);
         let (level, databases) = (Some(state.level), self.database_memory());
