@@ -3,6 +3,7 @@
 use super::{Client, free_ports, wait_until, watchdog};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -14,7 +15,7 @@ const START_LIMIT: Duration = Duration::from_secs(10);
 pub struct RedisServer {
     child: Child,
     address: SocketAddr,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl RedisServer {
@@ -37,28 +38,68 @@ impl RedisServer {
     /// # Panics
     /// If it does not answer.
     pub fn start_with(cluster: bool, flags: &[String]) -> io::Result<Self> {
-        let directory = tempfile::tempdir()?;
-        let port = free_ports(1)[0].to_string();
-        let mut command = Command::new("redis-server");
-        command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--repl-diskless-sync-delay", "0"]);
-        command.arg("--dir").arg(directory.path()).args(flags);
         if cluster {
-            let bus = free_ports(1)[0].to_string();
-            command.args(["--cluster-enabled", "yes", "--cluster-port", &bus]);
-            command.args(["--cluster-announce-ip", "127.0.0.1"]);
+            return Self::cluster_with(1, flags).map(|mut nodes| nodes.remove(0));
         }
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-        watchdog::guard(child.id());
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.parse().map_err(io::Error::other)?));
-        let redis = Self { child, address, _directory: directory };
-        wait_until("redis-server listens", START_LIMIT, || redis.connect().map(drop));
-        if cluster {
-            redis.connect()?.words("CLUSTER ADDSLOTSRANGE 0 16383")?;
+        Self::launch(None, flags)
+    }
+
+    /// Starts a Redis Cluster of so many primaries, which own equal ranges of slots in their order.
+    ///
+    /// # Errors
+    /// If it is not installed.
+    ///
+    /// # Panics
+    /// If the cluster does not come up.
+    pub fn cluster_with(count: usize, flags: &[String]) -> io::Result<Vec<Self>> {
+        let mut nodes: Vec<Self> = Vec::new();
+        for number in 0..count {
+            let bus = free_ports(1)[0].to_string();
+            let own = ["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-announce-ip", "127.0.0.1"];
+            let node = Self::launch(None, &[flags, &own.map(String::from)].concat())?;
+            let (first, end) = (number * 16384 / count, (number + 1) * 16384 / count);
+            node.connect()?.words(&format!("CLUSTER ADDSLOTSRANGE {first} {}", end - 1))?;
+            for other in &nodes {
+                other.connect()?.words(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", node.address.port()))?;
+            }
+            nodes.push(node);
+        }
+        for node in &nodes {
             wait_until("redis-server's cluster is up", START_LIMIT, || {
-                let info = redis.connect()?.words("CLUSTER INFO")?.text();
+                let info = node.connect()?.words("CLUSTER INFO")?.text();
                 if info.contains("cluster_state:ok") { Ok(()) } else { Err(io::Error::other(info)) }
             });
         }
+        Ok(nodes)
+    }
+
+    /// Starts a Sentinel that monitors nothing yet.
+    ///
+    /// # Errors
+    /// If it is not installed.
+    ///
+    /// # Panics
+    /// If it does not answer.
+    pub fn sentinel() -> io::Result<Self> {
+        Self::launch(Some("sentinel.conf"), &["--sentinel".into()])
+    }
+
+    /// `configuration` names an empty configuration file to start with.
+    fn launch(configuration: Option<&str>, flags: &[String]) -> io::Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let port = free_ports(1)[0];
+        let mut command = Command::new("redis-server");
+        if let Some(path) = configuration.map(|name| directory.path().join(name)) {
+            std::fs::write(&path, "")?;
+            command.arg(path);
+        }
+        command.args(["--bind", "127.0.0.1", "--port", &port.to_string()]);
+        command.args(["--save", "", "--repl-diskless-sync-delay", "0"]);
+        command.arg("--dir").arg(directory.path()).args(flags);
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+        watchdog::guard(child.id());
+        let redis = Self { child, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)), directory };
+        wait_until("redis-server listens", START_LIMIT, || redis.connect().map(drop));
         Ok(redis)
     }
 
@@ -91,6 +132,11 @@ impl RedisServer {
 
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Where it writes its files.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     pub fn connect(&self) -> io::Result<Client> {

@@ -1,10 +1,17 @@
-//! `larder import --follow`: a running redis-server is taken over while its clients write.
+//! `larder import --follow`: a running redis-server is taken over while its clients write. The submodules have the other sources, and
+//! what becomes of TTLs.
 
-use cluster_tests::process::{Client, Cluster, RedisServer, Value, larder_binary, miss, wait_until};
+mod completeness;
+mod files;
+mod topologies;
+mod ttls;
+
+use cluster_tests::process::{Client, Cluster, RedisServer, Value, encode, larder_binary, miss, wait_until};
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::fmt::Display;
+use std::io::{BufRead, BufReader, Lines, Read, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -70,6 +77,87 @@ fn follow(source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
+/// A `larder import --follow` that is in step.
+struct Following {
+    child: Child,
+    told: Lines<BufReader<ChildStderr>>,
+}
+
+impl Following {
+    fn start(source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Self {
+        let mut child = follow(source, node, flags);
+        let told = BufReader::new(child.stderr.take().unwrap()).lines();
+        let mut following = Self { child, told };
+        following.wait_for("in step");
+        following
+    }
+
+    fn wait_for(&mut self, text: &str) {
+        let mut lines = Vec::new();
+        let mut told = self.told.by_ref().map(Result::unwrap).inspect(|line| lines.push(line.clone()));
+        assert!(told.any(|line| line.contains(text)), "it has ended: {lines:?}");
+    }
+
+    fn signal(&self, signal: &str) {
+        assert!(Command::new("kill").args([signal, &self.child.id().to_string()]).status().unwrap().success());
+    }
+
+    /// Presses Ctrl-C. Returns the exit code and the complaints.
+    fn switch_over(mut self) -> (Option<i32>, String) {
+        self.signal("-INT");
+        let complaints = self.told.by_ref().map(Result::unwrap).collect::<Vec<_>>().join("\n");
+        (self.child.wait().unwrap().code(), complaints)
+    }
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Runs the program against a node. Returns its exit code and all that it said.
+fn larder(node: SocketAddr, args: &[&str]) -> (Option<i32>, String) {
+    let output = Command::new(larder_binary()).args(args).args(["--node", &node.to_string()]).output().unwrap();
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+fn import(source: impl Display, node: SocketAddr, flags: &[&str]) -> (Option<i32>, String) {
+    larder(node, &[&["import", &source.to_string()], flags].concat())
+}
+
+#[track_caller]
+fn assert_ends((code, said): (Option<i32>, String), expected: i32, text: &str) {
+    assert!(code == Some(expected) && said.contains(text), "{code:?}: {said}");
+}
+
+fn number(client: &mut Client, command: &str) -> i64 {
+    match client.words(command).unwrap() {
+        Value::Integer(number) => number,
+        Value::Array(Some(numbers)) => numbers[0].integer(),
+        other => panic!("{command}: {other:?}"),
+    }
+}
+
+fn wait_for_number(client: &mut Client, command: &str, expected: i64) {
+    wait_until(command, TIMEOUT, || {
+        Some(number(client, command)).filter(|found| *found != expected).map_or(Ok(()), Err)
+    });
+}
+
+/// Commands as clients send them, and as an AOF has them.
+fn encoded(writes: &[&str]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    writes.iter().for_each(|write| encode(&write.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut bytes));
+    bytes
+}
+
+/// An RDB file of Redis 8.10 without a checksum.
+fn rdb(records: &[u8]) -> Vec<u8> {
+    [b"REDIS0015", records, b"\xff", &[0; 8]].concat()
+}
+
 #[test]
 fn a_redis_server_is_followed_until_its_clients_have_gone() {
     let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
@@ -86,8 +174,10 @@ fn a_redis_server_is_followed_until_its_clients_have_gone() {
                 write(&mut client, number);
                 number += 1;
                 written.store(number, Ordering::Relaxed);
-                // Slow enough to be followed where other tests run beside this one.
-                std::thread::sleep(Duration::from_millis(10));
+                // At the follower's pace, which is slow where other tests run beside this one.
+                if number % 5 == 0 {
+                    client.words("WAIT 1 1000").unwrap();
+                }
             }
         });
         let mut child = follow(source, node, &[]);
@@ -139,14 +229,9 @@ fn a_switch_over_fails_if_functions_differ() {
     if redis.connect().unwrap().command(&[b"FUNCTION", b"LOAD", library]).unwrap().text() != "one" {
         return miss("redis-server 7");
     }
-    let mut child = follow(redis.address(), cluster[0].address(), &[]);
-    let mut told = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(told.any(|line| line.contains("in step")), "it has ended");
+    let following = Following::start(redis.address(), cluster[0].address(), &[]);
     assert_eq!(cluster[0].connect().unwrap().words("FUNCTION DELETE one").unwrap().text(), "OK");
-    Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
-    let complaints = told.collect::<String>();
-    assert_eq!(child.wait().unwrap().code(), Some(1), "{complaints}");
-    assert!(complaints.contains("libraries of functions that are missing here or differ: 1"), "{complaints}");
+    assert_ends(following.switch_over(), 1, "libraries of functions that are missing here or differ: 1");
 }
 
 #[test]
@@ -185,27 +270,22 @@ fn a_cluster_is_made_a_replica_as_redis_is() {
     assert_eq!(ask(0, "GET new"), "value");
 }
 
-/// A server that sends a file with an array alone to whoever asks for its writes, and then these.
-fn source_with(writes: &[&str]) -> SocketAddr {
+/// A server that sends a file with these records to each replica, and then these writes.
+fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let encode = |write: &str| {
-        let words = write.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len()));
-        format!("*{}\r\n{}", write.split(' ').count(), words.collect::<String>())
-    };
-    let writes: String = writes.iter().map(|write| encode(write)).collect();
+    let (file, writes) = (rdb(records), encoded(writes));
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let writes = writes.clone();
+            let (file, writes) = (file.clone(), writes.clone());
             std::thread::spawn(move || {
                 let mut out = stream.try_clone().unwrap();
                 for line in BufReader::new(stream).lines().map_while(Result::ok) {
                     // One reply for each command; acknowledgements get none.
                     let answer = match line.as_str() {
                         "PSYNC" => {
-                            let file = [&b"REDIS0014\x1c\x05array\x01\0\0\x03\x01x\xff"[..], &[0; 8]].concat();
                             let head = format!("+FULLRESYNC {} 0\r\n${}\r\n", "a".repeat(40), file.len());
-                            [head.as_bytes(), &file, writes.as_bytes()].concat()
+                            [head.as_bytes(), &file, &writes].concat()
                         }
                         "psync2" | "INFO" | "PING" => b"+OK\r\n".to_vec(),
                         _ => continue,
@@ -224,7 +304,8 @@ fn source_with(writes: &[&str]) -> SocketAddr {
 #[test]
 fn what_cannot_be_repeated_is_told_and_takes_nothing_with_it() {
     let cluster = Cluster::start(1, &[]);
-    let source = source_with(&["SELECT 0", "MULTI", "SET a 1", "ARSET array 0 x", "SET b 2", "EXEC", "SET c 3"]);
+    let array = b"\x1c\x05array\x01\0\0\x03\x01x";
+    let source = source_with(array, &["SELECT 0", "MULTI", "SET a 1", "ARSET array 0 x", "SET b 2", "EXEC", "SET c 3"]);
     let mut client = cluster[0].connect().unwrap();
     client.words(&format!("REPLICAOF {} {}", source.ip(), source.port())).unwrap();
     wait_until("all is repeated", TIMEOUT, || match client.words("MGET a b c").unwrap().elements() {
