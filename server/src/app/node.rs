@@ -209,7 +209,9 @@ impl Node {
         let highest = self.keyspace().databases.into_keys().next_back();
         let hidden_database = highest.map(|database| database.0).filter(|database| *database >= databases);
         self.unloaded.set_hidden_database(hidden_database, databases);
-        let (follows, trouble, unloaded) = (self.replica.followed(), self.disk_trouble(), self.unloaded.warnings());
+        self.replica.resume_release(self);
+        let trouble = self.disk_trouble().or_else(|| super::replica::abandoned_ttls(self));
+        let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
         self.cluster.member().set_news(News { follows, trouble, unloaded, hidden_database });
     }
 }
@@ -451,6 +453,7 @@ impl NodePort for Node {
         let repairs = members.filter_map(|no| Some((no.0, outlook(self.cluster.member(), &state, *no)?))).collect();
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
         let trouble = self.unreachable.reason().or_else(|| self.disk_trouble());
+        let trouble = trouble.or_else(|| super::replica::abandoned_ttls(self));
         let together = self.cluster.routes().is_together();
         let (stay_spread, gathering) = (state.keys.stay_spread, state.keys.gathering);
         let (level, databases) = (Some(state.level), self.database_memory());
