@@ -4,6 +4,7 @@
 use cluster_tests::simulation::Fault::{
     self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, FullStop, Join, Kill,
     KillBesideScript, Pause, PowerCut, Reboot, Rollback, Slow, Stop, SuddenPowerCut, Suspend, Transfer,
+    UnfinishedUpgrade,
 };
 use cluster_tests::simulation::{Kind, runner};
 use larder::planted::Bug;
@@ -53,10 +54,10 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::AwayAtOnce, &[CutOff, Crash], 300),
     (Bug::PlanIsForgotten, &[Crash, CrashTwo, Join], 300),
     (Bug::LogCountsTooEarly, &[PowerCut], 300),
-    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff], 300),
-    (Bug::LateDiskIsMissed, &[SuddenPowerCut], 300),
-    (Bug::OlderDiskWins, &[BadDisk], 300),
-    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk], 600),
+    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff, UnfinishedUpgrade], 300),
+    (Bug::LateDiskIsMissed, &[SuddenPowerCut, UnfinishedUpgrade], 300),
+    (Bug::OlderDiskWins, &[BadDisk, UnfinishedUpgrade], 300),
+    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk, UnfinishedUpgrade], 600),
     (Bug::SoleSurvivorAcknowledges, &[CrashTwo], 300),
     (Bug::ShutdownMarkerStays, &[FullStop, Reboot], 600),
     (Bug::TailIsNotStored, &[FullStop], 600),
@@ -76,7 +77,7 @@ const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 4_500),
     (Bug::EmptiedAnswers, &[Pause], 600),
     (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 600),
-    (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk], 1_200),
+    (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk, UnfinishedUpgrade], 1_200),
 ];
 
 /// Bugs that only long histories show, and the number of seeds within which each must be found.

@@ -32,7 +32,8 @@ const SECURE_ROUNDS: u32 = 50;
 const WRONG_SHOWN: usize = 5;
 
 /// Error prefixes that say that the command certainly had no effect.
-const REFUSALS: [&str; 8] = ["MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "READONLY", "OOM", "NOAUTH"];
+const REFUSALS: [&str; 9] =
+    ["MISCONF", "MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "READONLY", "OOM", "NOAUTH"];
 
 /// An error that a client met.
 #[derive(Clone, Debug, PartialEq, Eq)]

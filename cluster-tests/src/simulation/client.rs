@@ -271,7 +271,7 @@ fn parse(input: &StringInput, reply: &[u8]) -> Outcome<StringOutput> {
         (StringInput::Increment(_), b'-') if line.starts_with("ERR increment or decrement") => StringOutput::NotInteger,
         (_, b'-') if line.starts_with("UNCERTAIN") => return Outcome::Unknown,
         (_, b'-') => {
-            let known = ["CLUSTERDOWN", "MOVED", "OOM", "TRYAGAIN", "LOADING"];
+            let known = ["CLUSTERDOWN", "MOVED", "OOM", "TRYAGAIN", "LOADING", "MISCONF"];
             assert!(known.iter().any(|prefix| line.starts_with(prefix)), "{input:?} is answered {line}");
             return Outcome::Failed;
         }

@@ -16,6 +16,7 @@ use larder::clock::Judgement;
 use larder::cluster::directory::{DirectoryCommand, DirectoryState};
 use larder::ids::{CopyId, NodeName, NodeNo, PartitionId};
 use larder::layout::Layout;
+use larder::level::Level;
 use larder::partition::Role;
 use larder::planted::{Bug, planted};
 use larder::topology::NodeState;
@@ -63,7 +64,7 @@ impl Cluster {
     /// A cluster without machines, whose directory has just been created. Without `persistence`, nodes have no disks.
     pub fn new(
         network: Arc<Network>,
-        create: DirectoryCommand,
+        create: (DirectoryCommand, Level),
         settings: NodeSettings,
         repair_after: u64,
         persistence: Option<Persistence>,

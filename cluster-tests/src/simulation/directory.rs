@@ -53,10 +53,10 @@ pub struct Directory {
 
 impl Directory {
     /// The directory of a cluster that node 1 has just created. `repair_after` is the setting of that name, in seconds.
-    pub fn new(network: &Arc<Network>, create: DirectoryCommand, repair_after: u64) -> Arc<Self> {
+    pub fn new(network: &Arc<Network>, (create, level): (DirectoryCommand, Level), repair_after: u64) -> Arc<Self> {
         let mut state = DirectoryState::default();
         state.apply(create).expect("a cluster is made once");
-        state.apply(DirectoryCommand::RaiseLevel { to: Level::NEWEST }).expect("no node is too old");
+        state.apply(DirectoryCommand::RaiseLevel { to: level }).expect("no node is too old");
         let settings = [("repair-after".to_owned(), repair_after.to_string())].into();
         let share = DirectoryCommand::ShareSettings { settings, only_new: false };
         state.apply(share).expect("the level allows it");

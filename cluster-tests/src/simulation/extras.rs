@@ -152,7 +152,7 @@ pub async fn ask(
 
 /// Whether an error says that the command had no effect.
 pub fn is_refusal(error: &str) -> bool {
-    let known = ["CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING", "EXECABORT"];
+    let known = ["CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING", "MISCONF", "EXECABORT"];
     let refused = known.iter().any(|prefix| error.starts_with(prefix));
     assert!(refused || error.starts_with("UNCERTAIN"), "an error that no client should see: {error}");
     refused

@@ -72,6 +72,8 @@ pub enum Fault {
     Rollback,
     /// All nodes are killed but one that has the effects of a script whose entry was lost.
     KillBesideScript,
+    /// Holds for the whole run: the cluster stays at the feature level of version 0.2, so no replica keeps its id.
+    UnfinishedUpgrade,
 }
 
 /// These have to be asked for, too. In runs with any of them, the seed draws the persistence mode.
@@ -137,6 +139,7 @@ impl Fault {
             Self::Reboot => "reboot",
             Self::Rollback => "rollback",
             Self::KillBesideScript => "kill-beside-script",
+            Self::UnfinishedUpgrade => "unfinished-upgrade",
         }
     }
 }
@@ -340,6 +343,7 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
+        Fault::UnfinishedUpgrade => {}
         Fault::Storm => {
             counters.storm.add(1);
             tell(cluster, "a storm");

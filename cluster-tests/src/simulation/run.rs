@@ -15,6 +15,7 @@ use larder::cluster::directory::{DirectoryCommand, Settings};
 use larder::ids::{NodeNo, PartitionId};
 use larder::keyspace::EvictionPolicy;
 use larder::layout::Layout;
+use larder::level::Level;
 use larder::partition::Role;
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,7 +172,10 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
 }
 
 /// `focus` has the kinds of faults that a short run was asked for; it is `None` for a long history.
-async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Option<Vec<Fault>>) {
+async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: Option<Vec<Fault>>) {
+    let is_upgrading =
+        focus.as_mut().is_some_and(|kinds| kinds.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0);
+    let level = if is_upgrading { Level::SECOND } else { Level::NEWEST };
     let shape = focus.map_or_else(Shape::draw_long, |focus| Shape::draw(&focus));
     let mut extras = if shape.long { Extras::none(seed) } else { Extras::draw(seed, shape.limited, shape.jumps()) };
     if shape
@@ -198,7 +202,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, focus: Optio
         false => has(&DISK_FAULTS).then_some(Persistence::Log),
     };
     judge.note(|| format!("persistence: {persistence:?}"));
-    let cluster = Cluster::new(Arc::clone(&network), create, node_settings, repair_after, persistence);
+    let cluster = Cluster::new(Arc::clone(&network), (create, level), node_settings, repair_after, persistence);
     // The clients start while the nodes join, so they experience the joins.
     for _ in 0..shape.machines {
         cluster.add_machine(shape.clock());

@@ -144,7 +144,9 @@ fn a_checkpoint_founds_a_cluster_with_its_functions_and_users_and_is_kept_by_a_n
     let cluster = Cluster::start(1, FLAGS);
     let library = b"#!lua name=shop\nredis.register_function('hello', function() return 'hi' end)";
     cluster[0].connect().unwrap().command(&[b"FUNCTION", b"LOAD", library]).unwrap();
-    ["ACL SETUSER reader on >secret", "SET key value", "SAVE"].map(|line| served(&cluster[0], line));
+    for line in ["ACL SETUSER reader on >secret", "SET key value", "SAVE"] {
+        assert_eq!(served(&cluster[0], line), "OK");
+    }
     let checkpoint = || [cluster[0].data_dir().join("items.saved")].into_iter();
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let founder = start_with(directories[0].path(), checkpoint(), NodeOptions::default());

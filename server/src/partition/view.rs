@@ -18,7 +18,7 @@ pub struct View {
     clock: UnixMs,
     shape: Shape,
     early: Option<EarlyEntry>,
-    membership: StoredMembership,
+    membership: Box<StoredMembership>,
     /// See [`View::backlog_bytes`].
     backlog_bytes: usize,
     /// For [`Bug::SnapshotOfAnotherInstant`].
@@ -34,7 +34,7 @@ impl View {
         partition.view_wanted.iter().for_each(|wanted| wanted.store(false, Ordering::Relaxed));
         state.view_index = Some(state.applied.map_or(0, |id| id.index));
         let (clock, shape, early) = (state.clock, state.keyspace.shape(), state.early_entry());
-        let membership = state.membership.clone();
+        let membership = Box::new(state.membership.clone());
         Self { partition: Arc::clone(partition), clock, shape, early, membership, backlog_bytes: 0, opened: false }
     }
 

@@ -1,6 +1,7 @@
 //! A replica's Raft state, as a checkpoint stores it beside the items.
 
 use super::codec::{Decoded, Malformed, Reader, WriteMessage};
+use super::log::entry_bytes;
 use super::types::Vote;
 use crate::ids::CopyId;
 use crate::partition::entry::{Entry, LogId, Payload, SnapshotMeta, StoredMembership};
@@ -45,6 +46,18 @@ impl RaftState {
     pub fn applicable(&self, early: Option<EarlyEntry>) -> &[Entry] {
         let tail = &self.tail()[..divergence(early, self.tail()).unwrap_or(self.tail().len())];
         &tail[..tail.iter().take_while(|entry| arrange::due(entry).is_none()).count()]
+    }
+
+    /// Drops the oldest applied entries, until the log takes at most `bytes` or none is left.
+    pub(super) fn compact(&mut self, bytes: usize) {
+        let mut total: usize = self.entries.iter().map(entry_bytes).sum();
+        let is_surplus = |entry: &&Entry| {
+            let before = total;
+            total -= entry_bytes(entry);
+            before > bytes && entry.log_id <= self.applied
+        };
+        let count = self.entries.iter().take_while(is_surplus).count();
+        self.purged = self.entries.drain(..count).next_back().map_or(self.purged, |entry| entry.log_id);
     }
 
     /// Encodes it in parts, so that a long log is not in memory twice.
@@ -113,6 +126,9 @@ mod tests {
         let mut state = state((4..200).map(|index| entry(1, index)).collect());
         assert_eq!(read(&state), Ok(state.clone()));
         assert_eq!((state.tail().len(), state.last()), (194, id(1, 199)));
+        let mut compacted = state.clone();
+        compacted.compact(0);
+        assert_eq!((compacted.purged, &compacted.entries[..]), (state.applied, state.tail()));
         state.entries.remove(70);
         assert_eq!(read(&state), Err(Malformed));
     }

@@ -9,6 +9,7 @@ use crate::linearizability::{Outcome, StringInput, StringOutput};
 use larder::cluster::directory::{Applied, DirectoryCommand, DirectoryState};
 use larder::ids::{CopyId, PartitionId};
 use larder::keyspace::Shape;
+use larder::level::Level;
 use larder::topology::NodeState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,7 +71,7 @@ impl Invariant for Durability {
                         DirectoryCommand::StartGeneration { partition, generation, .. },
                         Ok(Applied::GenerationStarted { loss_possible }),
                         Some(before),
-                    ) => {
+                    ) if state.level >= Level::RESUMED_REPLICAS => {
                         self.check_generation(&before, PartitionId(*partition), *loss_possible)?;
                         self.rebuilt.insert((PartitionId(*partition), *generation), None);
                     }

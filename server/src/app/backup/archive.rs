@@ -31,7 +31,7 @@ pub(super) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + '
 
 enum Content {
     Backup(File),
-    Checkpoint(SaveFile),
+    Checkpoint(Box<SaveFile>),
 }
 
 /// A file that was read to its end and found intact. It stays open, so a newer file of the same name is not mixed in.
@@ -113,7 +113,7 @@ fn open(path: &Path) -> Result<(Content, Manifest), String> {
         let mut manifest = Manifest::default();
         manifest.users =
             file.metadata().users.all.iter().map(|(name, user)| (name.clone(), user.rules.clone())).collect();
-        return Ok((Content::Checkpoint(file), manifest));
+        return Ok((Content::Checkpoint(Box::new(file)), manifest));
     }
     let file = File::open(path).map_err(|error| error.to_string())?;
     let manifest = Manifest::read(&file)?

@@ -49,7 +49,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         let log = match start {
             Start::Empty => MemoryLog::new(partition.log_account(), recorder),
             Start::Alone => Self::begin_alone(&partition, (me, generation), recorder).await,
-            Start::Stored(stored) => MemoryLog::restored(*stored, partition.log_account(), recorder),
+            Start::Stored(mut stored) => {
+                let (room, bytes) = (&host.room, partition.memory_bytes());
+                let spare = room.log_bytes_for_absent_max(bytes).min(room.free_bytes() as usize / 2);
+                stored.compact(room.log_bytes_max(bytes) + spare);
+                MemoryLog::restored(*stored, partition.log_account(), recorder)
+            }
         };
         log.record_start(&partition.locked().await.membership, continues);
         let machine = Machine::new(Arc::clone(&partition), host.world.tick);
