@@ -52,6 +52,15 @@ enum Command {
     Near(Near),
     /// Prints what clients notice while a cluster grows, shrinks, restarts and imports
     Operate(Operate),
+    /// Prints how long a clean restart of all nodes takes, beside three independent nodes that restart together
+    FullRestart {
+        /// Keys, with values of 500 bytes
+        #[arg(long, default_value_t = 4_000_000)]
+        keys: u64,
+        /// Rounds
+        #[arg(long, default_value_t = 3)]
+        rounds: usize,
+    },
     /// Prints how long clients wait that come back all at once over TLS, and what those notice that stay connected
     Reconnect(Reconnect),
     /// Prints what an operation costs as connections, keys, partitions and nodes grow
@@ -361,6 +370,9 @@ fn main() -> ExitCode {
         Command::Load(arguments) => load(&arguments),
         Command::Memory(arguments) => memory(&arguments),
         Command::Operate(arguments) => operate(&arguments),
+        Command::FullRestart { keys, rounds } => {
+            operate::full_restart(keys, 500, rounds.max(1)).map_err(Into::into).and_then(|report| show(&report, None))
+        }
         Command::Messages(Messages { rounds, json }) => {
             messages::compare(rounds.max(1)).map_err(Into::into).and_then(|report| show(&report, json.as_deref()))
         }

@@ -2,6 +2,9 @@
 //! once, and the data of a redis-server is imported.
 
 mod clients;
+mod full_restart;
+
+pub use full_restart::{FullRestart, full_restart};
 
 use crate::figures::median;
 use crate::machine::Machine;
@@ -127,7 +130,7 @@ fn restart_in_turn(watch: &mut Watch<'_>, cluster: &mut Cluster) -> io::Result<(
 pub fn operate(size: Size) -> io::Result<Report> {
     let mut cluster = Cluster::start(3, &["--loglevel", "warning", "--save", SAVE]);
     let first = cluster.addresses()[0];
-    fill(first, "key", size)?;
+    fill(first, "key", size.keys, size.value_bytes)?;
     let clients =
         Clients::start(cluster.addresses(), size.clients, size.rate, (size.keys, vec![b'v'; size.value_bytes]))?;
     let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
@@ -159,7 +162,7 @@ pub fn operate(size: Size) -> io::Result<Report> {
     }
     restart_in_turn(&mut watch, &mut cluster)?;
     if let Ok(redis) = RedisServer::start(false) {
-        fill(redis.address(), "imported", size)?;
+        fill(redis.address(), "imported", size.keys, size.value_bytes)?;
         clients.catch_up();
         let before = items(&cluster, 0)?;
         watch.row("the data of redis-server comes", || {
@@ -205,10 +208,10 @@ fn until(mut is_so: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
 }
 
 /// Writes the keys.
-fn fill(address: SocketAddr, prefix: &str, size: Size) -> io::Result<()> {
-    let (mut client, value) = (Client::connect(address, LIMIT)?, vec![b'v'; size.value_bytes]);
-    for batch in 0..size.keys.div_ceil(BATCH) {
-        let numbers = batch * BATCH..size.keys.min((batch + 1) * BATCH);
+fn fill(address: SocketAddr, prefix: &str, keys: u64, value_bytes: usize) -> io::Result<()> {
+    let (mut client, value) = (Client::connect(address, LIMIT)?, vec![b'v'; value_bytes]);
+    for batch in 0..keys.div_ceil(BATCH) {
+        let numbers = batch * BATCH..keys.min((batch + 1) * BATCH);
         let count = numbers.clone().count();
         numbers.for_each(|number| client.queue(&[b"SET", format!("{prefix}:{number}").as_bytes(), &value]));
         client.flush()?;
