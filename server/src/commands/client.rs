@@ -285,6 +285,11 @@ impl Client {
         self.blocked.store(PAUSED, Ordering::SeqCst);
     }
 
+    /// Whether its blocking command has lost its permissions, and may still take an element until the leader knows.
+    pub fn is_being_denied(&self) -> bool {
+        self.blocked.load(Ordering::Acquire) == Unblock::Denied as u8
+    }
+
     /// Whether it waits in a blocking command, or for the end of CLIENT PAUSE.
     pub fn is_blocked(&self) -> bool {
         self.blocked.load(Ordering::Acquire) != NOT_BLOCKED

@@ -11,9 +11,10 @@ use crate::setting;
 use crate::text::Text;
 use crate::users::{BYTES_MAX, UserRecord, Users};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(super) static SETUSER: CommandSpec = CommandSpec {
     name: "setuser",
@@ -44,7 +45,17 @@ const USERS: u8 = 13;
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let Some(users) = request.strip_prefix(&[USERS]) else { return denials::answer(node, request) };
     access::hear(node, &serde_json::from_slice(users).ok()?);
-    Some(Bytes::from_static(&[1]))
+    Some(Bytes::from_static(if is_denying(node) { DENYING } else { &[1] }))
+}
+
+/// The answer while blocked commands that the change forbids are still being ended.
+const DENYING: &[u8] = &[2];
+/// How often that is waited for, and the pause in between.
+const DENYING_LOOKS: u32 = 100;
+const DENYING_PAUSE: Duration = Duration::from_millis(10);
+
+fn is_denying(node: &dyn NodePort) -> bool {
+    node.clients().list().iter().any(|client| client.is_being_denied())
 }
 
 /// What a change makes of the users, and its reply. An error leaves them as they are.
@@ -93,8 +104,13 @@ pub(super) async fn apply(
     access::hear(&**node, &users);
     // They would hear of it anyway, a moment later.
     let request = [vec![USERS], serde_json::to_vec(&users).unwrap_or_default()].concat();
-    if let Some(replies) = node.ask_other_nodes(request.into()) {
-        replies.await;
+    let request = Bytes::from(request);
+    for _ in 0..DENYING_LOOKS {
+        let replies = OptionFuture::from(node.ask_other_nodes(request.clone())).await.unwrap_or_default();
+        if !is_denying(&**node) && !replies.iter().any(|reply| reply == DENYING) {
+            break;
+        }
+        tokio::time::sleep(DENYING_PAUSE).await;
     }
     if had_administrators {
         administrators::warn_if_none(&**node);
