@@ -114,12 +114,13 @@ fn files_open_after_a_full_stop() {
     let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
         return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
     };
-    for (mode, signal) in [("snapshot", Signal::TERM), ("log", Signal::TERM), ("log", Signal::KILL)] {
+    let (stop, kill) = (Signal::TERM, Signal::KILL);
+    for (mode, signals) in [("snapshot", [stop; 3]), ("log", [stop, stop, kill]), ("log", [kill, kill, stop])] {
         let old = Place { program: Some(earlier.clone()), ..Place::default() };
         let mut cluster = Cluster::start_at(vec![old; 3], &["--persist", mode]);
         fill(&mut cluster[0].connect().unwrap());
         let before = contents(&mut cluster[1].connect().unwrap());
-        for (round, program) in (1..).zip([None, Some(&earlier), None]) {
+        for ((round, program), signal) in (1..).zip([None, Some(&earlier), None]).zip(signals) {
             assert_eq!(cluster[0].connect().unwrap().words("INCR rounds").unwrap().integer(), round);
             restart_all(&mut cluster, signal, program);
             assert_eq!(contents(&mut cluster[2].connect().unwrap()), before, "{mode}, {signal:?}, round {round}");

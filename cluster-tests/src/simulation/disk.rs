@@ -152,9 +152,10 @@ impl Disk {
         for partition in routes.partitions().iter() {
             let (id, group) = (partition.id(), copies.group(partition.id()));
             let state = partition.lock();
+            let is_solo = state.role == Role::Solo || state.is_stopped_solo;
             let generation = match &group {
                 Some(group) => group.generation(),
-                None if state.role == Role::Solo => directory.state().partitions[id.index()].generation,
+                None if is_solo => directory.state().partitions[id.index()].generation,
                 None => continue,
             };
             // Its log is cut before a snapshot is installed, and a resync is waited for with items that fit no log.
@@ -163,7 +164,7 @@ impl Disk {
                 .is_some_and(|(group, last)| group.capture((last, Default::default()), false).is_none());
             let is_diverged = state.early_entry().is_some_and(|early| early.leader_id.term == 0);
             let is_unsaved = copies.journal().is_some_and(|log| log.has_gap(id));
-            let has_items = state.role == Role::Solo || state.applied().is_some();
+            let has_items = is_solo || state.applied().is_some();
             replicas.push(((id, generation, copies.copy(id)), has_items && !is_between && !is_diverged && !is_unsaved));
         }
         judge.hear(&Event::Ended(&replicas));

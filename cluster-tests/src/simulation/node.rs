@@ -87,8 +87,9 @@ pub async fn start(
         true => u64::from(identity.name.0[0]),
         false => current().draw(rand::Rng::next_u64),
     };
-    let inspect =
-        |disk: Arc<disk::Disk>| (Inspection::take(disk.path(), identity.cluster, token).expect("the disk works"), disk);
+    let inspect = |disk: Arc<disk::Disk>| {
+        (Inspection::take(disk.path(), identity.cluster, token, incarnation).expect("the disk works"), disk)
+    };
     let disk = disk.map(inspect);
     let registration = Registration {
         cluster: identity.cluster,

@@ -127,9 +127,11 @@ fn a_late_node_is_waited_for_if_another_disk_lacks_its_log() {
     (0..2).for_each(|node| cluster[node].kill());
     remove_log(&cluster, 0);
     [0, 2].into_iter().for_each(|node| cluster[node].start_again());
-    wait_until("the others would have gone on", 2 * LIMIT, || {
-        let logs = cluster[0].log() + &cluster[2].log();
-        if logs.contains("a node is waited for, since its disk") { Ok(()) } else { Err(logs) }
+    wait_until("the others have no majority of states", LIMIT, || {
+        let reply = cluster[2].connect().and_then(|mut client| client.words("GET answered"));
+        assert!(matches!(reply, Ok(Value::Error(_)) | Err(_)), "{reply:?}");
+        let is_down = matches!(&reply, Ok(Value::Error(text)) if text.starts_with("CLUSTERDOWN"));
+        if is_down && cluster[2].log().contains("the replica resumes") { Ok(()) } else { Err(format!("{reply:?}")) }
     });
     start_all(&mut cluster, &[1]);
     assert_eq!(cluster[2].connect().unwrap().words("GET answered").unwrap().text(), "yes");

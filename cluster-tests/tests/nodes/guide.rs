@@ -25,7 +25,7 @@ fn sections(page: &str) -> Vec<(String, String)> {
             }
             fence if fence.starts_with("```") => is_command = false,
             command if is_command => sections.last_mut().unwrap().1 += &format!("{command}\n"),
-            title if title.starts_with("##") => title.trim_start_matches('#').trim().clone_into(&mut heading),
+            title if title.starts_with('#') => title.trim_start_matches('#').trim().clone_into(&mut heading),
             _ => {}
         }
     }
@@ -44,8 +44,8 @@ fn apart(directory: &Path, program: &[&str]) -> Output {
 #[test]
 fn the_commands_of_the_operators_guide_work() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = std::fs::read_to_string(root.join("../docs/operations.md")).unwrap();
-    let sections = sections(&page);
+    let read = |page| std::fs::read_to_string(root.join(format!("../docs/{page}.md"))).unwrap();
+    let sections = sections(&["operations", "persistence", "backup", "migrating"].map(read).concat());
     for (section, _) in NOT_HERE {
         assert!(sections.iter().any(|(heading, _)| heading == section), "{section} is no section any more");
     }

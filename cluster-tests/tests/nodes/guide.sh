@@ -63,7 +63,7 @@ larder() {
         wait $!
         return
         ;;
-    import*)
+    import* | restore*)
         command redis-cli FLUSHALL >/dev/null
         ;;
     esac
@@ -115,14 +115,18 @@ prepare() {
             REDISCLI_AUTH=$(tail -n 1 unlocked) command redis-cli "${@/--askpass/--no-auth-warning}" | grep OK
         }
         ;;
-    "Coming from Redis")
+    "Migrating from Redis")
         ip addr add 10.0.0.7/24 dev lo
         # What that Redis leaves in its directory is no business of this machine.
         mount -t tmpfs none /var/lib/redis
-        redis-server --bind 10.0.0.7 --requirepass password --dir "$PWD" >redis.log 2>&1 &
+        redis-server --bind 10.0.0.7 --requirepass password --appendonly yes --dir "$PWD" >redis.log 2>&1 &
         until command redis-cli -h 10.0.0.7 -a password SET greeting hello 2>/dev/null | grep -q OK; do sleep 0.1; done
         command redis-cli -h 10.0.0.7 -a password SAVE 2>/dev/null
         serve
+        ;;
+    "Backup and restore")
+        serve
+        serve --port 6380
         ;;
     "Moving data")
         serve

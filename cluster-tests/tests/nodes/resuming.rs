@@ -1,6 +1,6 @@
 //! Replicas whose state is on disk come back as themselves, and a loss is counted exactly where there may be one.
 
-use crate::counting::start_all;
+use crate::counting::{check, count_up, start_all};
 use cluster_tests::process::{Cluster, Node, NodeOptions, Place, Value, wait_until};
 use rustix::process::Signal;
 use std::fs;
@@ -101,6 +101,20 @@ fn a_crash_of_all_nodes_after_a_clean_restart_is_a_counted_loss() {
 }
 
 #[test]
+fn a_partition_without_replicas_acknowledges_no_forwarded_write_after_its_last_checkpoint() {
+    let mut cluster = Cluster::start(2, &[FLAGS, &["--replicas", "1"]].concat());
+    let (progress, counting) = count_up(vec![cluster[1].address()]);
+    wait_until("keys are written", LIMIT, || Some(()).filter(|()| progress.answered() > 500).ok_or("too few"));
+    let _ = cluster[0].connect().unwrap().words("SHUTDOWN NOW");
+    cluster[0].wait_exit(LIMIT);
+    progress.end();
+    let last = counting.join().unwrap();
+    start_all(&mut cluster, &[0]);
+    check(&cluster, 0, &last);
+    assert_eq!(losses(&cluster[0]), 0);
+}
+
+#[test]
 fn a_lone_node_tells_a_torn_log_from_a_damaged_one_and_from_one_that_was_cut() {
     let mut cluster = Cluster::start(1, &["--persist", "log", "--appendfsync", "always"]);
     set_all(&cluster[0], "value");
@@ -158,7 +172,11 @@ fn a_checkpoint_founds_a_cluster_with_its_functions_and_users_and_is_kept_by_a_n
     assert_eq!(served(&joiner, "SAVE"), "OK");
     assert!(joiner.log().contains("items.saved.unread-"), "{}", joiner.log());
     let original = fs::read(checkpoint().next().unwrap()).unwrap();
-    assert!(fs::read_dir(directories[1].path()).unwrap().any(|it| fs::read(it.unwrap().path()).unwrap() == original));
+    assert!(
+        fs::read_dir(directories[1].path())
+            .unwrap()
+            .any(|it| fs::read(it.unwrap().path()).is_ok_and(|bytes| bytes == original))
+    );
 }
 
 /// That of a node which was killed: a checkpoint, a write-ahead log behind it, joined keys, a function and a user.

@@ -88,9 +88,9 @@ pub(super) async fn run(
             }
             saved => saved.map_err(failed)?,
         }
-    } else if let Some(log) = node.cluster.copies().journal().cloned() {
-        // What was logged is synced when the next file begins.
-        let _ = tokio::task::spawn_blocking(move || log.begin_file()).await;
+    }
+    if let Some(log) = node.cluster.copies().journal().cloned() {
+        let _ = tokio::task::spawn_blocking(move || log.finish()).await;
     }
     tracing::info!("bye");
     Ok(())

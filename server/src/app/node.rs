@@ -36,7 +36,7 @@ use crate::layout::{KeyOrder, KeyPlan, Layout};
 use crate::level::Level;
 use crate::libraries::Libraries;
 use crate::partition::upkeep::Upkeep;
-use crate::partition::{Partition, Quota};
+use crate::partition::{Partition, Quota, Role};
 use crate::setting;
 use crate::telemetry::{Probe, Stats, set_level};
 use crate::topology::{HostPort, Topology};
@@ -198,6 +198,11 @@ impl Node {
         }
         if copies.journal().is_some_and(|log| log.is_full()) {
             return Some("its disk is full, so its copies acknowledge no writes until there is room".to_owned());
+        }
+        let is_held_back = |partition: &Arc<Partition>| partition.is_rebuilding() && partition.role() == Role::Leader;
+        let routes = self.cluster.routes();
+        if routes.partitions().iter().any(is_held_back) && routes.topology().nodes.iter().any(|node| !node.connected) {
+            return Some("it leads partitions that began anew, and refuse writes until more nodes are back".to_owned());
         }
         let has_failed = self.saver.figures(self).has_failed;
         has_failed.then(|| "its items could not be saved the last time; its log says why".to_owned())

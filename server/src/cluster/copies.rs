@@ -8,7 +8,7 @@ use super::assignment::Assignment;
 use super::resuming::Resuming;
 use super::routes::Routes;
 use crate::clock::UnixMs;
-use crate::ids::{CopyId, NodeNo, PartitionId};
+use crate::ids::{CopyId, Incarnation, NodeNo, PartitionId};
 use crate::keyspace::{Keyspace, Shape};
 use crate::layout::Layout;
 use crate::level::Level;
@@ -79,6 +79,8 @@ pub struct Copies<RT: AsyncRuntime = BeatRuntime> {
     /// Copies that have ended although this node should hold their partitions. Each needs a new id before it can begin again.
     over: Mutex<BTreeMap<PartitionId, CopyId>>,
     ended_changed: Notify,
+    /// The last number that the node has taken from its sequence.
+    pub(super) last_number: Mutex<Incarnation>,
     /// Whether the node is stopping, so that no replica may start.
     is_stopped: AtomicBool,
 }
@@ -114,6 +116,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             directory_term,
             over,
             ended_changed,
+            last_number: Mutex::new(me.incarnation),
             is_stopped: AtomicBool::new(false),
         })
     }
@@ -394,8 +397,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
     /// Stops all replicas for good. They keep their items and logs, for the last checkpoint.
     pub async fn stop_all(&self) {
         self.is_stopped.store(true, atomic::Ordering::SeqCst);
-        for slot in &self.slots {
+        for (slot, partition) in self.slots.iter().zip(self.routes.partitions().iter()) {
             let _turn = slot.turn.lock().await;
+            partition.locked().await.stop_solo();
             let group = slot.group.read().clone();
             if let Some(group) = group {
                 group.stop().await;

@@ -3,7 +3,7 @@
 use super::directory::{ClusterId, DirectoryState};
 use super::marker::Marker;
 use super::recovery::Recovery;
-use crate::ids::{CopyId, PartitionId};
+use crate::ids::{CopyId, Incarnation, PartitionId};
 use crate::journal::{Journal, Segment, Survey, SyncMode, remove_bounds, segments};
 use crate::keyspace::HashSeed;
 use crate::planted::{Bug, planted};
@@ -40,17 +40,23 @@ pub struct Opening<'a> {
 }
 
 impl Inspection {
-    /// Looks at the files before the start with this `token` registers. `cluster` is the one that the node is a member of.
+    /// Looks at the files before the start with this `token` and `incarnation` registers. `cluster` is the one that the node is a member of.
     ///
     /// # Errors
     /// If the disk fails, or the log was written by a later version.
-    pub fn take(data_dir: &Path, cluster: Option<ClusterId>, token: u64) -> Result<Self, SaveError> {
+    pub fn take(
+        data_dir: &Path,
+        cluster: Option<ClusterId>,
+        token: u64,
+        incarnation: Incarnation,
+    ) -> Result<Self, SaveError> {
         if cluster.is_none() {
             // The log is not from this cluster.
             segments(data_dir)?.iter().try_for_each(Segment::put_aside)?;
             remove_bounds(data_dir);
         }
-        let marker = Marker::read(data_dir)?.filter(|_| cluster.is_some());
+        let is_latest = |marker: &Marker| marker.last_number.is_none_or(|last| last.0 + 1 == incarnation.0);
+        let marker = Marker::read(data_dir)?.filter(|marker| cluster.is_some() && is_latest(marker));
         // Recovery reports what is wrong with a checkpoint that does not open.
         let file = SaveFile::open(&data_dir.join(FILE_NAME)).ok().flatten().filter(|it| Some(it.cluster()) == cluster);
         let checkpoint = file.as_ref().map(SaveFile::checksum);
@@ -73,6 +79,7 @@ impl Inspection {
             resumes.clone_from(&marker.tokens);
             // If this start registers and ends before its replicas run, the next one may still resume them.
             marker.add_token(token);
+            marker.last_number = marker.last_number.and(Some(incarnation));
             marker.write(data_dir)?;
         }
         let (data_dir, is_member) = (data_dir.to_owned(), cluster.is_some());
@@ -109,6 +116,7 @@ impl Inspection {
             log: if self.is_covered { Vec::new() } else { self.log.segments.clone() },
             is_log_complete: self.log.is_complete,
             is_log_missing: !self.log.problems.is_empty(),
+            needs_checkpoint: self.log.problems.is_empty() || self.log.has_checkpoint != Some(false),
             is_clean_shutdown: self.is_clean_shutdown,
             resumes: state.partitions.iter().any(|record| state.copy_on(record, me.node) < Some(me)),
             is_alone,
@@ -130,7 +138,9 @@ impl Inspection {
         };
         let is_clean_shutdown = self.is_clean_shutdown && planted(Bug::ShutdownMarkerStays);
         let (tokens, has_logged, checkpoint) = (vec![self.token], journal.is_some(), self.checkpoint);
-        Marker { tokens, has_logged, checkpoint, is_clean_shutdown }.write(data_dir)?;
+        Marker { tokens, has_logged, checkpoint, is_clean_shutdown, last_number: None }.write(data_dir)?;
+        // Reserves room for the log, which on a full disk takes what the marker needed.
+        journal.iter().for_each(|log| _ = log.write());
         match &journal {
             None => remove_bounds(data_dir),
             // Only a checkpoint makes the disk complete again.

@@ -148,7 +148,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
             if pace == Pace::Last {
                 let checkpoint = SaveFile::open(&path)?.map(|file| file.checksum());
                 let marker = Marker::read(directory)?.unwrap_or_default();
-                Marker { checkpoint, is_clean_shutdown: true, ..marker }.write(directory)?;
+                let last_number = (state.level < Level::RESUMED_REPLICAS).then(|| *self.last_number.lock());
+                Marker { checkpoint, is_clean_shutdown: true, last_number, ..marker }.write(directory)?;
             }
             return Ok(bytes);
         }

@@ -8,6 +8,7 @@
 //! backup of the data directory, nor one that version 0.2 has used since, passes for the latest state.
 
 use super::identity::replace;
+use crate::ids::Incarnation;
 use crate::saves::SaveError;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -27,6 +28,8 @@ pub(super) struct Marker {
     pub checkpoint: Option<u64>,
     /// Whether the replicas had stopped before that checkpoint, and have not run since.
     pub is_clean_shutdown: bool,
+    /// While version 0.2 may come back: the last number that the node had taken. That version leaves this file alone, but takes one.
+    pub last_number: Option<Incarnation>,
 }
 
 impl Marker {

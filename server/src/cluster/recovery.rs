@@ -30,6 +30,8 @@ pub(super) struct Recovery {
     pub is_log_complete: bool,
     /// Whether parts of it are missing that no crash explains.
     pub is_log_missing: bool,
+    /// Whether a gap in it, without a checkpoint, means that the checkpoint is missing.
+    pub needs_checkpoint: bool,
     pub is_clean_shutdown: bool,
     /// Whether replicas of this node keep their ids.
     pub resumes: bool,
@@ -100,7 +102,7 @@ impl Recovery {
         }
         self.replay(&mut replay)?;
         let has_gap = replay.has_gap();
-        if has_gap && self.is_alone && !has_file {
+        if has_gap && self.is_alone && !has_file && self.needs_checkpoint {
             return Err(SaveError::Missing { path });
         }
         // What is on the disk leads to the same again, until the next checkpoint.

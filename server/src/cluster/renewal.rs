@@ -27,7 +27,7 @@ pub(super) async fn run<RT: AsyncRuntime>(
         copies.until_ended().await;
         let mut pause = PAUSE.0;
         // Repeat until the directory's next state has reached all of these copies.
-        while !copies.over().is_empty() {
+        while !copies.over().is_empty() && !copies.is_stopped() {
             let state = directory.state();
             if state.level < Level::RENEWED_COPIES {
                 world.timeout(PAUSE.1, directory.changed(&state)).await;
@@ -45,6 +45,7 @@ async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -
         Ok(number) => number,
         Err(error) => return tracing::warn!(error, "copies cannot be begun again: the data directory takes no number"),
     };
+    *member.copies.last_number.lock() = number;
     let over: Vec<_> = member.copies.over().into_iter().map(|(id, copy)| (id.0, copy)).collect();
     let partitions = over.len();
     let is_lost = |(id, copy): &&(u16, CopyId)| *copy < member.me && member.copies.group(PartitionId(*id)).is_none();

@@ -25,6 +25,8 @@ use tokio::sync::oneshot;
 /// How long a leader is looked for, and the pause between two tries. Links have to come up, and an election may be under way.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
+/// Pause before a disk that has failed is read again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A replica that needs a snapshot holds its items twice for a while. It rather begins empty if they take more than this, and more
 /// than a quarter of the memory limit.
@@ -50,6 +52,8 @@ enum Unfit {
     Nothing,
     #[error("the items saved here cannot be read")]
     Unreadable,
+    #[error("the disk fails or is full")]
+    DiskFails,
     #[error("the disk lacks some of its votes or entries")]
     Incomplete,
     #[error("another replica knows of votes or acknowledgements that the disk lacks: it was rolled back")]
@@ -121,7 +125,13 @@ impl<RT: AsyncRuntime> Copies<RT> {
         assignment: &Assignment,
         votes_from: RT::Instant,
     ) -> Result<Loaded, Unfit> {
-        let (file, section) = self.find_section(id).await?;
+        let (file, section) = loop {
+            match self.find_section(id).await {
+                // The others may need this replica's vote, and the disk may have room again soon.
+                Err(Unfit::DiskFails) if !self.is_stopped() => RT::sleep(RETRY_PAUSE).await,
+                found => break found?,
+            }
+        };
         let (position, copy) = (section.position, assignment.copy);
         let is_own = section.raft.is_some_and(|raft| raft.copy == copy) && position.generation == assignment.generation;
         if !is_own || !(position.is_final || position.is_logged) {
@@ -216,10 +226,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
     async fn find_section(&self, id: PartitionId) -> Result<(Arc<SaveFile>, Section), Unfit> {
         let kept = Arc::clone(self.kept().ok_or(Unfit::Nothing)?);
         let _turn = self.loads.acquire().await;
-        self.off_core(move || kept.section(id))
-            .await
-            .and_then(Result::ok)
-            .ok_or(Unfit::Unreadable)?
+        let found = self.off_core(move || kept.section(id)).await.ok_or(Unfit::Unreadable)?;
+        found
+            .map_err(|error| if error.may_pass() { Unfit::DiskFails } else { Unfit::Unreadable })?
             .ok_or(Unfit::Nothing)
     }
 

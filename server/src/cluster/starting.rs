@@ -76,7 +76,7 @@ impl Starting {
             process: u64::from_le_bytes(random()?),
         };
         let cluster = identity.membership.map(|membership| membership.cluster);
-        let disk = Inspection::take(config.data_dir.path(), cluster, who.process)?;
+        let disk = Inspection::take(config.data_dir.path(), cluster, who.process, identity.incarnation)?;
         let registration = Registration {
             cluster,
             resumes: disk.resumes(),

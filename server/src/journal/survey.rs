@@ -15,6 +15,8 @@ pub struct Survey {
     pub is_complete: bool,
     /// What is missing although neither a crash nor a power cut explains it.
     pub problems: Vec<String>,
+    /// Whether it continues a checkpoint, as far as is known.
+    pub has_checkpoint: Option<bool>,
     /// The number of the next segment.
     pub(super) next: u64,
     checkpoint: u64,
@@ -69,8 +71,8 @@ impl Survey {
         is_complete &= problems.is_empty();
         // Without its bounds, nothing says that a log of this version is complete.
         is_complete &= bounds.is_some() || has_logged.is_none() || checkpoint.is_none();
-        let checkpoint = checkpoint.unwrap_or(0);
-        Ok(Self { directory: directory.to_owned(), segments, is_complete, problems, next, checkpoint })
+        let (checkpoint, has_checkpoint) = (checkpoint.unwrap_or(0), bounds.map(|bounds| bounds.checkpoint > 0));
+        Ok(Self { directory: directory.to_owned(), segments, is_complete, problems, has_checkpoint, next, checkpoint })
     }
 
     /// Notes that the checkpoint has everything, so that nothing in these segments is needed.

@@ -194,7 +194,6 @@ impl Journal {
             gaps: Mutex::default(),
             save_is_awaited: Notify::new(),
         };
-        journal.keep_room(&mut journal.tail.lock());
         Ok(journal)
     }
 
@@ -391,6 +390,12 @@ impl Journal {
 
     fn create_next(&self, mode: SyncMode) -> io::Result<Tail> {
         create(&self.directory, &self.bounds, self.last.fetch_add(1, Ordering::Relaxed) + 1, mode)
+    }
+
+    /// Syncs the log when the node ends, so that it is complete after a reboot, too. No record may be acknowledged afterwards.
+    pub fn finish(&self) {
+        // The thread of the log holds the lock while it waits for room.
+        self.tail.try_lock_for(SYNC_PERIOD).inspect(|tail| self.close(tail));
     }
 
     /// Syncs a segment that gets no more records.

@@ -167,6 +167,7 @@ impl Partition {
             keyspace: Keyspace::new(seed),
             allotments: None,
             role,
+            is_stopped_solo: false,
             term: 0,
             clock: 0,
             level: Level::FIRST,

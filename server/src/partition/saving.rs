@@ -28,7 +28,7 @@ impl Partition {
     pub fn view_to_save(self: &Arc<Self>, is_last: bool) -> Result<(Option<LogId>, View), Unsaved> {
         let mut state = self.lock();
         let is_here = match state.role {
-            Role::Absent => false,
+            Role::Absent => state.is_stopped_solo,
             Role::Solo => true,
             Role::Leader | Role::Follower(_) => state.applied.is_some(),
         };
@@ -47,7 +47,7 @@ impl Partition {
             Some(_) if is_last => {}
             Some(_) => return Err(Unsaved::Busy),
         }
-        let logs = state.role != Role::Solo || state.logs_alone();
+        let logs = !matches!(state.role, Role::Solo | Role::Absent) || state.logs_alone();
         let applied = state.applied.filter(|_| logs);
         Ok((applied, View::open(self, &mut state)))
     }

@@ -32,6 +32,8 @@ pub struct PartitionState {
     pub(crate) allotments: Option<Arc<[Allotment]>>,
     /// This node's role. Read it under the same hold of the lock in which the command runs.
     pub role: Role,
+    /// Whether this was a solo partition until its node began to shut down. It serves nothing, but its items are still to be saved.
+    pub is_stopped_solo: bool,
     /// The group's term as last observed; 0 without a group.
     pub term: u64,
     /// The clock of the last entry; never goes backwards.
@@ -174,6 +176,13 @@ impl PartitionState {
         self.uncommitted = None;
         self.clock = 0;
         self.replace_keyspace(Keyspace::new(self.keyspace.seed()))
+    }
+
+    /// Makes a solo partition refuse all commands, also those that other nodes forward.
+    pub fn stop_solo(&mut self) {
+        if self.role == Role::Solo {
+            (self.role, self.is_stopped_solo) = (Role::Absent, true);
+        }
     }
 
     /// Gives an empty partition this shape.

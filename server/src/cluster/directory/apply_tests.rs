@@ -557,7 +557,7 @@ fn the_level_rises_once_all_nodes_know_it_and_shuts_older_programs_out() {
     assert_eq!((state.apply(raise()), state.encode()[0]), (Err(refused), 1));
     become_(&mut state, 3, Down).unwrap();
     assert_eq!((state.apply(raise()), state.apply(raise())), (Ok(Applied::Done), Ok(Applied::Done)));
-    assert_eq!(state.encode()[0], 2, "a program that does not know the level reads no further");
+    assert_eq!(state.encode()[0], Level::NEWEST.0, "a program that does not know the level reads no further");
     let answer = state.apply(Command::RegisterNode(old(1, 2)));
     assert_eq!(answer, Err(Refused::ProgramTooOld { version: "0.1.0".to_owned(), level: Level::NEWEST }));
 }

@@ -110,7 +110,11 @@ impl Homes {
                 state.partition(*partition).is_some_and(|one| position.generation < one.generation || is_over(one))
             };
             for (partition, position) in &positions {
-                let copy = (*partition, no, position.generation);
+                // A sole voter that ended before it had loaded its items still has the last state of the generation before.
+                let is_sole = |record: &&PartitionRecord| matches!(record.voters[..], [only] if only.node == no);
+                let own =
+                    state.partition(*partition).filter(is_sole).filter(|_| position.is_final || position.is_logged);
+                let copy = (*partition, no, own.map_or(position.generation, |record| record.generation));
                 homes.logs.extend((position.is_final || position.is_logged).then_some(copy));
                 homes.unbroken.extend((!position.has_gap).then_some(copy));
             }

@@ -495,7 +495,7 @@ async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
 #[tokio::test]
 async fn a_disk_goes_before_a_living_copy_that_has_less() {
     for (logs_changes, on_disk, survivors, losses) in
-        [(true, 70, &[][..], 0), (true, 60, &[copy(3, 1)], 0), (false, 70, &[copy(3, 1)], 1)]
+        [(true, 70, &[][..], 0), (true, 60, &[copy(3, 1)], 0), (false, 70, &[], 1)]
     {
         let mut state = running(3, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
@@ -508,7 +508,8 @@ async fn a_disk_goes_before_a_living_copy_that_has_less() {
         Arc::get_mut(&mut leader).unwrap().logs_changes = logs_changes;
         leader.standings.lock().insert(NodeNo(3), Standing { last: (1, 1, 60), ..Standing::default() });
         for (no, index) in [(1, 50), (2, on_disk)] {
-            let position = Position { generation: 1, applied: (1, 1, index), is_logged: true, ..Position::default() };
+            let position =
+                Position { generation: 1, applied: (1, 1, index), is_logged: logs_changes, ..Position::default() };
             leader.saved.lock().insert(NodeNo(no), Some(vec![(PartitionId(0), position)]));
         }
         begin_partitions(&leader, &leader.state()).await.unwrap();

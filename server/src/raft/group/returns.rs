@@ -13,7 +13,7 @@ use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::network::{Address, Kind, STATUS_OK};
 use bytes::{BufMut, BytesMut};
 use futures::future::select_ok;
-use openraft::AsyncRuntime;
+use openraft::{AsyncRuntime, Instant};
 use std::time::Duration;
 
 /// How long a copy may take to answer.
@@ -60,8 +60,10 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Answers [`Return::is_possible`]. `None` if this copy cannot say.
     pub(super) async fn answer_return(&self, from: CopyId, body: &mut Reader) -> Result<Option<bool>, Malformed> {
         let saved = body.optional_log_id()?;
-        // A new leader does not know yet what is committed.
-        if !self.leads() || self.settled().is_none() {
+        // A new leader does not know yet what is committed. One without a quorum needs the sender's old id, if that is still there.
+        let acked = self.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
+        let has_quorum = acked.is_some_and(|at| at.elapsed() < Duration::from_millis(self.host.timing.election_ms.1));
+        if !has_quorum || !self.leads() || self.settled().is_none() {
             return Ok(None);
         }
         let Some(last) = saved else { return Ok(Some(!self.has_cut_past(from.node))) };
