@@ -72,7 +72,9 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
 
 /// Has a client of each node subscribe, has a link made anew, and publishes at each node.
 pub async fn check_at_rest(cluster: &Cluster) -> Result<(), String> {
-    let (nodes, mut listeners) = (cluster.network.nodes(), Vec::new());
+    let (mut nodes, mut listeners) = (cluster.network.nodes(), Vec::new());
+    // A node that was drained and forgotten while it was cut off still runs, but is no member.
+    nodes.retain(|node| cluster.directory.truth().nodes.contains_key(&node.member.me.node));
     for (at, node) in nodes.iter().enumerate() {
         let listener = Listener::subscribe(cluster, node.connect(PortKind::Client), at % 2 == 0).await;
         listeners.push(listener.ok_or("SUBSCRIBE is not answered")?);
