@@ -12,6 +12,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Number of clients, and acknowledged operations in each phase of the test.
 const CLIENTS: u32 = 4;
 const PHASE: u64 = 2_000;
+const CHECKPOINTS: &[&str] = &["--save", "86400 1"];
+const LOG: &[&str] = &["--persist", "log"];
 
 fn words(client: &mut Client, line: &str) -> String {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
@@ -115,15 +117,15 @@ fn files_open_after_a_full_stop() {
         return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
     };
     let (stop, kill) = (Signal::TERM, Signal::KILL);
-    for (mode, signals) in [("snapshot", [stop; 3]), ("log", [stop, stop, kill]), ("log", [kill, kill, stop])] {
+    for (mode, signals) in [(CHECKPOINTS, [stop; 3]), (LOG, [stop, stop, kill]), (LOG, [kill, kill, stop])] {
         let old = Place { program: Some(earlier.clone()), ..Place::default() };
-        let mut cluster = Cluster::start_at(vec![old; 3], &["--persist", mode]);
+        let mut cluster = Cluster::start_at(vec![old; 3], mode);
         fill(&mut cluster[0].connect().unwrap());
         let before = contents(&mut cluster[1].connect().unwrap());
         for ((round, program), signal) in (1..).zip([None, Some(&earlier), None]).zip(signals) {
             assert_eq!(cluster[0].connect().unwrap().words("INCR rounds").unwrap().integer(), round);
             restart_all(&mut cluster, signal, program);
-            assert_eq!(contents(&mut cluster[2].connect().unwrap()), before, "{mode}, {signal:?}, round {round}");
+            assert_eq!(contents(&mut cluster[2].connect().unwrap()), before, "{mode:?}, {signal:?}, round {round}");
         }
         assert_eq!(cluster[1].connect().unwrap().words("GET rounds").unwrap().text(), "3");
     }
@@ -135,7 +137,7 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
         return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
     };
     let old = Place { program: Some(earlier.clone()), ..Place::default() };
-    let mut cluster = Cluster::start_at(vec![old; 3], &["--persist", "log"]);
+    let mut cluster = Cluster::start_at(vec![old; 3], LOG);
     fill(&mut cluster[0].connect().unwrap());
     let before = contents(&mut cluster[1].connect().unwrap());
     let load = Load::start(cluster.addresses(), CLIENTS);
@@ -154,6 +156,10 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
         cluster[node].wait_ready(LIMIT);
         load.set_addresses(cluster.addresses());
         load.progress(PHASE / 4);
+        if node == 0 {
+            let (done, text) = upgrade(&cluster, &["--finish"]);
+            assert!(!done && text.contains("upgrade it first"), "{text}");
+        }
         let seen = contents(&mut cluster[node].connect().unwrap());
         assert_eq!(seen, before, "after node {node} was started anew");
     }

@@ -187,6 +187,23 @@ fn checkpoints_are_restored_and_say_if_they_are_partial() {
 }
 
 #[test]
+fn a_backup_is_written_through_a_link_and_never_over_a_checkpoint() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = lone("node", directory.path(), &[]);
+    ["SET key value", "SAVE"]
+        .iter()
+        .for_each(|line| assert_eq!(node.connect().unwrap().words(line).unwrap().text(), "OK"));
+    let [link, target] = ["link", "target"].map(|name| directory.path().join(name));
+    std::os::unix::fs::symlink("target", &link).unwrap();
+    expect(larder("backup", &link, &node, &[]), 0, "keys: 1");
+    assert!(link.is_symlink() && target.is_file());
+    expect(larder("import", &target, &node, &["--replace"]), 0, "`larder restore` loads its users");
+    for command in ["backup", "import"] {
+        expect(larder(command, &node.data_dir().join("items.saved"), &node, &[]), 1, "checkpoint");
+    }
+}
+
+#[test]
 fn redis_cli_gets_each_key_in_the_file_of_one_node() {
     let (cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
     cluster.wait_even();

@@ -50,6 +50,8 @@ fn keys_beyond_a_lowered_number_of_databases_are_named() {
     cluster[0].start_again();
     cluster.wait_ready();
     expect_named(&cluster[0], &cluster[0], &["--databases 8"]);
+    let refused = cluster[0].connect().unwrap().words("SYNC").unwrap();
+    assert!(format!("{refused:?}").contains("database 7 has keys that cannot be read"), "{refused:?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! SYNC: makes an RDB file of all that the cluster has, or of some slots, and sends it to a client.
 
-use super::backup::{ClusterClient, dump_keys, dump_libraries};
+use super::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
 use super::node::Node;
 use super::replica::own_server;
 use super::system::random_hex;
@@ -34,6 +34,11 @@ pub(super) struct Sending(Arc<Mutex<()>>);
 impl Sending {
     /// Begins to make the file with the rights of `user`, and to send it.
     pub fn begin(&self, node: Arc<Node>, client: &Arc<Client>, user: &[u8], keys: SentKeys) -> Result<(), String> {
+        let databases = u64::from(node.settings.live().databases());
+        let reported = node.cluster.all_figures();
+        let hidden = reported.values().filter_map(|stats| stats.news.hidden_database);
+        check_databases(hidden.filter(|_| keys != SentKeys::None), databases)
+            .map_err(|reason| format!("ERR {reason}"))?;
         let busy = Arc::clone(&self.0)
             .try_lock_owned()
             .map_err(|_| "ERR another client is being sent all items: try again later")?;
@@ -49,7 +54,7 @@ impl Sending {
             node.clients.access.add_own_password(&password);
             let sent = runtime.block_on(async {
                 tokio::select! {
-                    made = make(server, &path, u64::from(node.settings.live().databases()), &keys) => made?,
+                    made = make(server, &path, databases, &keys) => made?,
                     () = say_that_it_goes_on(&client) => return Err("the client has gone".to_owned()),
                 }
                 send(&client, &path).await.map_err(|error| error.to_string())

@@ -76,7 +76,8 @@ pub struct ClusterConfig {
 fn advice(error: &SaveError) -> &'static str {
     match error {
         SaveError::Damaged { .. } | SaveError::Later { .. } => {
-            ". Put a backup in its place, or move the file away to begin without what is in it"
+            ". Put an intact copy in its place, or move the file away to begin without what is in it; `larder restore` then \
+             loads a file of `larder backup`"
         }
         SaveError::Io { .. } | SaveError::NoRoom { .. } | SaveError::Missing { .. } | SaveError::GaveWay => "",
     }

@@ -90,6 +90,10 @@ impl ClusterNode {
     /// # Errors
     /// If a node still runs an older program, or the directory cannot decide.
     pub async fn finish_upgrade(&self) -> Result<(), String> {
+        // The directory would refuse it, but older nodes cannot read the command in its log.
+        if let Some(old) = self.state().too_old_for(Level::NEWEST) {
+            return Err(format!("node {} runs Larder {}: upgrade it first", self.member.label(old.no), old.version));
+        }
         self.propose(DirectoryCommand::RaiseLevel { to: Level::NEWEST }).await
     }
 

@@ -277,7 +277,7 @@ impl Recovery {
                 Ending::Damaged if self.is_alone => {
                     let reason = match at {
                         0 => "its first bytes are not those of a log; without this file the node starts with what is older".into(),
-                        at => format!("`truncate -s {at}` leaves what comes before the damage"),
+                        at => format!("`truncate -s {at} {file}` leaves what comes before the damage"),
                     };
                     return Err(SaveError::Damaged { path: segment.path.clone(), reason });
                 }

@@ -21,6 +21,13 @@ pub fn first_aux_field(bytes: &[u8], name: &[u8]) -> Option<Vec<u8>> {
     Some(reader.string().ok()?.into_owned())
 }
 
+/// The file that a symbolic link names. A rename would replace the link itself.
+fn target_of(path: &Path) -> PathBuf {
+    let followed = |path: &PathBuf| Some(directory_of(path).join(fs::read_link(path).ok()?));
+    // As many links as Linux follows.
+    std::iter::successors(Some(path.to_owned()), followed).take(40).last().unwrap_or_default()
+}
+
 fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -55,12 +62,14 @@ impl Drop for FileWriter {
 
 impl FileWriter {
     pub fn create(path: &Path, reads: Reads) -> io::Result<Self> {
+        let path = &target_of(path);
         let part = path.with_added_extension("part");
         Self::begin(path, File::create(&part)?, part, reads)
     }
 
     /// Begins a file for Redis that only its owner may read. Its temporary name is unique, so two writers do not mix their data.
     pub fn create_private(path: &Path) -> io::Result<Self> {
+        let path = &target_of(path);
         let is_other = fs::metadata(path).is_ok_and(|found| !found.is_file());
         let name =
             path.file_name().filter(|_| !is_other).ok_or_else(|| io::Error::other("it is not a regular file"))?;

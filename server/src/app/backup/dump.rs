@@ -30,6 +30,17 @@ pub(in crate::app) async fn dump_libraries(client: &mut ClusterClient, file: &mu
     Ok(libraries.len())
 }
 
+/// Fails if a dump would lack keys, since nodes report some in a `hidden` database, beyond the first `databases`.
+pub(in crate::app) fn check_databases(hidden: impl Iterator<Item = u16>, databases: u64) -> Result<(), String> {
+    match hidden.map(u64::from).max().filter(|hidden| *hidden >= databases) {
+        Some(hidden) => Err(format!(
+            "database {hidden} has keys that cannot be read: restart the nodes with --databases {}",
+            hidden + 1
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is called with
 /// the keys written and the keys that there were at the beginning.
 pub(in crate::app) async fn dump_keys(

@@ -78,7 +78,7 @@ impl Manifest {
     }
 
     /// Reads it from the beginning of an RDB file. `None` if the file is no backup.
-    pub(super) fn read(file: impl Read) -> Result<Option<Self>, String> {
+    pub(in crate::app) fn read(file: impl Read) -> Result<Option<Self>, String> {
         let mut head = Vec::new();
         file.take(BYTES_MAX).read_to_end(&mut head).map_err(|error| error.to_string())?;
         let Some(json) = first_aux_field(&head, FIELD) else { return Ok(None) };

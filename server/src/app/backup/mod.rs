@@ -16,7 +16,7 @@ mod preflight;
 
 pub(super) use archive::{Archive, is_checkpoint};
 pub(super) use client::ClusterClient;
-pub(super) use dump::{dump_keys, dump_libraries};
+pub(super) use dump::{check_databases, dump_keys, dump_libraries};
 pub(super) use load::{count_missing, load};
 pub(super) use manifest::Manifest;
 pub(super) use preflight::{Existing, check_target};

@@ -1,6 +1,6 @@
 //! `larder backup`: writes the keys, functions, users and settings of a cluster to one file.
 
-use super::super::backup::{ClusterClient, Manifest, dump_keys, dump_libraries};
+use super::super::backup::{ClusterClient, Manifest, check_databases, dump_keys, dump_libraries, is_checkpoint};
 use super::super::unloaded::shown;
 use super::super::{Outcome, failed, say};
 use super::{Progress, Remote};
@@ -27,16 +27,14 @@ pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
 
 async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome {
     let unwritten = |error: std::io::Error| failed(format!("{}: {error}", shown(path)));
+    if is_checkpoint(path) {
+        return Err(failed(format!("{} is a node's checkpoint: choose another name", shown(path))));
+    }
     let status = remote.status().await?;
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await?;
     let databases = client.number_setting("databases").await?;
-    let hidden = status.nodes.iter().filter_map(|node| node.load.as_ref()?.news.hidden_database).max();
-    if let Some(hidden) = hidden.map(u64::from).filter(|hidden| *hidden >= databases) {
-        let needed = hidden + 1;
-        return Err(failed(format!(
-            "database {hidden} has keys that cannot be read: restart the nodes with --databases {needed}"
-        )));
-    }
+    check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.news.hidden_database), databases)
+        .map_err(failed)?;
     let mut file = FileWriter::create_private(path).map_err(unwritten)?;
     let manifest = Manifest::of_cluster(&mut client, &status).await?;
     manifest.write(&mut file).map_err(unwritten)?;

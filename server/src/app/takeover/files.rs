@@ -5,6 +5,7 @@ use super::super::{Failure, Outcome, failed};
 use super::aof::{AofError, AofReader};
 use super::follower::Stopped;
 use super::{Loaded, Target, manifest};
+use crate::app::backup::{Manifest, is_checkpoint};
 use crate::rdb::file::{FileError, FileReader, Record};
 use bytes::Bytes;
 use std::fmt::Display;
@@ -62,6 +63,14 @@ impl Files {
                 "{name} is only a part of an AOF. `larder import {}` takes all of it",
                 directory.display()
             ));
+        }
+        if is_alone && path.is_file() {
+            if is_checkpoint(path) {
+                return Err(explained(&name, "it is a checkpoint of Larder, which `larder restore` loads"));
+            }
+            if File::open(path).is_ok_and(|file| Manifest::read(file).is_ok_and(|found| found.is_some())) {
+                complain(format!("{name} is a backup of Larder. Only `larder restore` loads its users and settings"));
+            }
         }
         // All are opened first, since a rewrite deletes them.
         let open = |path: &Path| {

@@ -165,7 +165,7 @@ impl DirectoryState {
     }
 
     /// Returns such a node that does not know `level`, if there is one.
-    pub(super) fn too_old_for(&self, level: Level) -> Option<&NodeRecord> {
+    pub fn too_old_for(&self, level: Level) -> Option<&NodeRecord> {
         let mut members = self.nodes.values().filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
         members.find(|node| Level::of_version(&node.version) < level)
     }
