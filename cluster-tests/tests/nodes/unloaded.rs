@@ -50,7 +50,9 @@ fn keys_beyond_a_lowered_number_of_databases_are_named() {
     cluster[0].start_again();
     cluster.wait_ready();
     expect_named(&cluster[0], &cluster[0], &["--databases 8"]);
-    let refused = cluster[0].connect().unwrap().words("SYNC").unwrap();
+    let mut client = cluster[0].connect().unwrap();
+    assert_eq!(client.words("REPLCONF rdb-only 1").unwrap().text(), "OK");
+    let refused = client.words("SYNC").unwrap();
     assert!(format!("{refused:?}").contains("database 7 has keys that cannot be read"), "{refused:?}");
 }
 
