@@ -197,6 +197,24 @@ fn a_script_that_has_changed_data_and_never_ends_goes_with_its_node() {
 }
 
 #[test]
+fn shutdown_nosave_ends_a_single_node_whose_script_never_ends() {
+    let mut cluster = Cluster::start(1, &["--busy-reply-threshold", "300", "--save", "3600 1"]);
+    let address = cluster[0].address();
+    let runs = thread::spawn(move || {
+        let mut client = Client::connect(address, LIMIT).expect("a connection");
+        eval(&mut client, "redis.call('SET', 'lost', 1) while true do end", &["0"])
+    });
+    let mut other = cluster[0].connect().unwrap();
+    wait_until("the script holds its node up", LIMIT, || match other.words("SCRIPT KILL").unwrap() {
+        Value::Error(error) if error.starts_with("UNKILLABLE") => Ok(()),
+        reply => Err(format!("{reply:?}")),
+    });
+    assert!(other.words("SHUTDOWN NOSAVE").is_err(), "the connection closes without a reply");
+    cluster[0].wait_exit(LIMIT);
+    assert!(runs.join().unwrap().map_or(true, |reply| matches!(reply, Value::Error(_))));
+}
+
+#[test]
 fn scripts_read_the_time_to_the_microsecond() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster[0].connect().unwrap();

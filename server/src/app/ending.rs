@@ -20,6 +20,8 @@ use tokio::task::JoinHandle;
 pub(super) const CONNECTIONS_GRACE: Duration = Duration::from_secs(5);
 /// The same if all nodes stop. What waits for another node then waits in vain, and keeps this one from saving.
 const CONNECTIONS_GRACE_OF_ALL: Duration = Duration::from_millis(500);
+/// How long replicas may take to stop if no checkpoint follows. One that is being reconfigured may wait for a script that never ends.
+const REPLICAS_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns when the process is to end. `rejoined` names a member of another cluster if the node is to start anew and join that.
 pub(super) async fn run(
@@ -80,14 +82,18 @@ pub(super) async fn run(
         () = signals.insistence() => return at_once(),
         _ = server.stop(if all_stop { CONNECTIONS_GRACE_OF_ALL } else { CONNECTIONS_GRACE }) => {}
     }
-    end_cluster(cores, node).await;
     if saves_at_end(node, last) {
+        end_cluster(cores, node).await;
         match Saver::save_now(node, Pace::Last).await {
             Err(error) if has_log(node) => {
                 tracing::warn!(error, "the items are not saved: they are in the log of changes")
             }
             saved => saved.map_err(failed)?,
         }
+    } else if tokio::time::timeout(REPLICAS_GRACE, end_cluster(cores, node)).await.is_err() {
+        // The write-ahead log stays open, as after a crash: replicas that still run may acknowledge records.
+        tracing::warn!("exiting although some replicas have not stopped");
+        return Ok(());
     }
     if let Some(log) = node.cluster.copies().journal().cloned() {
         let _ = tokio::task::spawn_blocking(move || log.finish()).await;

@@ -399,7 +399,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.is_stopped.store(true, atomic::Ordering::SeqCst);
         for (slot, partition) in self.slots.iter().zip(self.routes.partitions().iter()) {
             let _turn = slot.turn.lock().await;
-            partition.locked().await.stop_solo();
+            // A script that never ends must not hold up the shutdown.
+            partition.soon(|state| state.stop_solo());
             let group = slot.group.read().clone();
             if let Some(group) = group {
                 group.stop().await;
