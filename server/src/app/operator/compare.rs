@@ -8,6 +8,7 @@ use crate::clock;
 use crate::commands::generic::is_same_value;
 use larder_client::{Connection, Value};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Keys of each database whose values are compared.
 const SAMPLE: usize = 500;
@@ -15,8 +16,10 @@ const SAMPLE: usize = 500;
 const ELEMENTS_MAX: i64 = 1000;
 /// Between two questions for the time that a key has left, some passes.
 const DEADLINE_MS: i64 = 5000;
-/// A value differs if it does so many times in a row.
+/// A value or a key count differs if it does so many times in a row.
 const LOOKS: usize = 4;
+/// Redis removes expired keys ten times a second.
+const RECOUNT_PAUSE: Duration = Duration::from_millis(200);
 /// So many keys that differ are named.
 const NAMED_MAX: usize = 10;
 
@@ -44,6 +47,14 @@ pub(super) struct Compared {
 }
 
 impl Count {
+    /// Sums database `number` over the databases of the node and of all sources.
+    fn of<'a>(number: u64, here: &[Database], there: impl IntoIterator<Item = &'a Database>) -> Self {
+        let our = here.iter().find(|one| one.number == number).copied().unwrap_or_default();
+        let theirs = there.into_iter().filter(|one| one.number == number);
+        let (keys, expiring) = theirs.fold((0, 0), |(keys, expiring), one| (keys + one.keys, expiring + one.expiring));
+        Self { number, here: our.keys, there: keys, expiring: (our.expiring, expiring) }
+    }
+
     /// Whether the numbers differ in a way that keys which have just expired do not explain.
     fn is_wrong(&self) -> bool {
         let (difference, (here, there)) = (self.here.abs_diff(self.there), self.expiring);
@@ -126,15 +137,12 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
     let all = theirs.iter().flat_map(|(databases, _)| databases).chain(&ours);
     let numbers: BTreeSet<u64> = all.map(|database| database.number).collect();
     for number in numbers.into_iter().filter(|number| only.is_none_or(|only| only == *number)) {
-        let find = |all: &[Database]| all.iter().find(|one| one.number == number).copied();
-        let our = find(&ours).unwrap_or_default();
-        let mut count = Count { number, here: our.keys, there: 0, expiring: (our.expiring, 0) };
         let select: [&[u8]; 2] = [b"SELECT", &number.to_string().into_bytes()];
         here.call(&select).await.map_err(failed)?;
         for (databases, there) in &mut theirs {
-            let Some(their) = find(databases) else { continue };
-            count.there += their.keys;
-            count.expiring.1 += their.expiring;
+            if !databases.iter().any(|one| one.number == number) {
+                continue;
+            }
             there.call(&select).await.map_err(failed)?;
             for key in sample(there, SAMPLE.div_ceil(sources.len())).await? {
                 let mut is_same = false;
@@ -144,6 +152,19 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
                 }
                 compared.note(number, &key, is_same);
             }
+        }
+        let mut count = Count::of(number, &ours, theirs.iter().flat_map(|(databases, _)| databases));
+        // A node does not count keys and TTLs at the same instant, so its numbers may disagree while keys expire.
+        for _ in 1..LOOKS {
+            if !count.is_wrong() {
+                break;
+            }
+            tokio::time::sleep(RECOUNT_PAUSE).await;
+            let mut there = Vec::new();
+            for (_, connection) in &mut theirs {
+                there.extend(databases(connection).await?);
+            }
+            count = Count::of(number, &databases(&mut here).await?, &there);
         }
         compared.counts.push(count);
     }
