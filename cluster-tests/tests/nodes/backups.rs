@@ -3,6 +3,7 @@
 use cluster_tests::process::{
     Client, Cluster, Node, NodeOptions, RedisServer, Value, larder_binary, run_larder, wait_until,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -200,6 +201,34 @@ fn a_backup_is_written_through_a_link_and_never_over_a_checkpoint() {
     expect(larder("import", &target, &node, &["--replace"]), 0, "`larder restore` loads its users");
     for command in ["backup", "import"] {
         expect(larder(command, &node.data_dir().join("items.saved"), &node, &[]), 1, "checkpoint");
+    }
+}
+
+#[test]
+fn a_restore_or_import_that_is_interrupted_says_so() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = lone("node", directory.path(), &[]);
+    let file = directory.path().join("backup");
+    fill(&mut node.connect().unwrap(), 10, 1);
+    expect(larder("backup", Path::new("-"), &node, &[]), 1, "standard output");
+    expect(larder("backup", &file, &node, &[]), 0, "keys: 10");
+    assert_eq!(ask(&node, "CLIENT PAUSE 600000 WRITE").text(), "OK");
+    for (command, flag) in [("restore", "--merge"), ("import", "--replace")] {
+        let child = Command::new(larder_binary())
+            .args([command, file.to_str().unwrap(), flag, "--node", &node.address().to_string()])
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        wait_until("it catches SIGTERM", LIMIT, || {
+            let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+            let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+            let caught = u64::from_str_radix(caught.trim(), 16).unwrap();
+            (caught & 1 << (Signal::TERM.as_raw() - 1) != 0).then_some(()).ok_or("not yet")
+        });
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
+        expect((output.status.code().unwrap(), text), 1, &format!("the {command} is incomplete"));
     }
 }
 

@@ -3,30 +3,27 @@
 use super::super::backup::{ClusterClient, Manifest, check_databases, dump_keys, dump_libraries, is_checkpoint};
 use super::super::unloaded::shown;
 use super::super::{Outcome, failed, say};
+use super::signals::Signals;
 use super::{Progress, Remote};
 use crate::rdb::file_writer::FileWriter;
 use clap::ArgMatches;
 use serde_json::json;
 use std::path::Path;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Runs the command. After a failure or a signal, no new file is left and an earlier one is untouched.
 pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let path = Path::new(matches.get_one::<String>("FILE").map_or("", String::as_str));
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let progress = Progress::new(remote.json);
-    let outcome = tokio::select! {
-        outcome = write(remote, path, &progress) => outcome,
-        _ = interrupt.recv() => Err(failed("interrupted")),
-        _ = terminate.recv() => Err(failed("terminated")),
-    };
+    let outcome = Signals::new()?.interrupt(write(remote, path, &progress), "interrupted").await;
     progress.end();
     outcome.map_err(|(failure, reason)| (failure, format!("no backup was written: {reason}")))
 }
 
 async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome {
     let unwritten = |error: std::io::Error| failed(format!("{}: {error}", shown(path)));
+    if path == Path::new("-") {
+        return Err(failed("a backup cannot go to standard output: name a file"));
+    }
     if is_checkpoint(path) {
         return Err(failed(format!("{} is a node's checkpoint: choose another name", shown(path))));
     }

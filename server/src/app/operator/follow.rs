@@ -2,7 +2,8 @@
 
 use super::super::takeover::{Evictions, Follower, Hold, Origin, Phase, Server, Status, Target};
 use super::super::{Outcome, failed, say};
-use super::import::{Signals, complain, release, show_loaded};
+use super::import::{complain, release, show_loaded};
+use super::signals::Signals;
 use super::{Progress, Remote, compare};
 use serde_json::json;
 use std::pin::pin;

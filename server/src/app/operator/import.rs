@@ -6,6 +6,7 @@ use super::super::takeover::{
 use super::super::{Failure, Outcome, failed, misconfigured, say};
 use super::compare::Compared;
 use super::remote_keys::Source;
+use super::signals::Signals;
 use super::{Progress, Remote, compare, follow, tls};
 use crate::clock;
 use crate::rdb::file::{FileItem, FileValue};
@@ -18,12 +19,12 @@ use std::collections::{BTreeSet, HashSet};
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// How far the clocks of the nodes may be ahead of this machine's.
 const CLOCK_SKEW_MS: u64 = 5000;
+const INTERRUPTED: &str = "interrupted: the import is incomplete. Run it again with --replace";
 
-/// What is known of an import beside the figures of its target.
+/// Results of an import that the stats of its target do not cover.
 #[derive(Default)]
 struct Findings {
     compared: Option<Compared>,
@@ -64,7 +65,8 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
             if follow {
                 return follow::run(remote, origin, target, &evictions, &progress).await;
             }
-            from_servers(remote, &origin, url.database, &mut target, &progress).await
+            let copying = from_servers(remote, &origin, url.database, &mut target, &progress);
+            Signals::new()?.interrupt(copying, INTERRUPTED).await
         }
         None if from.contains("://") => {
             return Err(misconfigured(format!("{from}: give a file, redis://HOST:PORT or rediss://HOST:PORT")));
@@ -101,10 +103,13 @@ async fn from_files(
         return Ok(Findings { commands: files.commands, ..Findings::default() });
     }
     target.sample = Some(Sample::default());
-    files.store(target, |loaded| show_loaded(progress, loaded)).await?;
-    progress.end();
-    let compared = compare::with_sample(target.sample.take().unwrap_or_default(), &remote.server()).await;
-    Ok(Findings { compared: if_compared(compared), ..Findings::default() })
+    let storing = async {
+        files.store(target, |loaded| show_loaded(progress, loaded)).await?;
+        progress.end();
+        let compared = compare::with_sample(target.sample.take().unwrap_or_default(), &remote.server()).await;
+        Ok(Findings { compared: if_compared(compared), ..Findings::default() })
+    };
+    Signals::new()?.interrupt(storing, INTERRUPTED).await
 }
 
 /// Replays an AOF. A later command may renew any key, so expiry times count only at the end.
@@ -118,10 +123,10 @@ async fn replay(remote: &Remote, files: &Files, target: &mut Target, progress: &
     let (hold, mut signals) = (Arc::new(Hold::new(remote.server())), Signals::new()?);
     hold.begin(&mut target.connection).await;
     target.hold = Some(Arc::clone(&hold));
-    let stored = tokio::select! {
-        stored = files.store(target, |loaded| show_loaded(progress, loaded)) => stored,
-        () = signals.next() => Err(failed("interrupted before the end of the AOF: delete what was imported, and begin again")),
-    };
+    let storing = files.store(target, |loaded| show_loaded(progress, loaded));
+    let stored = signals
+        .interrupt(storing, "interrupted before the end of the AOF: delete what was imported, and begin again")
+        .await;
     target.figures.expired = release(stored, &hold, &mut signals, progress).await?.expired;
     if let Some((here, _)) = keys(target).await {
         target.figures.stored = here;
@@ -139,23 +144,6 @@ async fn finish(remote: &Remote, progress: &Progress) -> Outcome {
     Ok(())
 }
 
-/// SIGINT and SIGTERM, which must not end the process while it holds expiry times.
-pub(super) struct Signals([Signal; 2]);
-
-impl Signals {
-    pub fn new() -> Result<Self, (Failure, String)> {
-        Ok(Self([signal(SignalKind::interrupt()).map_err(failed)?, signal(SignalKind::terminate()).map_err(failed)?]))
-    }
-
-    pub async fn next(&mut self) {
-        let [interrupt, terminate] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    }
-}
-
 /// Ends a hold, whatever the `outcome` of the work under it was. Fails if either does.
 pub(super) async fn release(
     outcome: Outcome,
@@ -164,10 +152,9 @@ pub(super) async fn release(
     progress: &Progress,
 ) -> Result<Released, (Failure, String)> {
     progress.end();
-    let released = tokio::select! {
-        released = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys"))) => released,
-        () = signals.next() => Err(failed(format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}"))),
-    };
+    let releasing = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys")));
+    let reason = format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}");
+    let released = signals.interrupt(releasing, &reason).await;
     progress.end();
     let released = released.and_then(|released| match released.is_deferred {
         true => Err(failed("TTLs stay on hold until another import, or REPLICAOF, has ended")),

@@ -9,6 +9,7 @@ mod import;
 mod remote_keys;
 mod restore;
 mod screen;
+mod signals;
 mod tls;
 
 use self::screen::{Progress, Screen};

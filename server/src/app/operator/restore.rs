@@ -3,6 +3,7 @@
 use super::super::backup::{Archive, ClusterClient, Existing, check_target, count_missing, load};
 use super::super::unloaded::shown;
 use super::super::{Failure, Outcome, failed, say};
+use super::signals::Signals;
 use super::{Progress, Remote};
 use clap::ArgMatches;
 use serde_json::json;
@@ -37,9 +38,12 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await.map_err(unchanged)?;
     check_target(&mut client, &archive, existing).await.map_err(unchanged)?;
 
-    let expired = restore_data(&mut client, &archive, existing, progress).await.map_err(incomplete)?;
-    manifest.restore_settings(&mut client).await.map_err(incomplete)?;
-    let users = manifest.restore_users(&mut client).await.map_err(incomplete)?;
+    let restoring = async {
+        let expired = restore_data(&mut client, &archive, existing, progress).await?;
+        manifest.restore_settings(&mut client).await?;
+        Ok((expired, manifest.restore_users(&mut client).await?))
+    };
+    let (expired, users) = Signals::new()?.interrupt(restoring, "interrupted").await.map_err(incomplete)?;
     progress.end();
 
     if let Some(partitions) = &archive.only_partitions {
