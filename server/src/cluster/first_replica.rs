@@ -30,7 +30,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             // What was saved in this generation is older than what the node has lost of it.
             Ok(position) if position.is_none_or(|position| position.generation >= generation) => return false,
             Ok(_) => {}
-            // Whoever looks at the partition next tries again.
+            // The next call of `follow` tries again.
             Err(_) => return true,
         }
         *slot.loading.lock() = loading;

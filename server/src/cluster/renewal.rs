@@ -2,7 +2,7 @@
 //!
 //! Raft's guarantees hold only while a replica has its log and vote. If a node should hold a partition that it gave up before, if a
 //! fault has ended its replica, or if that cannot resume after a restart, a new one begins under an id that was never used.
-//! For that the node takes the next number of its sequence, which is on disk before anybody hears of it, and the directory records which
+//! For that the node takes the next number of its sequence, which is on disk before a peer learns of it, and the directory records which
 //! copies use this number.
 
 use super::directory::{DirectoryCommand, DirectoryError};

@@ -411,7 +411,7 @@ impl Dispatcher {
     }
 }
 
-/// Merges the replies of a block from which some commands were left out: those that were `refused` get the OOM error.
+/// Merges the replies of a block from which some commands were left out: those that were `refused` get `rejection`.
 fn fill_in(replies: &Replies, refused: &[bool], rejection: &Rejection) -> Replies {
     let mut all = Replies::default();
     let mut out = ReplyBuffer::default();

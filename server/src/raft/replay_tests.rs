@@ -165,7 +165,7 @@ fn changes_that_were_there_early_are_not_repeated() {
     );
 }
 
-/// A leader ends with entries that nobody else has. After its restart it gets the items of the next leader, whose log is shorter.
+/// A leader ends with entries that no follower has. After its restart it gets the items of the next leader, whose log is shorter.
 #[test]
 fn entries_of_an_earlier_start_are_not_mixed_with_those_that_replace_them() {
     let old: Vec<Entry> = (2..6).map(|index| entry(1, index, 0)).collect();

@@ -90,7 +90,7 @@ fn damaged_partitions_are_not_offered_and_the_file_is_kept() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
 }
 
-/// What cannot be read for a moment may be the latest that anybody has.
+/// A checkpoint that is briefly unreadable may be the newest in the cluster.
 #[test]
 fn a_disk_that_fails_is_tried_again_and_nothing_is_put_aside() {
     let dir = tempfile::tempdir().unwrap();
