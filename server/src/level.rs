@@ -56,6 +56,18 @@ impl Level {
     pub const RESUMED_REPLICAS: Self = Self(3);
     /// From here on a leader may tell another node that it has refused a write for lack of disk space.
     pub const FULL_DISK_REFUSAL: Self = Self(3);
+    /// From here on the metadata group keeps every setting that changes what clients see.
+    pub const CLUSTER_SETTINGS: Self = Self(3);
+    /// From here on the metadata group takes changes to single users, and keeps the password of the cluster.
+    pub const ACCESS_CHANGES: Self = Self(3);
+    /// From here on the metadata group takes changes to single function libraries.
+    pub const LIBRARY_CHANGES: Self = Self(3);
+    /// From here on pub/sub messages of transactions and scripts are sent when these commit.
+    pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
+    /// From here on CLIENT PAUSE holds all nodes.
+    pub const CLUSTER_PAUSE: Self = Self(3);
+    /// From here on a command that would pass a memory limit is refused before it takes the memory.
+    pub const EARLY_LIMITS: Self = Self(3);
     /// The highest one that this program knows.
     pub const NEWEST: Self = Self(3);
 
