@@ -13,14 +13,14 @@ use super::unloaded::Unloaded;
 use super::{keyspace_figures, metrics, overview, slot_sizes, system};
 use crate::clock;
 use crate::cluster::directory::PartitionRecord;
-use crate::cluster::figures::partition_bytes;
+use crate::cluster::figures::{Figures, partition_bytes};
 use crate::cluster::keeping::Pace;
 use crate::cluster::moves::moves;
 use crate::cluster::node::ClusterNode;
 use crate::cluster::planning::plan;
 use crate::cluster::reconciler::outlook;
 use crate::cluster::scaling::advise;
-use crate::commands::cluster::larder::{Change, Plan, top};
+use crate::commands::cluster::larder::{Change, Plan, SettingsStatus, top};
 use crate::commands::observers::Observers;
 use crate::commands::port::{
     ClusterStatus, DatabaseMemory, Followed, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, News, NodeFacts,
@@ -217,7 +217,10 @@ impl Node {
         self.replica.resume_release(self);
         let trouble = self.disk_trouble().or_else(|| super::replica::abandoned_ttls(self));
         let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
-        self.cluster.member().set_news(News { follows, trouble, unloaded, hidden_database });
+        let maxmemory = Some(self.settings.live().maxmemory());
+        self.cluster.member().set_news(News { follows, trouble, unloaded, hidden_database, maxmemory });
+        let is_limited = |(no, figures): (NodeNo, Figures)| no != self.cluster.no() && figures.news.maxmemory > Some(0);
+        self.settings.set_limited_elsewhere(self.cluster.all_figures().into_iter().any(is_limited));
     }
 }
 
@@ -462,6 +465,7 @@ impl NodePort for Node {
         let together = self.cluster.routes().is_together();
         let (stay_spread, gathering) = (state.keys.stay_spread, state.keys.gathering);
         let (level, databases) = (Some(state.level), self.database_memory());
+        let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
         async move {
             ClusterStatus {
                 unready,
@@ -478,6 +482,7 @@ impl NodePort for Node {
                 loads,
                 partition_bytes,
                 stalled,
+                settings,
             }
         }
         .boxed()
@@ -571,13 +576,15 @@ impl NodePort for Node {
         self.on_core(async move { cluster.gather_keys().await })
     }
 
-    fn share_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), String>> {
-        let (cluster, own) = (Arc::clone(&self.cluster), Arc::clone(&self.settings));
-        self.on_core(async move {
-            cluster.share_settings(settings, false).await?;
-            own.adopt(&cluster.state().shared_settings);
-            Ok(())
-        })
+    fn share_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.share_settings(settings).await })
+    }
+
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        let (cluster, settings) = (Arc::clone(&self.cluster), Arc::clone(&self.settings));
+        // `keep_settings_declared` makes up for a failure.
+        self.cores[0].spawn(async move { cluster.declare_settings(&settings).await }).map(drop).boxed()
     }
 
     fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {

@@ -57,7 +57,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -211,6 +211,7 @@ async fn serve(
         return Ok(());
     };
     let cluster = cluster.map_err(failed)?;
+    join_settings(&cluster, &settings, &core).await;
     let upkeep = Upkeep::new(Arc::clone(cluster.routes().partitions()), Arc::clone(cluster.room()), Arc::clone(&stats));
     // Memory of the empty partitions' tables, before any item is stored.
     let startup_bytes =
@@ -263,10 +264,12 @@ async fn serve(
         scripts.hear(&state.libraries);
         if let Some(node) = hearing.upgrade() {
             access::hear(&*node, &state.users);
-            node.settings().adopt(&state.shared_settings);
+            if node.settings().adopt(&state.shared_settings) {
+                node.settings_changed();
+            }
         }
     }));
-    core.spawn(Arc::clone(&cluster).offer_settings(node.settings.given_shared()));
+    core.spawn(Arc::clone(&cluster).keep_settings_declared(Arc::clone(&node.settings)));
     let routes = Arc::clone(cluster.routes());
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
     core.spawn(cluster.member().messages.serve(&port));
@@ -287,6 +290,21 @@ async fn serve(
     tracing::info!(node = %cluster.no(), client = %node.advertised.client, "ready to accept connections");
     system::notify_ready("serving");
     ending::run(&node, &server, &cores, signals, rejoined).await
+}
+
+/// Puts the cluster's settings in force before the node serves or evicts, with the edits that its own file brings.
+async fn join_settings(cluster: &Arc<ClusterNode>, settings: &Arc<Settings>, core: &Handle) {
+    let (declaring, own) = (Arc::clone(cluster), Arc::clone(settings));
+    // `keep_settings_declared` makes up for a failure.
+    let _ = core.spawn(async move { declaring.declare_settings(&own).await }).await;
+    settings.adopt(&cluster.state().shared_settings);
+    for (name, value) in settings.configured() {
+        if let Some(in_force) = settings.find(&name).filter(|in_force| *in_force != value) {
+            tracing::warn!(
+                "{name} is {in_force:?} for the cluster, not {value:?} as this node is configured: CONFIG SET changes it"
+            );
+        }
+    }
 }
 
 /// Joins the keys as soon as that is possible, unless an operator spreads them: what the setting `keys = "together"` asks for.

@@ -23,6 +23,7 @@ use crate::config::Settings;
 use crate::dispatch::{Dispatcher, Unlimited};
 use crate::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
 use crate::keyspace::HashSeed;
+use crate::libraries::Libraries;
 use crate::net::{Cores, Listener, Server};
 use crate::partition::{Partition, Role};
 use crate::setting;
@@ -242,8 +243,12 @@ impl NodePort for WaitingNode {
         futures::future::ready(Err(Unset::Refused(self.waiting.reason()))).boxed()
     }
 
-    fn share_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), String>> {
-        self.refuse()
+    fn share_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
+        futures::future::ready(Err(Unset::Refused(self.waiting.reason()))).boxed()
+    }
+
+    fn set_libraries(&self, _: Libraries) -> BoxFuture<'static, Result<(), Unset>> {
+        futures::future::ready(Err(Unset::Refused(self.waiting.reason()))).boxed()
     }
 
     fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {

@@ -27,6 +27,8 @@ pub enum ControlRequest {
     Save { wait: bool },
     /// Asks a member for its figures. Known from [`Level::REPAIRS`](crate::level::Level::REPAIRS) on.
     Figures,
+    /// Asks a member to answer once it has put this revision of the metadata in force. Known from level 3 on.
+    AwaitRevision(u64),
     /// Asks a member whether it is about to stop.
     #[serde(rename = "DoYouStop")]
     IsStopping,

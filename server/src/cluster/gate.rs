@@ -196,7 +196,10 @@ impl Asked {
                 self.welcome(place, &state).await
             }
             ControlRequest::Returned(_) => ControlReply::Later("this is another cluster".into()),
-            ControlRequest::Save { .. } | ControlRequest::IsStopping | ControlRequest::Figures
+            ControlRequest::Save { .. }
+            | ControlRequest::IsStopping
+            | ControlRequest::Figures
+            | ControlRequest::AwaitRevision(_)
                 if self.from.is_guest() =>
             {
                 ControlReply::Refused("only members may ask for that".into())
@@ -210,6 +213,11 @@ impl Asked {
                 Some(node) => ControlReply::Figures(Box::new(node.member.figures())),
                 None => ControlReply::Later("this node is starting".into()),
             },
+            ControlRequest::AwaitRevision(revision) => {
+                let Some(node) = &self.node else { return ControlReply::Later("this node is starting".into()) };
+                node.await_revision(revision).await;
+                ControlReply::Accepted
+            }
             ControlRequest::IsStopping => match &self.node {
                 Some(node) if node.stopping.load(Ordering::Acquire) => ControlReply::Accepted,
                 _ => ControlReply::Later("no".into()),

@@ -27,6 +27,7 @@ pub mod orders;
 mod picture;
 pub mod placement;
 pub mod planning;
+mod propagation;
 mod reach;
 mod readiness;
 pub mod reconciler;

@@ -144,6 +144,8 @@ pub struct ClusterNode {
     /// Whether the node has been ready since it started.
     pub(super) was_ready: AtomicBool,
     pub(super) data_dir: PathBuf,
+    /// The revision of the metadata whose settings, users and libraries are in force here.
+    pub(super) in_force: tokio::sync::watch::Sender<u64>,
 }
 
 /// Carries the messages of the directory's Raft group.

@@ -1,7 +1,7 @@
 //! Operators' requests to a cluster: to drain or remove a node, to finish an upgrade, to bring two nodes together.
 
 use super::control::{ControlReply, ControlRequest};
-use super::directory::{Applied, Directory, DirectoryCommand, DirectoryError, DirectoryState, Generation, Refused};
+use super::directory::{Applied, Directory, DirectoryCommand, DirectoryError, Generation, Refused};
 use super::joining::{JOIN_TIMEOUT, ask};
 use super::member_addresses::MemberAddresses;
 use super::node::ClusterNode;
@@ -15,8 +15,7 @@ use crate::links::{PeerIdentity, Peers};
 use crate::topology::{HostPort, NodeState};
 use crate::users::Users;
 use futures::future::join_all;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
@@ -137,62 +136,6 @@ impl ClusterNode {
             Err(DirectoryError::Refused(Refused::Outdated)) => Err(Unset::Outdated),
             Err(error @ DirectoryError::Refused(_)) => Err(Unset::Refused(error.to_string())),
             Err(error) => Err(Unset::Undecided(error.to_string())),
-        }
-    }
-
-    /// Has the directory keep these values of settings that all nodes share, or with `only_new` those that were never set.
-    ///
-    /// # Errors
-    /// If an older program may still come back, or the directory cannot decide.
-    pub async fn share_settings(&self, settings: BTreeMap<String, String>, only_new: bool) -> Result<(), String> {
-        if self.directory.state().level < Level::SHARED_SETTINGS {
-            return Err("ERR this needs the upgrade to be finished: see larder upgrade".into());
-        }
-        let mut states = self.directory.subscribe();
-        self.propose(DirectoryCommand::ShareSettings { settings: settings.clone(), only_new }).await?;
-        // Whoever asks this node from now on finds them.
-        let has_them = |state: &Arc<DirectoryState>| {
-            settings.iter().all(|(name, value)| match state.shared_settings.get(name) {
-                Some(kept) => only_new || kept == value,
-                None => false,
-            })
-        };
-        let _ = timeout(HEAR_TIMEOUT, states.wait_for(has_them)).await;
-        Ok(())
-    }
-
-    /// Has the cluster take the shared settings that this node was started with, as far as it has none yet.
-    pub async fn offer_settings(self: Arc<Self>, given: BTreeMap<String, String>) {
-        let mut states = self.directory.subscribe();
-        let Ok(state) =
-            states.wait_for(|state| state.level >= Level::SHARED_SETTINGS).await.map(|state| Arc::clone(&state))
-        else {
-            return;
-        };
-        if given.keys().any(|name| !state.shared_settings.contains_key(name))
-            && let Err(error) = self.share_settings(given.clone(), true).await
-        {
-            tracing::warn!(error, "the cluster has not taken over the settings of this node");
-        }
-        let state = self.directory.state();
-        for (name, value) in given {
-            if let Some(kept) = state.shared_settings.get(&name).filter(|kept| **kept != value) {
-                tracing::warn!(
-                    "{name} is {kept} in this cluster, not {value} as this node was told: CONFIG SET changes it for all nodes"
-                );
-            }
-        }
-    }
-
-    /// Calls `hear` with the directory's state, now and after each change: for the libraries, users and settings in it.
-    pub async fn follow_shared(self: Arc<Self>, hear: impl Fn(&DirectoryState)) {
-        let mut states = self.directory.subscribe();
-        loop {
-            let state = Arc::clone(&states.borrow_and_update());
-            hear(&state);
-            if states.changed().await.is_err() {
-                return;
-            }
         }
     }
 

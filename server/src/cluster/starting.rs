@@ -259,6 +259,7 @@ impl Starting {
             addresses: Arc::clone(&returning.addresses),
             is_new: AtomicBool::new(origin == Origin::Joined),
             was_ready: AtomicBool::new(false),
+            in_force: Default::default(),
             data_dir: config.data_dir.path().to_owned(),
         });
         let _ = gate.node.set(Arc::clone(&node));

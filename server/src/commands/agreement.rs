@@ -29,13 +29,19 @@ pub async fn agree<T: Clone, F: Future<Output = Result<(), Unset>>>(
             Ok(()) => return Ok(wanted),
             // Nodes that begin again at different moments do not meet again.
             Err(Unset::Outdated) => tokio::time::sleep(Duration::from_millis(dice(attempt) % (attempt + 2))).await,
-            Err(Unset::Refused(why)) => return Err(failed(format!("ERR the {what} were not changed: {why}"))),
-            Err(Unset::Undecided(why)) => {
-                return Err(failed(format!("UNCERTAIN the {what} may or may not have been changed: {why}")));
-            }
+            Err(why) => return Err(unchanged(what, why)),
         }
     }
-    Err(failed(format!("ERR the {what} were not changed: others change them all the time")))
+    Err(unchanged(what, Unset::Outdated))
+}
+
+/// The error for a change of `what` that the metadata group has not confirmed.
+pub fn unchanged(what: &str, why: Unset) -> CommandError {
+    failed(match why {
+        Unset::Outdated => format!("ERR the {what} were not changed: others change them all the time"),
+        Unset::Refused(why) => format!("ERR the {what} were not changed: {why}"),
+        Unset::Undecided(why) => format!("UNCERTAIN the {what} may or may not have been changed: {why}"),
+    })
 }
 
 fn failed(text: String) -> CommandError {

@@ -1,7 +1,7 @@
 //! What commands need from the node they run on. It is a trait that `app` implements, so that INFO, CONFIG and CLUSTER can use
 //! the layers above `commands` without a circular dependency.
 
-use super::cluster::larder::{Change, Plan};
+use super::cluster::larder::{Change, Plan, SettingsStatus};
 use super::session::{Client, Clients, PortKind, Session};
 use crate::clock::UnixMs;
 use crate::config::Settings;
@@ -264,6 +264,7 @@ pub struct ClusterStatus {
     pub partition_bytes: Vec<u64>,
     /// Partitions most of whose copies are dead or out of reach, and the nodes of their copies.
     pub stalled: BTreeMap<u16, Vec<u32>>,
+    pub settings: SettingsStatus,
 }
 
 /// What a node uses of its machine, and what else it is busy with.
@@ -293,6 +294,9 @@ pub struct News {
     /// The highest database beyond its setting `databases` that has keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hidden_database: Option<u16>,
+    /// Its setting `maxmemory`. Version 0.2 does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maxmemory: Option<u64>,
 }
 
 /// What becomes of the copies of a node that is out of reach.
@@ -604,9 +608,15 @@ pub trait NodePort: Send + Sync + 'static {
         ready(Ok(())).boxed()
     }
 
-    /// Has the cluster keep these values of settings that all nodes share.
-    fn share_settings(&self, _settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), String>> {
-        ready(Ok(())).boxed()
+    /// Puts these values of cluster-wide settings in force at all nodes. Without a metadata group, that is this node alone.
+    fn share_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
+        let set = self.settings().set(&settings.into_iter().collect::<Vec<_>>());
+        ready(set.map_err(|error| Unset::Refused(error.to_string()))).boxed()
+    }
+
+    /// Resolves when the metadata group knows what CONFIG REWRITE has written to this node's file.
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
     }
 
     /// Joins this node and the one at `other` (its client port, or its peer port if that is given) into one cluster.

@@ -11,11 +11,8 @@ const HEAD: &str = "\
 Written from the table of settings (`UPDATE_DOCS=1 cargo test -p larder docs::`).
 
 A setting has the same name everywhere: as a flag (`larder serve --maxmemory 2gb`), in the file (`larder serve node.toml`, with
-`maxmemory = \"2gb\"`), and in `CONFIG GET` and `CONFIG SET`. `CONFIG SET` wins over flags, flags over the file, the file over the
-default. `CONFIG SET` changes the node that is asked; `CONFIG REWRITE` writes the values to its file and keeps the comments.
-A command goes by the settings of the node that leads its keys, so set what concerns commands on all nodes.
-Settings *for all nodes* are kept by the cluster: the first node that is started with one decides, and later only `CONFIG SET`, at
-any node.
+`maxmemory = \"2gb\"`), and in `CONFIG GET` and `CONFIG SET`. Flags win over the file, the file over the
+default. `CONFIG REWRITE` writes the values in force to the file of the node that is asked, and keeps the comments.
 
 The file may also be a `redis.conf`, as it is (`larder serve /etc/redis/redis.conf`). The log names its settings that have no
 effect here. A setting that would promise what Larder does not do, such as `replicaof 10.0.0.1 6379`, stops the start with the reason.
@@ -27,6 +24,25 @@ Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG 
 
 `CONFIG GET dbfilename` always answers `items.saved`, the name of the node's checkpoint. A file with the configured name is
 [reported, not loaded](backup.md#files-that-are-not-loaded).
+
+## Scope
+
+Settings about a machine (addresses, files, `maxmemory`, `maxclients`, logging) belong to a *node*: `CONFIG SET` changes the node that is
+asked, until it restarts. Every setting that changes what clients see belongs to the *cluster*. The metadata group keeps one value for it,
+also over restarts.
+
+| What happens | Effect on a cluster-wide setting |
+|-|-|
+| `CONFIG SET`, at any node | It is in force at all nodes when the reply comes. A node that does not answer within a second applies it later. Without a majority of the metadata group, the reply is an error |
+| A node restarts with the same file and flags | None |
+| A node restarts with another value than at its last start | As `CONFIG SET`. So editing the files and restarting node by node works |
+| A node restarts without the line or flag | The setting returns to its default if the cluster has the deleted value and no other node is configured with it |
+| A node starts for the first time | Its value counts only if the setting never had one |
+| An upgrade from 0.2 is finished | A value on which all nodes agree becomes that of the cluster. Otherwise each node keeps its own, until `CONFIG SET` or an edit. Before that point, `CONFIG SET` works as in 0.2 |
+
+`larder status` names the nodes whose file or flags disagree with the cluster, and nodes with different `maxmemory`.
+
+## Settings
 
 ";
 
@@ -43,19 +59,19 @@ const ENVIRONMENT: &str = "
 
 fn page() -> String {
     let mut page = String::from(HEAD);
-    page.push_str("| Setting | Values | Default | While running | Meaning |\n|-|-|-|-|-|\n");
+    page.push_str("| Setting | Values | Default | CONFIG SET | Scope | Meaning |\n|-|-|-|-|-|-|\n");
     for setting in SETTINGS.iter().filter(|setting| setting.placeholder.is_some()) {
         let _ = writeln!(
             page,
-            "| `{}` | {} | {} | {} | {} |",
+            "| `{}` | {} | {} | {} | {} | {} |",
             setting.name,
             values(setting),
             default(setting),
             match setting.change {
-                Change::Runtime => "yes",
-                Change::Shared => "yes, for all nodes",
+                Change::Runtime | Change::Shared => "yes",
                 _ => "no",
             },
+            if setting.change.is_cluster_wide() { "cluster" } else { "node" },
             escape(setting.doc),
         );
     }

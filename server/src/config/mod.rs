@@ -1,8 +1,10 @@
 //! The settings of a node: each is one row of [`SETTINGS`], from which the flags of `larder serve`, the keys of the
 //! configuration file, and CONFIG GET, SET and REWRITE derive.
 //!
-//! Order of precedence: CONFIG SET, then flags, then the file, then the default.
+//! Order of precedence: CONFIG SET, then flags, then the file, then the default. For a cluster-wide setting, the value of the
+//! metadata group comes before all of them.
 
+mod cluster_wide;
 pub mod database_limits;
 #[cfg(test)]
 mod docs;
@@ -20,6 +22,7 @@ mod table;
 mod text_file;
 mod value;
 
+pub use cluster_wide::{Values, default_of, was_cluster_wide_in_0_2};
 pub use database_limits::DatabaseLimit;
 pub use file::{ConfigFileError, replace as replace_file};
 pub use flags::{explicit, serve_flags, with_joined_values};
@@ -27,7 +30,7 @@ pub use live::{Live, OutputLimit};
 pub use networks::Networks;
 pub use save_points::SavePoints;
 pub use setting::{Change, Kind, Setting};
-pub use store::{SetError, Settings};
+pub use store::{Checked, SetError, Settings};
 pub use table::{POLICIES, SETTINGS, SettingName, find};
 pub use text_file::{decode_text, read_text};
 pub use value::{parse_bytes, parse_host_port};

@@ -46,14 +46,22 @@ pub enum Kind {
 pub enum Change {
     /// By CONFIG SET.
     Runtime,
-    /// By CONFIG SET, for all nodes: the cluster keeps the value. What a node is started with counts if nobody has set it before.
+    /// By CONFIG SET, or at a start with an edited file or flag. The metadata group keeps one value for all nodes.
     Shared,
+    /// The same, but not by CONFIG SET.
+    SharedAtStart,
     /// At start only.
     Start,
     /// At start only; CONFIG SET accepts the value that is in force.
     Restart,
     /// Never: it tells clients a fixed property of Larder, and `doc` gives the reason.
     Fact,
+}
+
+impl Change {
+    pub fn is_cluster_wide(self) -> bool {
+        matches!(self, Self::Shared | Self::SharedAtStart)
+    }
 }
 
 /// What is said of a setting whose value is only kept.
@@ -152,14 +160,14 @@ pub(super) const fn setting(
     Setting { placeholder: Some(placeholder), ..row(name, kind, default, change, doc) }
 }
 
-/// A limit in elements, such as the size of a small collection.
+/// A cluster-wide limit in elements, such as the size of a small collection.
 pub(super) const fn count(name: &'static str, default: &'static str, doc: &'static str) -> Setting {
-    setting(name, Kind::Integer(0, i64::MAX), default, Change::Runtime, "N", doc)
+    setting(name, Kind::Integer(0, i64::MAX), default, Change::Shared, "N", doc)
 }
 
-/// A limit in bytes, such as the length of an element.
+/// A cluster-wide limit in bytes, such as the length of an element.
 pub(super) const fn length(name: &'static str, default: &'static str, doc: &'static str) -> Setting {
-    setting(name, Kind::Bytes(0, i64::MAX as u64), default, Change::Runtime, "BYTES", doc)
+    setting(name, Kind::Bytes(0, i64::MAX as u64), default, Change::Shared, "BYTES", doc)
 }
 
 /// A setting that has another name, too.

@@ -1,19 +1,19 @@
 //! The current values of the settings.
 
+use super::cluster_wide::{Values, cluster_wide};
 use super::file::{self, ConfigFileError};
 use super::flags::PERSIST;
 use super::key_events::Classes;
 use super::live::Live;
 use super::redis_file::{Directive, means_nothing};
-use super::setting::Change;
+use super::setting::{Change, Setting};
 use super::table::{POLICIES, SETTINGS, SettingName, find};
 use super::value;
 use crate::setting;
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use thiserror::Error;
 
 /// Why a setting was refused.
@@ -30,11 +30,42 @@ pub enum SetError {
     },
 }
 
+/// Valid values for some rows of the table, in the order in which they were given.
+#[derive(Debug, Default)]
+pub struct Checked(Vec<(usize, Option<String>)>);
+
+impl Checked {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn has(&self, is_meant: impl Fn(&Setting) -> bool) -> bool {
+        self.0.iter().any(|(index, _)| is_meant(&SETTINGS[*index]))
+    }
+
+    /// Removes the values of some settings and returns them.
+    pub fn extract(&mut self, is_meant: impl Fn(&Setting) -> bool) -> Self {
+        Self(self.0.extract_if(.., |(index, _)| is_meant(&SETTINGS[*index])).collect())
+    }
+
+    pub fn into_values(self) -> Values {
+        self.0.into_iter().filter_map(|(index, value)| Some((SETTINGS[index].name.to_owned(), value?))).collect()
+    }
+}
+
 /// All settings of a node.
 #[derive(Debug)]
 pub struct Settings {
     /// Values that were set explicitly, by row of the table.
-    values: RwLock<Vec<Option<String>>>,
+    pub(super) values: RwLock<Vec<Option<String>>>,
+    /// The values of the metadata group, by row. They take precedence.
+    pub(super) cluster: RwLock<Vec<Option<String>>>,
+    /// The cluster-wide settings that the next start would find in the file and flags.
+    pub(super) configured: RwLock<Values>,
+    pub(super) is_limited_elsewhere: AtomicBool,
+    /// Held while `live` is brought up to date, so that the last change wins.
+    refreshing: Mutex<()>,
+    flags: Vec<(String, String)>,
     live: Live,
     file: Option<PathBuf>,
     /// Actual values of start-time settings that were left open, see [`Settings::settle`]. REWRITE leaves them out.
@@ -50,6 +81,11 @@ impl Default for Settings {
     fn default() -> Self {
         let settings = Self {
             values: RwLock::new(vec![None; SETTINGS.len()]),
+            cluster: RwLock::new(vec![None; SETTINGS.len()]),
+            configured: RwLock::default(),
+            is_limited_elsewhere: AtomicBool::new(false),
+            refreshing: Mutex::new(()),
+            flags: Vec::new(),
             live: Live::default(),
             file: None,
             settled: RwLock::new(vec![None; SETTINGS.len()]),
@@ -65,7 +101,7 @@ impl Default for Settings {
 impl Settings {
     /// Settings from `file`, if given, overridden by `flags`.
     pub fn load(file: Option<&Path>, flags: &[(String, String)]) -> Result<Self, ConfigFileError> {
-        let mut settings = Self { file: file.map(Path::to_path_buf), ..Self::default() };
+        let mut settings = Self { file: file.map(Path::to_path_buf), flags: flags.to_vec(), ..Self::default() };
         let directives = file.map(file::read).transpose()?.unwrap_or_default();
         settings.left_out = directives.left_out;
         let row = |name: &str| find(name).map(|(index, _)| index);
@@ -93,6 +129,7 @@ impl Settings {
             settings.put(name, text).map_err(|error| ConfigFileError::Value { place: None, error })?;
         }
         settings.close_plain_port();
+        *settings.configured.get_mut() = cluster_wide(settings.values.get_mut());
         settings.refresh();
         Ok(settings)
     }
@@ -123,11 +160,11 @@ impl Settings {
     /// What REWRITE would make of a file that holds `text`.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn to_text(&self, text: &str) -> Result<String, ConfigFileError> {
-        file::updated(Path::new("text"), text, &self.values.read())
+        file::updated(Path::new("text"), text, &self.given())
     }
 
     fn put(&mut self, name: &str, text: &str) -> Result<(), SetError> {
-        let (index, canonical) = check(name, text, &[Change::Runtime, Change::Shared, Change::Start, Change::Restart])?;
+        let (index, canonical) = parse(name, text, true)?;
         self.values.get_mut()[index] = Some(SETTINGS[index].completed(None, canonical));
         Ok(())
     }
@@ -148,25 +185,30 @@ impl Settings {
 
     /// Whether it was set explicitly: by a flag, in the file or at run time.
     pub fn is_given(&self, name: SettingName) -> bool {
-        self.values.read()[name.index()].is_some()
+        self.given_at(name.index()).is_some()
+    }
+
+    fn given_at(&self, index: usize) -> Option<String> {
+        let value = self.cluster.read()[index].clone().or_else(|| self.values.read()[index].clone());
+        // No word stands for the default policy, so the metadata group resets it with an empty value.
+        value.filter(|value| !value.is_empty() || index != setting!("maxmemory-policy").index())
+    }
+
+    fn given(&self) -> Vec<Option<String>> {
+        (0..SETTINGS.len()).map(|index| self.given_at(index)).collect()
     }
 
     /// The value of row `index` of the table. Panics if there is no such row.
     pub fn at(&self, index: usize) -> String {
-        if let Some(value) = &self.settled.read()[index] {
-            return value.clone();
-        }
-        let values = self.values.read();
-        if let Some(value) = &values[index] {
-            return value.clone();
-        }
-        match SETTINGS[index].name {
+        let settled = self.settled.read()[index].clone();
+        settled.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
             "maxmemory-policy" => {
-                let limited = values[setting!("maxmemory").index()].as_deref().is_some_and(|v| v != "0");
+                let limited =
+                    self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed);
                 if limited { "allkeys-lru" } else { "noeviction" }.to_string()
             }
             _ => SETTINGS[index].default.to_string(),
-        }
+        })
     }
 
     /// The words of a setting that is a list.
@@ -184,44 +226,46 @@ impl Settings {
         Some(self.get(name)).filter(|text| !text.is_empty())
     }
 
-    /// Sets several settings at once, all or none, as CONFIG SET does. If one is wrong, its error is returned and nothing has
-    /// changed.
+    /// Sets several settings of this node at once. If one is wrong, its error is returned and nothing has changed.
     pub fn set(&self, pairs: &[(String, String)]) -> Result<(), SetError> {
-        let mut checked: Vec<(usize, &String, String)> = Vec::with_capacity(pairs.len());
+        self.check(pairs).map(|checked| drop(self.store(checked)))
+    }
+
+    /// Checks the arguments of CONFIG SET.
+    pub fn check(&self, pairs: &[(String, String)]) -> Result<Checked, SetError> {
         for (name, _) in pairs {
             find(name).ok_or_else(|| SetError::Unknown(name.clone()))?;
         }
-        for (name, text) in pairs {
-            let (index, canonical) = check(name, text, &[Change::Runtime, Change::Shared, Change::Restart])?;
+        let mut checked = Checked::default();
+        for (at, (name, text)) in pairs.iter().enumerate() {
+            let invalid = |reason: String| SetError::Invalid { name: name.clone(), reason };
+            let (index, canonical) = parse(name, text, false)?;
             let setting = &SETTINGS[index];
-            if setting.change == Change::Shared {
-                if pairs.len() > 1 {
-                    let reason = "belongs to the whole cluster: set it without others";
-                    return Err(SetError::Invalid { name: name.clone(), reason: reason.into() });
-                }
-                // The cluster decides, and `adopt` follows.
-                return Ok(());
-            }
-            if setting.change == Change::Restart && canonical != self.at(index) {
+            let present = self.at(index);
+            if setting.change == Change::Restart && canonical != present {
                 let reason =
                     "takes effect at a start of the node: give it there, or write it to the configuration file";
-                return Err(SetError::Invalid { name: name.clone(), reason: reason.into() });
+                return Err(invalid(reason.into()));
             }
-            let checked_further = setting.check.map_or(Ok(()), |check| check(&self.live, &canonical));
-            checked_further.map_err(|reason| SetError::Invalid { name: name.clone(), reason })?;
+            setting.check.map_or(Ok(()), |check| check(&self.live, &canonical)).map_err(invalid)?;
             // A setting may be given under both of its names, as in Redis; the last one wins.
-            if checked.iter().any(|(other, given, _)| *other == index && given.eq_ignore_ascii_case(name)) {
-                return Err(SetError::Invalid { name: name.clone(), reason: "duplicate parameter".into() });
+            if pairs[..at].iter().any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
+                return Err(invalid("duplicate parameter".into()));
             }
-            checked.push((index, name, canonical));
+            checked.0.push((index, Some(setting.completed(Some(&present), canonical))));
         }
+        Ok(checked)
+    }
+
+    /// Makes these the values of this node. Returns what undoes that.
+    pub fn store(&self, checked: Checked) -> Checked {
         let mut values = self.values.write();
-        for (index, _, canonical) in checked {
-            values[index] = Some(SETTINGS[index].completed(values[index].as_deref(), canonical));
-        }
+        let swap = |(index, value): (usize, _)| (index, std::mem::replace(&mut values[index], value));
+        let mut before: Vec<_> = checked.0.into_iter().map(swap).collect();
+        before.reverse();
         drop(values);
         self.refresh();
-        Ok(())
+        Checked(before)
     }
 
     /// From now on `maxclients` may be set to no more than this.
@@ -233,27 +277,6 @@ impl Settings {
     /// directory).
     pub fn settle(&self, name: SettingName, value: &str) {
         self.settled.write()[name.index()] = Some(value.to_string());
-    }
-
-    /// The settings among `pairs` that the whole cluster shares, with their values as the cluster keeps them.
-    pub fn shared_among(pairs: &[(String, String)]) -> BTreeMap<String, String> {
-        let checked = pairs.iter().filter_map(|(name, text)| check(name, text, &[Change::Shared]).ok());
-        let named = checked.map(|(index, canonical)| (&SETTINGS[index], canonical));
-        named.filter(|(row, _)| row.change == Change::Shared).map(|(row, value)| (row.name.to_owned(), value)).collect()
-    }
-
-    /// The shared settings that this node was started with.
-    pub fn given_shared(&self) -> BTreeMap<String, String> {
-        let given = SETTINGS.iter().zip(self.values.read().clone()).filter(|(row, _)| row.change == Change::Shared);
-        given.filter_map(|(row, value)| Some((row.name.to_owned(), value?))).collect()
-    }
-
-    /// Follows the cluster, which keeps these values of the shared settings.
-    pub fn adopt(&self, shared: &BTreeMap<String, String>) {
-        let mut settled = self.settled.write();
-        for (row, value) in SETTINGS.iter().zip(settled.iter_mut()).filter(|(row, _)| row.change == Change::Shared) {
-            *value = Some(shared.get(row.name).cloned().unwrap_or_else(|| row.default.to_owned()));
-        }
     }
 
     /// Whether the system picked this port.
@@ -286,11 +309,13 @@ impl Settings {
     pub fn rewrite(&self) -> Result<(), ConfigFileError> {
         let _one_at_a_time = self.rewrite.lock();
         let path = self.file.as_deref().ok_or(ConfigFileError::None)?;
-        let values: Vec<Option<String>> = self.values.read().clone();
-        file::write(path, &values)
+        file::write(path, &self.given())?;
+        *self.configured.write() = Self::load(Some(path), &self.flags)?.configured();
+        Ok(())
     }
 
-    fn refresh(&self) {
+    pub(super) fn refresh(&self) {
+        let _one_at_a_time = self.refreshing.lock();
         let live = &self.live;
         live.maxmemory.store(self.number(setting!("maxmemory")), Ordering::Relaxed);
         let policy = self.get(setting!("maxmemory-policy"));
@@ -328,10 +353,11 @@ impl Settings {
     }
 }
 
-fn check(name: &str, text: &str, allowed: &[Change]) -> Result<(usize, String), SetError> {
+/// The row of a setting, and the canonical form of a value for it.
+fn parse(name: &str, text: &str, at_start: bool) -> Result<(usize, String), SetError> {
     let (index, setting) = find(name).ok_or_else(|| SetError::Unknown(name.to_string()))?;
     let invalid = |reason: String| SetError::Invalid { name: name.to_string(), reason };
-    if setting.change != Change::Fact && !allowed.contains(&setting.change) {
+    if !at_start && matches!(setting.change, Change::Start | Change::SharedAtStart) {
         return Err(invalid("can't set immutable config".into()));
     }
     let canonical = value::parse(setting, text).map_err(invalid)?;
@@ -360,21 +386,6 @@ mod tests {
         settings.set(&pairs(&[("maxmemory-policy", "volatile-ttl")])).unwrap();
         assert_eq!(settings.live().policy(), "volatile-ttl");
         assert_eq!(settings.get(setting!("maxmemory-policy")), "volatile-ttl");
-    }
-
-    #[test]
-    fn the_cluster_decides_on_shared_settings() {
-        let settings = Settings::from_text("repair-after = 60\n").unwrap();
-        assert_eq!(settings.given_shared(), [("repair-after".to_owned(), "60".to_owned())].into());
-        settings.set(&pairs(&[("repair-after", "7")])).unwrap();
-        assert_eq!(settings.get(setting!("repair-after")), "60", "nobody has decided yet");
-        assert!(settings.set(&pairs(&[("repair-after", "7"), ("timeout", "9")])).is_err(), "all or none");
-        let shared = Settings::shared_among(&pairs(&[("REPAIR-AFTER", "7"), ("timeout", "9")]));
-        assert_eq!(shared, [("repair-after".to_owned(), "7".to_owned())].into());
-        settings.adopt(&shared);
-        assert_eq!(settings.get(setting!("repair-after")), "7");
-        settings.adopt(&BTreeMap::new());
-        assert_eq!(settings.get(setting!("repair-after")), "300");
     }
 
     #[test]

@@ -6,7 +6,6 @@ use super::Fault;
 use super::client::ClusterClient;
 use crate::clock;
 use crate::commands::cluster::larder::Status;
-use crate::commands::pubsub::key_events;
 use crate::config::{Change, SETTINGS, Setting};
 use crate::rdb::file_writer::{FileWriter, first_aux_field};
 use crate::text::Text;
@@ -48,7 +47,7 @@ pub(in crate::app) struct RestoredUsers {
 }
 
 fn is_cluster_wide(setting: &Setting) -> bool {
-    setting.change == Change::Shared || key_events::is_shared(setting.name)
+    setting.change == Change::Shared
 }
 
 impl Manifest {
@@ -56,8 +55,12 @@ impl Manifest {
     pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, Fault> {
         let mut settings = BTreeMap::new();
         for setting in SETTINGS.iter().filter(|setting| is_cluster_wide(setting)) {
-            let value = client.setting(setting.name).await?;
-            if value != setting.default && !value.is_empty() {
+            // CONFIG GET shows a policy even if none was chosen.
+            let value = match setting.name {
+                name @ "maxmemory-policy" => status.settings.values.get(name).cloned().unwrap_or_default(),
+                name => client.setting(name).await?,
+            };
+            if value != setting.default {
                 settings.insert(setting.name.to_owned(), value);
             }
         }

@@ -9,7 +9,7 @@ use crate::libraries::Libraries;
 use crate::planted::{Bug, planted};
 use crate::topology::NodeState;
 use crate::users::Users;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 pub const NODES_MAX: usize = 1000;
 pub const REPLICAS_MAX: u8 = 9;
@@ -38,6 +38,7 @@ impl DirectoryState {
             C::ReplaceNode { no, by } => self.replace_node(no, by),
             C::SetAway { no, incarnation, away } => self.set_away(no, incarnation, away),
             C::ShareSettings { settings, only_new } => self.share_settings(settings, only_new),
+            C::DeclareSettings { node, declaration, edits } => self.declare_settings(node, declaration, edits),
             C::ForgetNode { no } => self.forget(no),
             C::SetTarget { expected, targets } => self.set_target(expected, targets),
             C::PlanVoters { partition, generation, expected, voters } => {
@@ -233,6 +234,7 @@ impl DirectoryState {
 
     fn drop_node(&mut self, no: NodeNo) {
         self.nodes.remove(&no);
+        self.declarations.by_node.remove(&no);
         self.drop_renewed(no);
     }
 
@@ -435,6 +437,9 @@ impl DirectoryState {
         if let Some(old) = self.too_old_for(to) {
             return Err(Refused::NodeTooOld { no: old.no, version: old.version.clone(), level: to });
         }
+        if self.level < Level::CLUSTER_SETTINGS && to >= Level::CLUSTER_SETTINGS {
+            self.declarations.upgraded_through = self.last_node;
+        }
         self.level = to;
         self.epoch += 1;
         Ok(Applied::Done)
@@ -468,16 +473,8 @@ impl DirectoryState {
         Ok(Applied::Done)
     }
 
-    fn share_settings(&mut self, settings: BTreeMap<String, String>, only_new: bool) -> DirectoryResponse {
-        if self.level < Level::SHARED_SETTINGS {
-            return Err(stale(Level::SHARED_SETTINGS, self.level));
-        }
-        for (name, value) in settings {
-            if !only_new || !self.shared_settings.contains_key(&name) {
-                self.shared_settings.insert(name, value);
-            }
-        }
-        Ok(Applied::Done)
+    pub(super) fn require(&self, level: Level) -> Result<(), Refused> {
+        if self.level < level { Err(stale(level, self.level)) } else { Ok(()) }
     }
 
     /// Gives new ids to the copies in `over`. A copy keeps its id if the others could decide nothing without it, since what it

@@ -3,6 +3,7 @@
 //! A proposer that does not learn the result proposes again. So every command changes nothing when it is applied a second time:
 //! it names the state that it sets, or the state that it expects.
 
+use super::settings::{Declaration, Edits};
 use super::state::{ClusterId, MembershipId, Settings};
 use crate::ids::{CopyId, Incarnation, NodeName, NodeNo};
 use crate::layout::{KeyOrder, Layout};
@@ -41,6 +42,8 @@ pub enum DirectoryCommand {
         /// Only those that were never set: the values that a node was started with.
         only_new: bool,
     },
+    /// Records the cluster-wide settings in the file and flags of a node.
+    DeclareSettings { node: CopyId, declaration: Declaration, edits: Edits },
     /// Deletes the record of a node that has left.
     ForgetNode { no: NodeNo },
     /// Sets which nodes should hold which partitions.
@@ -169,6 +172,8 @@ pub type DirectoryResponse = Result<Applied, Refused>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
     Done,
+    /// The [revision](super::DirectoryState::revision) that has the change.
+    Revision(u64),
     Registered {
         no: NodeNo,
     },
@@ -275,6 +280,7 @@ impl DirectoryCommand {
             Self::SetLibraries(_) => Level::LIBRARIES,
             Self::SetUsers(_) => Level::USERS,
             Self::SetAway { .. } => Level::REPAIRS,
+            Self::DeclareSettings { .. } => Level::CLUSTER_SETTINGS,
             Self::ShareSettings { .. } => Level::SHARED_SETTINGS,
             Self::StartGeneration { abandoned, .. } if !abandoned.is_empty() => Level::ABANDONED_COPIES,
             Self::StartGeneration { saved: true, .. } => Level::SAVED_ITEMS,

@@ -38,6 +38,7 @@ mod member;
 mod network;
 mod port;
 mod restarts;
+mod settings;
 mod state;
 #[cfg(test)]
 mod storage_tests;
@@ -50,5 +51,6 @@ pub use generation::Generation;
 pub use group::{Directory, DirectoryError, DirectoryTiming};
 pub use network::{PeerRpc, PeerUnreachable};
 pub use port::DirectoryPort;
+pub use settings::{Declaration, Edits};
 pub use state::{Cluster, ClusterId, DirectoryState, MembershipId, NodeRecord, PartitionRecord, Settings};
 pub use types::{DirectoryTypes, EncodedCommand, Malformed};

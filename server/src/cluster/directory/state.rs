@@ -1,5 +1,6 @@
 //! The directory's state: the cluster, its nodes, and which nodes should hold which partitions.
 
+use super::settings::Declarations;
 use crate::ids::{CopyId, Incarnation, NodeName, NodeNo, PartitionId};
 use crate::layout::KeyPlan;
 use crate::level::Level;
@@ -43,9 +44,11 @@ pub struct DirectoryState {
     /// Who may do what.
     #[serde(default, skip_serializing_if = "Users::is_default")]
     pub users: Users,
-    /// The settings that all nodes share, by name. One that is not here has its default.
+    /// The settings that all nodes share, by name. For one that is not here, each node uses its own value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shared_settings: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Declarations::is_default")]
+    pub declarations: Declarations,
 }
 
 /// What is fixed, or rarely changed, for the whole cluster.
@@ -152,6 +155,11 @@ impl PartitionRecord {
 impl DirectoryState {
     pub fn partition(&self, partition: PartitionId) -> Option<&PartitionRecord> {
         self.partitions.get(partition.index())
+    }
+
+    /// Grows with every change of the settings, users or libraries.
+    pub fn revision(&self) -> u64 {
+        self.declarations.version + self.users.version + self.libraries.version
     }
 
     /// The latest record of a node with this name.

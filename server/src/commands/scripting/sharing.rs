@@ -16,6 +16,7 @@ use super::limits::Kill;
 use super::scripts::{Script, Scripts};
 use crate::commands::port::NodePort;
 use crate::commands::pubsub::{exchange, key_events};
+use crate::level::Level;
 use crate::libraries::Libraries;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crossbeam::queue::SegQueue;
@@ -97,9 +98,9 @@ pub async fn learn(node: Weak<dyn NodePort>) {
     }
 }
 
-/// Takes over which key events the other nodes publish, unless that was chosen here.
+/// During an upgrade from 0.2: takes over the other nodes' settings for keyspace notifications, unless this node has its own.
 async fn learn_key_events(node: &Arc<dyn NodePort>) {
-    if !key_events::shared(node.settings()).is_empty() {
+    if node.level() >= Level::CLUSTER_SETTINGS || !key_events::shared(node.settings()).is_empty() {
         return;
     }
     if let Some(replies) = node.ask_other_nodes(Bytes::from_static(exchange::ASK_CHOICE))

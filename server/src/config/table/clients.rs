@@ -1,13 +1,20 @@
 //! What clients may do, and for how long.
 
 use crate::config::live::Live;
-use crate::config::setting::Change::{Runtime, Start};
+use crate::config::setting::Change::{Runtime, Shared, SharedAtStart};
 use crate::config::setting::{Kind, Setting, also, setting};
 use crate::config::value;
 use std::sync::atomic::Ordering;
 
 pub(super) const SETTINGS: &[Setting] = &[
-    setting("databases", Kind::Integer(1, u16::MAX as i64), "16", Start, "N", "Databases that SELECT chooses among"),
+    setting(
+        "databases",
+        Kind::Integer(1, u16::MAX as i64),
+        "16",
+        SharedAtStart,
+        "N",
+        "Databases that SELECT chooses among",
+    ),
     Setting {
         check: Some(check_clients),
         ..setting("maxclients", Kind::Integer(1, 1_000_000), "10000", Runtime, "N", "Most connections of clients")
@@ -18,7 +25,7 @@ pub(super) const SETTINGS: &[Setting] = &[
             "busy-reply-threshold",
             Kind::Integer(0, i64::MAX),
             "5000",
-            Runtime,
+            Shared,
             "MILLISECONDS",
             "How long others wait for a script before they get the error BUSY; 0: for as long as it takes",
         ),
@@ -27,7 +34,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "timeout",
         Kind::Integer(0, i32::MAX as i64),
         "0",
-        Runtime,
+        Shared,
         "SECONDS",
         "Close connections idle for so long; 0 never",
     ),
@@ -43,7 +50,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "proto-max-bulk-len",
         Kind::Bytes(1024 * 1024, 512 * 1024 * 1024),
         "536870912",
-        Runtime,
+        Shared,
         "BYTES",
         "Longest argument that a client may send, and longest string that APPEND and its kin make",
     ),
@@ -53,7 +60,7 @@ pub(super) const SETTINGS: &[Setting] = &[
             "client-output-buffer-limit",
             Kind::OutputLimits,
             "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
-            Runtime,
+            Shared,
             "LIMITS",
             "Redis's CLASS HARD SOFT SECONDS: close a client for which HARD bytes of replies wait, or SOFT bytes for SECONDS",
         )
@@ -62,7 +69,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "tracking-table-max-keys",
         Kind::Integer(0, i64::MAX),
         "1000000",
-        Runtime,
+        Shared,
         "N",
         "Most keys that are remembered for clients that keep what they have read (CLIENT TRACKING); 0: any number",
     ),

@@ -1,6 +1,6 @@
 //! The cluster, its copies and its stops.
 
-use crate::config::setting::Change::{Runtime, Shared, Start};
+use crate::config::setting::Change::{Runtime, Shared, SharedAtStart, Start};
 use crate::config::setting::{Kind, Setting, also, line, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -42,10 +42,10 @@ pub(super) const SETTINGS: &[Setting] = &[
         "keys",
         Kind::OneOf(&["auto", "together", "spread"]),
         "auto",
-        Start,
+        SharedAtStart,
         "WHERE",
-        "auto: joined in one place when a command needs keys of several slots; together: as soon as this node has started; \
-         spread: no command here has them joined",
+        "auto: joined in one place when a command needs keys of several slots; together: as soon as a node has started; \
+         spread: no command has them joined",
     ),
     setting(
         "cluster-secret-file",
@@ -102,7 +102,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "client-maint-notifications",
         Kind::YesNo,
         "no",
-        Runtime,
+        Shared,
         "",
         "Before it stops, the node names another one to clients that ask for it (CLIENT MAINT_NOTIFICATIONS); only if all of them \
          reach the addresses of --advertise-client",

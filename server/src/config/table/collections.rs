@@ -1,6 +1,6 @@
 //! Up to which sizes collections count as small. Those of a partition's leader apply (decision 0012).
 
-use crate::config::setting::Change::Runtime;
+use crate::config::setting::Change::Shared;
 use crate::config::setting::{Kind, Setting, also, count, length, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -15,7 +15,7 @@ pub(super) const SETTINGS: &[Setting] = &[
             "list-max-listpack-size",
             Kind::Integer(i32::MIN as i64, i32::MAX as i64),
             "-2",
-            Runtime,
+            Shared,
             "N",
             "Most elements of a node of a list; -1 to -5: 4, 8, 16, 32 or 64 KiB instead",
         ),

@@ -1,7 +1,7 @@
 //! Memory limits and eviction.
 
 use super::POLICIES;
-use crate::config::setting::Change::Runtime;
+use crate::config::setting::Change::{Runtime, Shared};
 use crate::config::setting::{Kind, Setting, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -17,17 +17,17 @@ pub(super) const SETTINGS: &[Setting] = &[
         "maxmemory-policy",
         Kind::OneOf(POLICIES),
         "",
-        Runtime,
+        Shared,
         "POLICY",
         "What is evicted at the limit: noeviction, volatile-ttl, or of all keys (allkeys-) or those with a TTL (volatile-) \
          the least recently used (lru), least frequently used (lfu), least used by size (gdsf), any (random) [default: \
-         allkeys-lru where maxmemory is set]",
+         allkeys-lru if a node has a maxmemory]",
     ),
     setting(
         "maxmemory-databases",
         Kind::DatabaseLimits,
         "",
-        Runtime,
+        Shared,
         "DATABASE BYTES POLICY ...",
         "Limits and policies of single databases: for each its number, the memory that it may take (0: no limit of its own), and \
          what is evicted from it",
@@ -36,7 +36,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "lfu-log-factor",
         Kind::Integer(0, 1_000_000),
         "10",
-        Runtime,
+        Shared,
         "N",
         "The larger, the more uses saturate an item's counter under lfu",
     ),
@@ -44,7 +44,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "lfu-decay-time",
         Kind::Integer(0, 1_000_000),
         "1",
-        Runtime,
+        Shared,
         "MINUTES",
         "Idle time after which an item's counter under lfu falls by one; 0: never",
     ),

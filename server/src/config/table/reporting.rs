@@ -1,6 +1,6 @@
 //! Key events, logs of commands, and the log.
 
-use crate::config::setting::Change::{Runtime, Start};
+use crate::config::setting::Change::{Runtime, Shared, Start};
 use crate::config::setting::{Kind, Setting, also, count, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -8,24 +8,23 @@ pub(super) const SETTINGS: &[Setting] = &[
         "notify-keyspace-events",
         Kind::KeyEvents,
         "",
-        Runtime,
+        Shared,
         "CLASSES",
-        "Redis's letters for the key events that clients can subscribe to: KEA is most of them, none no event. CONFIG SET \
-         changes all nodes",
+        "Redis's letters for the key events that clients can subscribe to: KEA is most of them, none no event",
     ),
     setting(
         "notify-keyspace-stream",
         Kind::Text,
         "",
-        Runtime,
+        Shared,
         "KEY",
-        "A stream that keeps the chosen key events, in the database of each key. CONFIG SET changes all nodes",
+        "A stream that keeps the chosen key events, in the database of each key",
     ),
     setting(
         "notify-keyspace-stream-max-len",
         Kind::Integer(1, i64::MAX),
         "10000",
-        Runtime,
+        Shared,
         "N",
         "About how many events that stream keeps",
     ),
@@ -35,7 +34,7 @@ pub(super) const SETTINGS: &[Setting] = &[
             "slowlog-log-slower-than",
             Kind::Integer(-1, i64::MAX),
             "10000",
-            Runtime,
+            Shared,
             "MICROSECONDS",
             "How long a command may run before it enters the slow log; 0: all enter it, -1: none",
         ),
@@ -45,7 +44,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "commandlog-request-larger-than",
         Kind::BytesOrNever,
         "1048576",
-        Runtime,
+        Shared,
         "BYTES",
         "How long a command may be before COMMANDLOG remembers it; -1: none is remembered",
     ),
@@ -54,7 +53,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "commandlog-reply-larger-than",
         Kind::BytesOrNever,
         "1048576",
-        Runtime,
+        Shared,
         "BYTES",
         "How long a reply may be before COMMANDLOG remembers its command; -1: none is remembered",
     ),
@@ -63,7 +62,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "latency-monitor-threshold",
         Kind::Integer(0, i64::MAX),
         "0",
-        Runtime,
+        Shared,
         "MILLISECONDS",
         "How long a command may run before LATENCY remembers it; 0: none is remembered",
     ),
@@ -71,7 +70,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "key-prefix-delimiter",
         Kind::Text,
         ":",
-        Runtime,
+        Shared,
         "TEXT",
         "What ends the prefix of a key in statistics; \"\": keys have no prefixes",
     ),

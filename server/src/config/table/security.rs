@@ -1,6 +1,6 @@
 //! Passwords, users, TLS and who may connect.
 
-use crate::config::setting::Change::{Runtime, Start};
+use crate::config::setting::Change::{Runtime, Shared, Start};
 use crate::config::setting::{Kind, Setting, secret, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
@@ -78,12 +78,12 @@ pub(super) const SETTINGS: &[Setting] = &[
         "FILE",
         "Users that a new cluster begins with, and the file of ACL LOAD and SAVE",
     ),
-    setting("acllog-max-len", Kind::Integer(0, i64::MAX), "128", Runtime, "N", "Most entries of ACL LOG"),
+    setting("acllog-max-len", Kind::Integer(0, i64::MAX), "128", Shared, "N", "Most entries of ACL LOG"),
     setting(
         "acl-pubsub-default",
         Kind::OneOf(&["allchannels", "resetchannels"]),
         "resetchannels",
-        Runtime,
+        Shared,
         "RULE",
         "Whether new users may use all channels",
     ),

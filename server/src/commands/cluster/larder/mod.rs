@@ -1,6 +1,7 @@
 //! LARDER: the command behind `larder status`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis does not have it.
 
 mod plan;
+mod settings;
 pub mod several_slots;
 mod status;
 pub mod top;
@@ -16,6 +17,7 @@ use futures::future::join;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 pub use plan::{Change, Plan, PlannedNode, copies, size, time, when};
+pub use settings::SettingsStatus;
 pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
 
 /// Rows of this container: `since` is a version of Larder.

@@ -1,6 +1,7 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
 use super::plan::{copies as counted, size, time, when};
+use super::settings::SettingsStatus;
 use super::top::shown;
 use crate::commands::port::{
     ClusterStatus, DatabaseMemory, FollowState, Followed, Load, Move, Moving, Repair, Scaling, state_word,
@@ -60,6 +61,8 @@ pub struct Status {
     /// Whether nodes should be added or could be removed. Missing while nodes are out of reach or copies are being moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
+    #[serde(default)]
+    pub settings: SettingsStatus,
 }
 
 /// The commands of the last day that needed keys of several slots.
@@ -197,6 +200,7 @@ impl Status {
             moves: cluster.moves,
             moving: cluster.moving,
             scaling: cluster.scaling,
+            settings: cluster.settings,
         }
     }
 
@@ -254,7 +258,7 @@ impl Status {
         disks.chain(sources).collect()
     }
 
-    /// What is under way, beside moves, and goes well.
+    /// What an operator may want to know, although nothing is wrong.
     pub fn notes(&self) -> Vec<String> {
         let note = |(node, followed): (&str, &Followed)| {
             let state = match (followed.state, followed.behind_bytes()) {
@@ -265,7 +269,11 @@ impl Status {
             };
             format!("{node} follows {}:{} (REPLICAOF): {state}", followed.host, followed.port)
         };
-        self.followed().filter(|(_, followed)| followed.trouble.is_none()).map(note).collect()
+        self.followed()
+            .filter(|(_, followed)| followed.trouble.is_none())
+            .map(note)
+            .chain(self.setting_notes())
+            .collect()
     }
 
     /// What an operator should attend to.

@@ -1,15 +1,13 @@
 //! CONFIG: <https://redis.io/docs/latest/commands/config/>
 
+mod set;
+
 use super::SERVER;
-use crate::commands::cluster::membership::ok_or_error;
-use crate::commands::connection::arguments::text;
 use crate::commands::glob::Glob;
 use crate::commands::port::{ConnectionContext, Flow};
-use crate::commands::pubsub::{exchange, key_events};
-use crate::commands::server::acl;
 use crate::commands::session::PortKind;
 use crate::commands::{CommandError, CommandSpec, Family, Handler, tips};
-use crate::config::{self, SETTINGS, SetError, Settings};
+use crate::config::{self, SETTINGS};
 use futures::FutureExt;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::Arc;
@@ -44,12 +42,12 @@ static SET: CommandSpec = CommandSpec {
     flags: ADMIN,
     since: "2.0.0",
     usage: "<parameter value> ...",
-    summary: "Change settings of this node, all of them or none.",
+    summary: "Change settings, all of them or none.",
     complexity: "O(N), N settings",
-    differs: "Settings for key events, repairs and moves change on all nodes. `maxmemory-policy` has allkeys-gdsf and volatile-gdsf besides Redis's.",
+    differs: "Cluster-wide settings change on all nodes, and outlast restarts. `maxmemory-policy` has allkeys-gdsf and volatile-gdsf besides Redis's.",
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     secrets: Some(|args, at| at > 2 && !at.is_multiple_of(2) && is_secret(&args[at - 1])),
-    handler: Handler::Connection(set),
+    handler: Handler::Connection(set::set),
     ..SERVER
 };
 
@@ -109,80 +107,6 @@ fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
     Ok(Flow::Done)
 }
 
-fn set(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    if !args.len().is_multiple_of(2) {
-        return Err(CommandError::Syntax);
-    }
-    let mut pairs = Vec::with_capacity(args.len() / 2);
-    for at in (2..args.len()).step_by(2) {
-        let name = text(&args[at]).into_owned();
-        // The configuration file is text, so every setting has to be text. If CONFIG REWRITE had to change a password, it would
-        // lock everybody out after the next start.
-        let Ok(value) = std::str::from_utf8(&args[at + 1]) else {
-            return Err(CommandError::Other(
-                format!(
-                    "ERR CONFIG SET failed (possibly related to argument '{name}') - argument must be UTF-8 text: the \
-                     configuration file cannot hold other bytes"
-                )
-                .into(),
-            ));
-        };
-        pairs.push((name, value.to_owned()));
-    }
-    let before = certificates_before(context.node.settings(), &pairs);
-    context.node.settings().set(&pairs).map_err(|error| {
-        let text = match error {
-            SetError::Unknown(name) => {
-                format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
-            }
-            SetError::Invalid { name, reason } => {
-                format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}")
-            }
-        };
-        CommandError::Other(text.into())
-    })?;
-    if !before.is_empty()
-        && let Err(reason) = context.node.take_certificates()
-    {
-        let _ = context.node.settings().set(&before);
-        return Err(CommandError::Other(format!("ERR CONFIG SET failed - {reason}").into()));
-    }
-    let shared = Settings::shared_among(&pairs);
-    if !shared.is_empty() {
-        let shared = context.node.share_settings(shared);
-        return Ok(ok_or_error(reply.version(), shared));
-    }
-    context.node.settings_changed();
-    let is_password = pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass"));
-    let password = is_password.then(|| acl::change::password_changed(context.node, reply)).flatten();
-    // Clients subscribe to key events at any node.
-    let is_shared = pairs.iter().any(|(name, _)| key_events::is_shared(name));
-    let request = is_shared.then(|| exchange::choose(&key_events::shared(context.node.settings())));
-    let told = request.and_then(|request| context.node.ask_other_nodes(request));
-    if password.is_none() {
-        reply.ok();
-    }
-    if told.is_none() && password.is_none() {
-        return Ok(Flow::Done);
-    }
-    let ok = reply.take();
-    Ok(Flow::Wait(Box::pin(async move {
-        if let Some(told) = told {
-            told.await;
-        }
-        match password {
-            Some(changed) => changed.await,
-            None => ok,
-        }
-    })))
-}
-
-/// The present values of those settings among `pairs` that certificates depend on.
-fn certificates_before(settings: &Settings, pairs: &[(String, String)]) -> Vec<(String, String)> {
-    let names = pairs.iter().map(|(name, _)| name.to_ascii_lowercase()).filter(|name| name.starts_with("tls-"));
-    names.filter_map(|name| settings.find(&name).map(|value| (name, value))).collect()
-}
-
 fn reset_stat(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     context.node.stats().reset();
     reply.ok();
@@ -197,7 +121,10 @@ fn rewrite(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBu
     let version = reply.version();
     // The file is synced to disk, for which the event loop must not wait.
     let written = async move {
-        let written = tokio::task::spawn_blocking(move || node.settings().rewrite()).await;
+        let writer = Arc::clone(&node);
+        let written = tokio::task::spawn_blocking(move || writer.settings().rewrite()).await;
+        // The next start must not take the new file for an edit.
+        node.configuration_rewritten().await;
         let mut reply = ReplyBuffer::new(version);
         match written {
             Ok(Ok(())) => reply.ok(),

@@ -137,10 +137,11 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
         bytes(out, "total_system_memory", machine);
     }
     bytes(out, "maxmemory", live.maxmemory());
-    field(out, "maxmemory_policy", live.policy());
-    for DatabaseMemory { database, used, max, policy } in
-        context.figure(NodePort::database_memory, |noted| &noted.database_memory)
-    {
+    let databases = context.figure(NodePort::database_memory, |noted| &noted.database_memory);
+    // Job queues read this field to see whether their keys can be evicted.
+    let selected = databases.iter().find(|one| one.database == context.session.database.0);
+    field(out, "maxmemory_policy", selected.map_or(live.policy(), |one| &one.policy));
+    for DatabaseMemory { database, used, max, policy } in databases {
         field(out, &format!("maxmemory_db{database}"), format_args!("used={used},max={max},policy={policy}"));
     }
     if let Some(resident) = memory.resident {
