@@ -1,6 +1,7 @@
-//! Texts of any bytes that JSON can hold.
+//! Texts from users: how JSON holds any bytes, and how logs and terminals show them.
 
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 /// Any bytes, which JSON has as characters of the same number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,9 +22,47 @@ impl TryFrom<String> for Text {
     }
 }
 
+/// `text` on one line, with escape sequences for the characters that a terminal would act on instead of showing them.
+pub fn printable(text: &str) -> Cow<'_, str> {
+    escaped(text, |_| false)
+}
+
+/// The same for a text of several lines, which keeps its line feeds and tabs.
+pub fn printable_lines(text: &str) -> Cow<'_, str> {
+    escaped(text, |character| matches!(character, '\n' | '\t'))
+}
+
+fn escaped(text: &str, is_kept: fn(char) -> bool) -> Cow<'_, str> {
+    // Besides control characters: the separators of lines and paragraphs, and what changes the direction of text.
+    let is_active = |character: char| {
+        (character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'))
+            && !is_kept(character)
+    };
+    if !text.contains(is_active) {
+        return Cow::Borrowed(text);
+    }
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        match is_active(character) {
+            // As JSON has them, so that output in that format stays valid.
+            true if !matches!(character, '\n' | '\r' | '\t') => shown += &format!("\\u{:04x}", u32::from(character)),
+            true => shown.extend(character.escape_default()),
+            false => shown.push(character),
+        }
+    }
+    Cow::Owned(shown)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_characters_are_shown() {
+        let text = "é\u{1b}[2J\r\n\u{9b}\u{202e}";
+        assert_eq!(printable(text), r"é\u001b[2J\r\n\u009b\u202e");
+        assert_eq!(printable_lines(text), "é\\u001b[2J\\r\n\\u009b\\u202e");
+    }
 
     #[test]
     fn any_bytes_come_back() {

@@ -35,6 +35,7 @@ mod unlock;
 mod waiting;
 
 use crate::config::with_joined_values;
+use crate::text::printable_lines;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -73,7 +74,7 @@ pub fn run() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err((failure, reason)) => {
             if !reason.is_empty() {
-                let _ = writeln!(std::io::stderr(), "larder: {reason}");
+                let _ = writeln!(std::io::stderr(), "larder: {}", printable_lines(&reason));
             }
             failure.into()
         }
@@ -96,5 +97,5 @@ fn misconfigured(reason: impl std::fmt::Display) -> (Failure, String) {
 /// Writes to standard output; a reader that has gone away is no error.
 fn say(text: impl std::fmt::Display) {
     let mut out = std::io::stdout().lock();
-    let _ = writeln!(out, "{text}").and_then(|()| out.flush());
+    let _ = writeln!(out, "{}", printable_lines(&text.to_string())).and_then(|()| out.flush());
 }

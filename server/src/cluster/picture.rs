@@ -2,6 +2,7 @@
 
 use super::directory::DirectoryState;
 use crate::ids::{NodeNo, PartitionId};
+use crate::text::printable;
 use crate::topology::{NodeInfo, NodeState, Owners, Topology};
 
 /// How messages name a node: by the beginning of its id, as `larder status` shows it, and its client address.
@@ -31,7 +32,7 @@ pub fn topology(
             cluster: node.cluster.clone(),
             peer: node.peer.clone(),
             state: node.state,
-            zone: node.zone.clone(),
+            zone: node.zone.as_deref().map(|zone| printable(zone).into_owned()),
             connected: node.no == me || connected(node.no),
         })
         .collect();

@@ -1,8 +1,11 @@
 //! Logs on standard error, as text or as one JSON object a line.
 
+use crate::text::printable;
 use std::sync::OnceLock;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::{Registry, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
 static LEVEL: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
@@ -29,6 +32,17 @@ fn filter_of(name: &str) -> Targets {
     }
 }
 
+/// Keeps every event on one line and free of control characters, whatever users have put into its message and fields.
+struct PrintableFields;
+
+impl<'writer> FormatFields<'writer> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
+    }
+}
+
 /// Starts logging at `level` (a value of the setting `loglevel`). A second call changes the level only.
 pub fn init_logs(json: bool, level: &str) {
     let (filter, handle) = reload::Layer::new(filter_of(level));
@@ -44,7 +58,7 @@ pub fn init_logs(json: bool, level: &str) {
         registry.with(lines.json().flatten_event(true)).try_init()
     } else {
         use std::io::IsTerminal;
-        registry.with(lines.with_ansi(std::io::stderr().is_terminal())).try_init()
+        registry.with(lines.fmt_fields(PrintableFields).with_ansi(std::io::stderr().is_terminal())).try_init()
     };
     if let Err(error) = started {
         tracing::warn!(%error, "another logger is installed");

@@ -1,6 +1,7 @@
 //! What changes on a terminal while a command runs.
 
 use crate::commands::cluster::larder::time;
+use crate::text::printable_lines;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -31,7 +32,7 @@ impl Screen {
     }
 
     pub fn show(&self, text: &str) -> io::Result<()> {
-        let mut out = io::stdout().lock();
+        let (text, mut out) = (printable_lines(text), io::stdout().lock());
         if self.overwrites && !self.is_clear.replace(true) {
             write!(out, "\x1b[2J")?;
         }
@@ -81,7 +82,7 @@ impl Progress {
             return;
         }
         self.last.replace(text.to_string());
-        let mut out = io::stderr().lock();
+        let (text, mut out) = (printable_lines(text), io::stderr().lock());
         let _ = match self.terminal {
             // Without wrapping, so that a narrow terminal has one line to write over, too.
             true => write!(out, "\r\x1b[K\x1b[?7l{text}\x1b[?7h").and_then(|()| out.flush()),
