@@ -243,3 +243,25 @@ fn all_certificates_change_while_clients_work() {
     cluster[0].start_again();
     cluster[0].wait_ready(LIMIT);
 }
+
+/// The certificate that the new node serves with is of an authority that the cluster does not trust.
+#[test]
+fn a_node_connects_with_its_client_certificate() {
+    let (directory, foreign) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    write_certificates(directory.path());
+    write_certificates(foreign.path());
+    let trusted = flags(directory.path(), "yes");
+    let cluster = Cluster::start(1, &trusted.iter().map(String::as_str).collect::<Vec<_>>());
+    let files = [
+        ("--tls-cert-file", foreign.path().join("node.pem")),
+        ("--tls-key-file", foreign.path().join("node.key")),
+        ("--tls-client-cert-file", directory.path().join("node.pem")),
+        ("--tls-client-key-file", directory.path().join("node.key")),
+        ("--tls-ca-cert-file", directory.path().join("ca.pem")),
+        ("--tls-cluster", "yes".into()),
+    ];
+    let flags = files.iter().flat_map(|(flag, path)| [(*flag).to_owned(), path.display().to_string()]).collect();
+    let options = NodeOptions { join: vec![cluster[0].peer_address()], flags, ..NodeOptions::default() };
+    let node = Node::start("new", foreign.path(), options);
+    wait_until("it is admitted", LIMIT, || node.log().contains("joined a cluster").then_some(()).ok_or(node.log()));
+}

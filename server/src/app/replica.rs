@@ -204,7 +204,11 @@ fn tls(settings: &Settings) -> Result<Option<Tls>, String> {
         return Ok(None);
     }
     let path = |name| settings.text(name).map(PathBuf::from);
-    let (certificate, key) = (path(setting!("tls-cert-file")), path(setting!("tls-key-file")));
+    let (certificate, key) = match (path(setting!("tls-client-cert-file")), path(setting!("tls-client-key-file"))) {
+        (None, None) => (path(setting!("tls-cert-file")), path(setting!("tls-key-file"))),
+        (Some(certificate), Some(key)) => (Some(certificate), Some(key)),
+        _ => return Err("ERR tls-client-cert-file and tls-client-key-file need each other".to_owned()),
+    };
     let own = certificate.as_deref().zip(key.as_deref());
     let tls = match path(setting!("tls-ca-cert-file")) {
         Some(authorities) => Tls::with_any_name(&authorities, own),

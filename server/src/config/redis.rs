@@ -197,8 +197,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored_at_start("rdma-completion-vector", Integer(-1, 1024), "-1"),
     fact("tls-ca-cert-dir", Text, "", NO_TLS),
     secret(fact("tls-key-file-pass", Text, "", NO_TLS)),
-    fact("tls-client-cert-file", Text, "", NO_TLS),
-    fact("tls-client-key-file", Text, "", NO_TLS),
     secret(fact("tls-client-key-file-pass", Text, "", NO_TLS)),
     fact("tls-dh-params-file", Text, "", NO_TLS),
     ignored("tls-ciphers", Text, ""),

@@ -22,6 +22,8 @@ use x509_cert::der::Decode;
 
 /// The settings that name a file.
 const FILES: [SettingName; 3] = [setting!("tls-cert-file"), setting!("tls-key-file"), setting!("tls-ca-cert-file")];
+/// Those for the certificate and key with which the node connects to others, if these are not the same.
+const CLIENT_FILES: [SettingName; 2] = [setting!("tls-client-cert-file"), setting!("tls-client-key-file")];
 
 /// What new connections begin with.
 pub struct Certificates {
@@ -66,9 +68,11 @@ impl Certificates {
         let new = read?;
         // An authority that is over may stand beside others in its file, and does no harm there.
         let now = clock::unix_ms();
-        let is_over = |loaded: &Loaded| loaded.ends_ms.iter().any(|(file, end_ms)| *file == FILES[0] && *end_ms < now);
-        if is_over(&new) && !is_over(&current.0) {
-            return Err(format!("{} {}: it is over already", FILES[0], settings.get(FILES[0])));
+        for own in [FILES[0], CLIENT_FILES[0]] {
+            let is_over = |loaded: &Loaded| loaded.ends_ms.iter().any(|(file, end_ms)| *file == own && *end_ms < now);
+            if is_over(&new) && !is_over(&current.0) {
+                return Err(format!("{own} {}: it is over already", settings.get(own)));
+            }
         }
         current.0 = new;
         Ok(true)
@@ -100,29 +104,16 @@ impl Certificates {
 fn version(settings: &Settings) -> Version {
     let changed = |path: &String| std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     let others = [setting!("tls-auth-clients"), setting!("tls-cluster")];
-    let files = FILES.into_iter().chain(others).map(|name| settings.get(name));
+    let files = FILES.into_iter().chain(CLIENT_FILES).chain(others).map(|name| settings.get(name));
     files.map(|path| (path.clone(), changed(&path))).collect()
 }
 
 fn read(settings: &Settings) -> Result<Loaded, String> {
-    let path = |name| settings.text(name).ok_or_else(|| format!("TLS needs {name}"));
-    let [certificate, key] = [path(FILES[0])?, path(FILES[1])?];
-    let chain = certificates(FILES[0], &certificate)?;
-    let key = PrivateKeyDer::from_pem_file(&key).map_err(|error| {
-        // Some forms are headed like a key without a passphrase.
-        let is_encrypted = std::fs::read_to_string(&key).is_ok_and(|text| text.contains("ENCRYPTED"));
-        match error {
-            _ if is_encrypted => {
-                format!("{} {key}: the key has a passphrase; `openssl pkey` writes one without", FILES[1])
-            }
-            pem::Error::NoItemsFound => format!("{} {key}: there is no private key in it", FILES[1]),
-            error => format!("{} {key}: {}", FILES[1], unreadable(&error)),
-        }
-    })?;
+    let own = Own::read(settings, [FILES[0], FILES[1]])?;
+    let has_client_files = CLIENT_FILES.into_iter().any(|name| settings.text(name).is_some());
+    let as_client = has_client_files.then(|| Own::read(settings, CLIENT_FILES)).transpose()?;
     let provider = crypto_provider();
-    let mut ends_ms =
-        vec![(FILES[0], first_end(&chain).map_err(|error| format!("{} {certificate}: {error}", FILES[0]))?)];
-    let own = Own { chain, key };
+    let mut ends_ms: Vec<_> = [&own].into_iter().chain(&as_client).map(|own| (own.files[0], own.end_ms)).collect();
     let authorities = match settings.text(FILES[2]) {
         None => None,
         Some(path) => {
@@ -154,7 +145,7 @@ fn read(settings: &Settings) -> Result<Loaded, String> {
     let peers = match &authorities {
         Some(roots) => Some(PeerCertificates {
             server: own.server(&provider, Some(verifier(Arc::clone(roots))))?,
-            client: own.client(&provider, roots)?,
+            client: as_client.as_ref().unwrap_or(&own).client(&provider, roots)?,
             wanted: tls_cluster,
         }),
         None if tls_cluster == Wanted::No => None,
@@ -167,9 +158,36 @@ fn read(settings: &Settings) -> Result<Loaded, String> {
 struct Own {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
+    /// The settings that name their files.
+    files: [SettingName; 2],
+    /// When the first certificate of the chain is no longer valid.
+    end_ms: UnixMs,
 }
 
 impl Own {
+    fn read(settings: &Settings, files: [SettingName; 2]) -> Result<Self, String> {
+        let path = |name| settings.text(name).ok_or_else(|| format!("TLS needs {name}"));
+        let [certificate, key] = [path(files[0])?, path(files[1])?];
+        let chain = certificates(files[0], &certificate)?;
+        let key = PrivateKeyDer::from_pem_file(&key).map_err(|error| {
+            // Some forms are headed like a key without a passphrase.
+            let is_encrypted = std::fs::read_to_string(&key).is_ok_and(|text| text.contains("ENCRYPTED"));
+            match error {
+                _ if is_encrypted => {
+                    format!("{} {key}: the key has a passphrase; `openssl pkey` writes one without", files[1])
+                }
+                pem::Error::NoItemsFound => format!("{} {key}: there is no private key in it", files[1]),
+                error => format!("{} {key}: {}", files[1], unreadable(&error)),
+            }
+        })?;
+        let end_ms = first_end(&chain).map_err(|error| format!("{} {certificate}: {error}", files[0]))?;
+        Ok(Self { chain, key, files, end_ms })
+    }
+
+    fn unmatched(&self, error: &rustls::Error) -> String {
+        format!("{} and {} do not go together: {error}", self.files[0], self.files[1])
+    }
+
     /// For connections that come in. With a verifier, clients have to show a certificate, too.
     fn server(
         &self,
@@ -185,7 +203,9 @@ impl Own {
                 builder.with_client_cert_verifier(Arc::new(NotingVerifier(verifier)))
             }
         };
-        let mut config = builder.with_single_cert(self.chain.clone(), self.key.clone_key()).map_err(unmatched)?;
+        let mut config = builder
+            .with_single_cert(self.chain.clone(), self.key.clone_key())
+            .map_err(|error| self.unmatched(&error))?;
         // Most clients prefer the cipher suite that costs most.
         config.ignore_client_order = true;
         // Clients that come back need no certificates again.
@@ -200,13 +220,11 @@ impl Own {
         let builder = ClientConfig::builder_with_provider(Arc::clone(provider)).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| error.to_string())?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let config = builder.with_client_auth_cert(self.chain.clone(), self.key.clone_key()).map_err(unmatched)?;
+        let config = builder
+            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+            .map_err(|error| self.unmatched(&error))?;
         Ok(Arc::new(config))
     }
-}
-
-fn unmatched(error: rustls::Error) -> String {
-    format!("{} and {} do not go together: {error}", FILES[0], FILES[1])
 }
 
 fn unreadable(error: &pem::Error) -> String {

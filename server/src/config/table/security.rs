@@ -10,7 +10,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Runtime,
         "PASSWORD",
-        "Password that clients must give: that of the user default",
+        "Password that clients must give, at all nodes: that of the user default",
     )),
     setting("tls-port", Kind::Port, "0", Start, "PORT", "Port for clients that speak TLS; 0: none"),
     setting(
@@ -22,6 +22,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Certificate of this node, with those that lead to its authority (PEM). With it, all ports speak TLS, too. One given while running replaces another",
     ),
     setting("tls-key-file", Kind::Text, "", Runtime, "FILE", "Its private key (PEM)"),
+    setting(
+        "tls-client-cert-file",
+        Kind::Text,
+        "",
+        Runtime,
+        "FILE",
+        "Certificate with which this node connects to other nodes and to the server of REPLICAOF, instead of tls-cert-file (PEM)",
+    ),
+    setting("tls-client-key-file", Kind::Text, "", Runtime, "FILE", "Its private key (PEM)"),
     setting(
         "tls-ca-cert-file",
         Kind::Text,
