@@ -125,7 +125,10 @@ fn without_rights_every_command_is_refused() {
     let mut refused = 0;
     for (name, spec) in table::named().iter().filter(|(_, spec)| !spec.name.is_empty()) {
         let is_container = !table::subcommands(spec).collect::<Vec<_>>().is_empty();
-        if spec.flags.contains(Flags::NO_AUTH) || is_container || name == "exec" {
+        if spec.flags.contains(Flags::NO_AUTH)
+            || is_container
+            || ["exec", "client|setinfo", "client|maint_notifications"].contains(&name.as_str())
+        {
             continue;
         }
         wire.send(&shortest(name, spec.arity.wire()));
@@ -172,6 +175,16 @@ fn without_rights_every_command_is_refused() {
     admin.send(b"acl log 1\r\n");
     let logged = text(&mut admin);
     assert!(logged.starts_with("count ") && logged.contains(" cmd=get "), "{logged}");
+}
+
+#[test]
+fn the_greetings_of_stock_clients_need_no_rights() {
+    let node = Node::alone(&[]);
+    let (mut admin, mut wire) = (node.connect(), node.connect());
+    admin.ask(b"acl setuser none on nopass\r\n", b"+OK\r\n");
+    wire.ask(b"auth none x\r\nclient setinfo lib-name mine\r\n", b"+OK\r\n+OK\r\n");
+    wire.ask(b"client maint_notifications on\r\n", b"-ERR notifications need RESP3: send HELLO 3 first\r\n");
+    admin.ask(b"acl log\r\n", b"*0\r\n");
 }
 
 #[test]

@@ -7,6 +7,9 @@ use crate::commands::table;
 use larder_protocol::{Args, Flags};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// What stock clients send on every new connection. Like HELLO, these concern only that connection and need no permission.
+const GREETINGS: [&str; 2] = ["client|setinfo", "client|maint_notifications"];
+
 /// Commands and categories of Redis and Valkey that do not exist here. Rules may name them, as their ACL files do, and also commands
 /// of modules, which have a dot in their names.
 const ABSENT: &[&str] = &[
@@ -121,6 +124,7 @@ impl CommandRules {
                 let given = args.get(1).map(<[u8]>::to_ascii_lowercase).unwrap_or_default();
                 allowed.iter().any(|one| one.as_bytes() == given)
             })
+            || GREETINGS.contains(&entry.name)
     }
 
     /// Allows or denies what stands behind the sign of a rule: `get`, `config|get`, `select|0` or `@read`.
