@@ -1,5 +1,7 @@
 //! Users on several nodes.
 
+mod passwords;
+
 use cluster_tests::process::{Client, Cluster, Value, run_larder, wait_until};
 use std::io::ErrorKind;
 use std::path::Path;

@@ -548,6 +548,10 @@ impl NodePort for Node {
         self.cluster.state().users.clone()
     }
 
+    fn serving_peers(&self) -> Vec<NodeNo> {
+        self.cluster.serving_peers()
+    }
+
     fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), Unset>> {
         let cluster = Arc::clone(&self.cluster);
         self.on_core(async move { cluster.set_users(users).await })

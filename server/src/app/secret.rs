@@ -1,16 +1,28 @@
 //! The cluster's secret: where a node has it from.
 
+use crate::commands::access::user::digest;
 use crate::config::{SETTINGS, SettingName, Settings, decode_text, read_text};
 use crate::links::ClusterSecret;
 use crate::setting;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+/// A secret that is shorter gets a warning.
+const SHORT_BYTES: usize = 16;
+
 /// The secret that nodes prove to each other, and the one before if there is one.
 pub(super) fn from(settings: &Settings) -> Result<ClusterSecret, String> {
     let now = secret_from(settings, setting!("cluster-secret-file"), "LARDER_CLUSTER_SECRET")?;
     let before = secret_from(settings, setting!("cluster-secret-before-file"), "LARDER_CLUSTER_SECRET_BEFORE")?;
-    Ok(ClusterSecret::new(now).or_before(Some(before.into_bytes()).filter(|before| !before.is_empty())))
+    if (1..SHORT_BYTES).contains(&now.len()) {
+        tracing::warn!(
+            "the cluster secret is shorter than {SHORT_BYTES} bytes: whoever reaches the peer port or records a handshake may \
+             guess it. `openssl rand -hex 32` makes a good one"
+        );
+    }
+    let password = settings.text(setting!("requirepass")).map(|password| digest(password.as_bytes()));
+    let before = Some(before.into_bytes()).filter(|before| !before.is_empty());
+    Ok(ClusterSecret::new(now).or_before(before).or_password(password))
 }
 
 /// A secret from a file, else from the environment. The same text means the same secret in both.

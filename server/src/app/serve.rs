@@ -172,6 +172,7 @@ async fn serve(
     }
     let identity = data_dir.identity();
     let unloaded = Unloaded::find(&settings, identity.membership.is_none(), &advertised.client);
+    let is_restart = identity.membership.is_some();
     let has_data = unloaded::has_data(data_dir.path());
     let place = Arc::<Waiting>::default();
     let files =
@@ -258,6 +259,7 @@ async fn serve(
     // Before any client is let in.
     access::hear(&*port, &port.users());
     acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
+    acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
     acl::administrators::warn_if_none(&*port);
     let hearing = Arc::downgrade(&port);
     core.spawn(Arc::clone(&cluster).follow_shared(move |state| {

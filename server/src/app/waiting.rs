@@ -13,11 +13,11 @@ use super::stop::{self, StopSwitch};
 use super::system;
 use crate::cluster::Waiting;
 use crate::cluster::routes::Routes;
-use crate::commands::access;
 use crate::commands::port::{
     ClusterStatus, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder, ShutdownMode,
     SlotKeys, Unset, resolve_node,
 };
+use crate::commands::server::acl;
 use crate::commands::session::Clients;
 use crate::config::Settings;
 use crate::dispatch::{Dispatcher, Unlimited};
@@ -127,7 +127,7 @@ impl WaitingNode {
                 started = &mut starting => break Some(started),
                 _ = stop::asked(&mut stage) => break None,
                 () = &mut timeout, if server.is_none() => {
-                    access::hear(&**self, &self.waiting.users().await);
+                    acl::password::begin_waiting(&**self, self.waiting.users().await);
                     server = Some(self.serve(cores, listeners)?);
                     system::notify_ready("waiting for a place in the cluster");
                 }

@@ -114,7 +114,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let changes = self.host.journal.get().map(|journal| Changes::begin(journal, self.slots.len())).transpose();
             let changes = changes.map_err(|source| SaveError::Io { path: path.clone(), source })?;
             writer.set_log_from(changes.as_ref().map_or(0, |changes| changes.next));
-            writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.clone() });
+            writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.without_password() });
             if pace == Pace::Gentle {
                 writer.be_gentle();
             }

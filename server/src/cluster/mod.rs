@@ -15,6 +15,7 @@ pub mod inspection;
 pub(crate) mod joining;
 pub mod keeping;
 mod leaving;
+mod link_keys;
 mod marker;
 pub mod member;
 pub mod member_addresses;
@@ -43,6 +44,7 @@ pub mod skew;
 mod starting;
 #[cfg(test)]
 mod tests;
+mod users;
 mod waiting;
 
 pub use waiting::Waiting;

@@ -13,11 +13,9 @@ use crate::level::Level;
 use crate::libraries::Libraries;
 use crate::links::{PeerIdentity, Peers};
 use crate::topology::{HostPort, NodeState};
-use crate::users::Users;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use tokio::time::timeout;
 
 /// How long the directory's majority must have been out of reach before it can be given up.
 const LOST_FOR: Duration = Duration::from_secs(3);
@@ -116,18 +114,6 @@ impl ClusterNode {
     /// If others are in force than those of the version before, or the directory cannot decide.
     pub async fn set_libraries(&self, libraries: Libraries) -> Result<(), Unset> {
         self.set(DirectoryCommand::SetLibraries(libraries)).await
-    }
-
-    /// Has the directory take these users.
-    ///
-    /// # Errors
-    /// If others are in force than those of the version before, or the directory cannot decide.
-    pub async fn set_users(&self, users: Users) -> Result<(), Unset> {
-        let (version, mut states) = (users.version, self.directory.subscribe());
-        self.set(DirectoryCommand::SetUsers(users)).await?;
-        // The next change begins with these users.
-        let _ = timeout(HEAR_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
-        Ok(())
     }
 
     async fn set(&self, command: DirectoryCommand) -> Result<(), Unset> {

@@ -14,6 +14,7 @@ use super::gate::Gate;
 use super::identity::{ClusterMembership, DataDir, DataDirError};
 use super::inspection::{Inspection, Opening};
 use super::joining::{confirmed, ensure_one_cluster, join, register, until_state};
+use super::link_keys::link_keys;
 use super::member::{Member, Surroundings};
 use super::member_addresses::{MemberAddresses, PeerLinks, Place};
 use super::node::{ClusterConfig, ClusterError, ClusterNode, DirectoryLink, GroupLink, hex};
@@ -102,6 +103,8 @@ impl Starting {
         who.no = membership.no;
         starting.peers.set_me(who);
         let directory = starting.open_directory(origin, membership.no).await?;
+        let states = directory.subscribe();
+        starting.peers.set_cluster_keys(Box::new(move |own| link_keys(&states.borrow(), membership.no, own)));
         starting.config.waiting.set_directory(&directory);
         let (gate, returning) = starting.meet_the_others(origin, membership, &directory).await?;
         starting.config.waiting.enter(Stage::Following);
@@ -279,7 +282,7 @@ async fn adopt(directory: &Directory, Metadata { libraries, users }: Metadata) -
     if directory.state().libraries.is_default() && !libraries.is_default() {
         directory.propose(DirectoryCommand::SetLibraries(Libraries { version: 1, ..libraries })).await?;
     }
-    if directory.state().users.is_default() && !users.is_default() {
+    if directory.state().users.is_default() && !users.is_pristine() {
         directory.propose(DirectoryCommand::SetUsers(Users { version: 1, ..users })).await?;
         until_state(directory, |state| !state.users.is_default()).await;
     }

@@ -5,7 +5,7 @@ use super::cluster::larder::{Change, Plan, SettingsStatus};
 use super::session::{Client, Clients, PortKind, Session};
 use crate::clock::UnixMs;
 use crate::config::Settings;
-use crate::ids::{DatabaseNo, NodeName};
+use crate::ids::{DatabaseNo, NodeName, NodeNo};
 use crate::keyspace::DatabaseFigures;
 use crate::layout::{KeyOrder, KeyPlan, Layout};
 use crate::level::Level;
@@ -601,6 +601,11 @@ pub trait NodePort: Send + Sync + 'static {
     /// The cluster's users, as far as this node has heard.
     fn users(&self) -> Users {
         Users::default()
+    }
+
+    /// The other nodes that may be serving clients, whether they can be reached or not.
+    fn serving_peers(&self) -> Vec<NodeNo> {
+        Vec::new()
     }
 
     /// Has the cluster take these users, if those of the version before are in force.

@@ -2,8 +2,6 @@
 
 use super::key_events::Classes;
 use super::table::POLICIES;
-use parking_lot::RwLock;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 /// When a client that reads too slowly is closed.
@@ -16,8 +14,7 @@ pub struct OutputLimit {
     pub soft_seconds: u64,
 }
 
-/// The settings that are read while commands run. They are plain loads without locks, except for the password, which only AUTH
-/// reads.
+/// The settings that are read while commands run. They are plain loads without locks.
 #[derive(Debug, Default)]
 pub struct Live {
     pub(super) maxmemory: AtomicU64,
@@ -41,7 +38,6 @@ pub struct Live {
     pub(super) keeps_key_events: AtomicBool,
     pub(super) tracked_keys_max: AtomicU64,
     pub(super) has_password: AtomicBool,
-    pub(super) password: RwLock<Option<Arc<[u8]>>>,
 }
 
 impl Live {
@@ -124,19 +120,8 @@ impl Live {
         self.tracked_keys_max.load(Ordering::Relaxed) as usize
     }
 
-    /// Whether clients must give a password.
+    /// Whether `requirepass` is set on this node.
     pub fn has_password(&self) -> bool {
         self.has_password.load(Ordering::Relaxed)
-    }
-
-    /// Whether `given` is the password. Takes the same time wherever the two differ.
-    pub fn password_is(&self, given: &[u8]) -> bool {
-        let password = self.password.read().clone();
-        password.is_some_and(|password| {
-            let differences = (0..given.len().max(password.len())).fold(0u8, |all, at| {
-                all | (given.get(at).copied().unwrap_or(0) ^ password.get(at).copied().unwrap_or(0))
-            });
-            differences == 0 && given.len() == password.len()
-        })
     }
 }

@@ -56,17 +56,27 @@ impl PeerIdentity {
     }
 }
 
+/// The key of a cluster that anybody on the machine may join.
+pub const NO_KEY: Vec<u8> = Vec::new();
+
+/// The key by which a node proves that it knows the password with this digest.
+pub fn password_key(digest: &str) -> Vec<u8> {
+    [b"password:", digest.as_bytes()].concat()
+}
+
 /// The secret that the nodes of a cluster share; empty where none is set.
 #[derive(Clone, Default)]
 pub struct ClusterSecret {
     now: Vec<u8>,
     /// The one that nodes know which have not been told the present one yet.
     before: Option<Vec<u8>>,
+    /// The digest of the password that the node was started with.
+    pub(super) password: Option<String>,
 }
 
 impl ClusterSecret {
     pub fn new(secret: impl Into<Vec<u8>>) -> Self {
-        Self { now: secret.into(), before: None }
+        Self { now: secret.into(), ..Self::default() }
     }
 
     /// Nodes that know only `before` are known, too.
@@ -74,14 +84,21 @@ impl ClusterSecret {
         Self { before, ..self }
     }
 
+    /// The password with this digest stands in for a secret if none is set.
+    pub fn or_password(self, password: Option<String>) -> Self {
+        Self { password, ..self }
+    }
+
     /// Whether none is set: then the peer port serves loopback only.
     pub fn is_empty(&self) -> bool {
         self.now.is_empty()
     }
 
-    /// Those that another node may know, the present one first.
-    pub(super) fn all(&self) -> impl Iterator<Item = &[u8]> {
-        std::iter::once(&self.now).chain(&self.before).map(Vec::as_slice)
+    /// The keys that another node may know, the present secret first. `substitutes` gives those that stand in for a missing one.
+    pub(super) fn keys(&self, substitutes: impl FnOnce() -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        let mut keys = if self.is_empty() { substitutes() } else { vec![self.now.clone()] };
+        keys.extend(self.before.clone());
+        keys
     }
 }
 
@@ -115,7 +132,7 @@ pub enum HandshakeError {
     #[error("the peer speaks peer protocol version {0}, this node {VERSION}")]
     Version(u16),
     /// The proof was wrong.
-    #[error("the peer has another cluster secret")]
+    #[error("the peer has another cluster secret, or it has none and another password (requirepass)")]
     Secret,
     /// The other end refused.
     #[error("refused by the peer: {0}")]
@@ -172,7 +189,7 @@ pub(super) async fn dial(
 /// The listener's half. `admit` decides on the other end's identity once that is proven. Returns the identity.
 pub(super) async fn accept(
     stream: &mut Stream,
-    secret: &ClusterSecret,
+    keys: &[Vec<u8>],
     me: &PeerIdentity,
     admit: impl Fn(&PeerIdentity) -> Result<(), String>,
 ) -> Result<PeerIdentity, HandshakeError> {
@@ -184,7 +201,7 @@ pub(super) async fn accept(
         let message = read_message(stream).await?;
         let mut mac = [0; 32];
         stream.read_exact(&mut mac).await?;
-        let proven = secret.all().find(|secret| verify(secret, b"dialer", &theirs, &mine, &message, &mac).is_ok());
+        let proven = keys.iter().find(|secret| verify(secret, b"dialer", &theirs, &mine, &message, &mac).is_ok());
         let Some(secret) = proven else {
             stream.write_u8(1).await?;
             write_message(stream, b"").await?;
@@ -301,6 +318,7 @@ mod tests {
             (ClusterSecret::new("new"), b"old", false),
             (ClusterSecret::new("old"), b"new", false),
         ] {
+            let theirs = theirs.keys(Vec::new);
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let mut dialer = Stream::Plain(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
             let mut stream = Stream::Plain(listener.accept().await.unwrap().0);
@@ -309,7 +327,7 @@ mod tests {
                 tokio::join!(accept(&mut stream, &theirs, &one, |_| Ok(())), dial(&mut dialer, mine, &other));
             assert_eq!((accepted.is_ok(), dialed.is_ok()), (is_accepted, is_accepted), "{accepted:?} {dialed:?}");
         }
-        assert_eq!(changing().all().collect::<Vec<_>>(), [b"new", b"old"]);
+        assert_eq!(changing().keys(Vec::new), [b"new", b"old"]);
     }
 
     /// A handshake that stops in the middle ends with its timeout.
@@ -319,7 +337,7 @@ mod tests {
         let mut unauthenticated = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut stream = Stream::Plain(listener.accept().await.unwrap().0);
         unauthenticated.write_all(&MAGIC[..3]).await.unwrap();
-        let result = accept(&mut stream, &ClusterSecret::default(), &identity(1), |_| Ok(())).await;
+        let result = accept(&mut stream, &[NO_KEY], &identity(1), |_| Ok(())).await;
         assert!(matches!(result, Err(HandshakeError::Timeout)), "{result:?}");
     }
 }

@@ -10,7 +10,7 @@ mod handshake;
 mod secure;
 mod unreachable_warnings;
 
-pub use handshake::{ClusterSecret, HandshakeError, PeerIdentity};
+pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, PeerIdentity, password_key};
 pub use secure::{PeerCertificates, Wanted};
 
 use crate::ids::{Incarnation, NodeNo};
@@ -23,8 +23,8 @@ use parking_lot::{Mutex, RwLock};
 use secure::Stream;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -111,9 +111,15 @@ struct Link {
     start: (Incarnation, u64),
 }
 
+/// Given the digest of this node's password, returns the keys of a cluster without a secret, once they are known.
+pub type ClusterKeys = Box<dyn Fn(Option<&str>) -> Option<Vec<Vec<u8>>> + Send + Sync>;
+
 /// The links of a node.
 pub struct Peers {
     secret: ClusterSecret,
+    cluster_keys: OnceLock<ClusterKeys>,
+    /// Whether a node that this one has dialed wanted no proof.
+    found_open: AtomicBool,
     me: RwLock<PeerIdentity>,
     service: RwLock<Option<Arc<dyn PeerService>>>,
     links: RwLock<BTreeMap<NodeNo, Link>>,
@@ -131,6 +137,8 @@ impl Peers {
     pub fn new(secret: ClusterSecret, me: PeerIdentity) -> Arc<Self> {
         Arc::new(Self {
             secret,
+            cluster_keys: OnceLock::new(),
+            found_open: AtomicBool::new(false),
             me: RwLock::new(me),
             service: RwLock::new(None),
             links: RwLock::default(),
@@ -148,6 +156,23 @@ impl Peers {
         *self.certificates.write() = certificates;
         let links = self.links.read();
         links.values().filter(|link| is_needed && link.is_plain).for_each(|link| link.connection.close());
+    }
+
+    /// Sets where the keys come from that stand in for a cluster secret.
+    pub fn set_cluster_keys(&self, keys: ClusterKeys) {
+        let _ = self.cluster_keys.set(keys);
+    }
+
+    /// The keys of the handshake. A node with a password that does not know its cluster yet tries to do without it only if that
+    /// cluster `may_be_open`.
+    fn keys(&self, may_be_open: bool) -> Vec<Vec<u8>> {
+        let password = self.secret.password.as_deref();
+        self.secret.keys(|| {
+            self.cluster_keys.get().and_then(|keys| keys(password)).unwrap_or_else(|| {
+                let open = (may_be_open || password.is_none()).then_some(NO_KEY);
+                password.map(password_key).into_iter().chain(open).collect()
+            })
+        })
     }
 
     /// Sets what handles the messages of other nodes. Before this nothing is accepted.
@@ -224,7 +249,8 @@ impl Peers {
             true => Err("this node wants TLS between nodes: see tls-cluster".to_owned()),
             false => service.admit(other),
         };
-        let other = handshake::accept(&mut stream, &self.secret, &me, admit).await?;
+        let keys = self.keys(self.found_open.load(Ordering::Relaxed));
+        let other = handshake::accept(&mut stream, &keys, &me, admit).await?;
         drop(place);
         self.run(stream, other, service).await;
         Ok(())
@@ -309,12 +335,15 @@ impl Peers {
         }
     }
 
-    /// Connects to another node, by the secret before if it does not know the present one yet.
+    /// Connects to another node, by the first key that it accepts.
     async fn dial(&self, address: &HostPort, me: &PeerIdentity) -> Result<(Stream, PeerIdentity), HandshakeError> {
-        for secret in self.secret.all() {
+        for key in self.keys(true) {
             let mut stream = self.connect(address).await?;
-            match handshake::dial(&mut stream, secret, me).await {
-                Ok(other) => return Ok((stream, other)),
+            match handshake::dial(&mut stream, &key, me).await {
+                Ok(other) => {
+                    self.found_open.fetch_or(key.is_empty(), Ordering::Relaxed);
+                    return Ok((stream, other));
+                }
                 Err(HandshakeError::Secret) => {}
                 Err(error) => return Err(error),
             }

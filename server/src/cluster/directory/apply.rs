@@ -76,6 +76,10 @@ impl DirectoryState {
             C::Keys(order) => self.change_keys(order),
             C::SetLibraries(libraries) => self.set_libraries(libraries),
             C::SetUsers(users) => self.set_users(users),
+            C::ChangeUsers(change) => {
+                self.require(Level::ACCESS_CHANGES)?;
+                self.users.apply(change).then_some(Applied::Done).ok_or(Refused::Outdated)
+            }
             C::RenewCopies { number, over, lost } => self.renew_copies(number, &over, &lost),
         }
     }

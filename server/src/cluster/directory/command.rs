@@ -10,7 +10,7 @@ use crate::layout::{KeyOrder, Layout};
 use crate::level::Level;
 use crate::libraries::Libraries;
 use crate::topology::{HostPort, NodeState};
-use crate::users::Users;
+use crate::users::{Users, UsersChange};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -125,6 +125,8 @@ pub enum DirectoryCommand {
     SetLibraries(Libraries),
     /// Sets the users. Those of the version before must be in force.
     SetUsers(Users),
+    /// Changes some users. Those of the version before must be in force.
+    ChangeUsers(UsersChange),
     /// Gives new ids to copies of a node that have ended for good: the node gave them up and should hold their partitions again,
     /// or a fault has ended them.
     RenewCopies {
@@ -279,6 +281,7 @@ impl DirectoryCommand {
             Self::Keys(_) => Level::JOINED_KEYS,
             Self::SetLibraries(_) => Level::LIBRARIES,
             Self::SetUsers(_) => Level::USERS,
+            Self::ChangeUsers(_) => Level::ACCESS_CHANGES,
             Self::SetAway { .. } => Level::REPAIRS,
             Self::DeclareSettings { .. } => Level::CLUSTER_SETTINGS,
             Self::ShareSettings { .. } => Level::SHARED_SETTINGS,

@@ -15,7 +15,10 @@ mod selector;
 mod tests;
 pub mod user;
 
-pub use registry::{Access, all, authenticate, certified, client_of, first, hear, note, read, wants_login};
+pub use registry::{
+    Access, all, any, authenticate, certified, client_of, compare_password, first, hear, named, needs_password, note,
+    own_password, read, wants_login,
+};
 pub use selector::{Call, Refused, Selector};
 pub use user::User;
 

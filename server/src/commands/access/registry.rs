@@ -2,7 +2,7 @@
 
 use super::Call;
 use super::denials::{Denial, Denials, Origin, Reason};
-use super::user::{DEFAULT, User};
+use super::user::{DEFAULT, User, digest};
 use crate::clock;
 use crate::commands::connection::client::line::describe;
 use crate::commands::lookup::Lookup;
@@ -11,41 +11,37 @@ use crate::commands::pubsub::subscriptions::Topic;
 use crate::commands::session::{Client, Clients, Unblock};
 use crate::commands::tracking::Mode;
 use crate::ids::{DatabaseNo, UserNo};
-use crate::text::Text;
 use crate::users::Users;
 use larder_protocol::Args;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use sha2::{Digest, Sha256};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// In a client's number, its own id takes so many bits.
 const CLIENT_BITS: u32 = 40;
 
-/// The users of the directory. It may lack `default`, which then is as it was from the start.
+/// The users of the cluster. It may lack `default`, which then is as it was from the start.
 #[derive(Debug, Default)]
 struct Table {
-    /// By name, each with the rules that it was made of.
-    names: BTreeMap<Vec<u8>, (Text, Arc<User>)>,
+    /// What the others were made of.
+    source: Users,
+    names: BTreeMap<Vec<u8>, Arc<User>>,
     numbers: HashMap<UserNo, Arc<User>>,
-}
-
-impl Table {
-    fn find(&self, name: &[u8]) -> Option<&Arc<User>> {
-        self.names.get(name).map(|(_, user)| user)
-    }
 }
 
 /// The users that are in force on a node, and what they were refused.
 #[derive(Debug, Default)]
 pub struct Access {
-    users: RwLock<Arc<Table>>,
+    users: RwLock<Table>,
     /// The version of the directory's users that `users` is made from.
     version: AtomicU64,
     pub denials: Denials,
     /// Changes of the users that begin on this node wait for each other here.
     pub changes: tokio::sync::Mutex<()>,
+    /// The last value of `requirepass` that was put into force. `None` while the node starts.
+    pub accepted_setting: Mutex<Option<String>>,
     /// The digests of passwords with which the node itself acts for its users, while it follows another server or makes a file of all
     /// items.
     own_passwords: RwLock<Vec<[u8; 32]>>,
@@ -76,7 +72,7 @@ impl Access {
 
     /// A user that ACL SETUSER has made or changed.
     pub fn find(&self, name: &[u8]) -> Option<Arc<User>> {
-        self.users.read().find(name).cloned()
+        self.users.read().names.get(name).cloned()
     }
 
     /// The one with this number.
@@ -84,24 +80,34 @@ impl Access {
         self.users.read().numbers.get(&no).cloned()
     }
 
-    /// Takes over the cluster's users if they are newer, and returns those that there were before.
-    fn replace(&self, users: &Users) -> Option<Arc<Table>> {
+    /// The cluster's users that are in force here.
+    pub fn users(&self) -> Users {
+        self.users.read().source.clone()
+    }
+
+    /// Takes over the cluster's users if they are newer, and returns the names of those that have changed.
+    fn replace(&self, users: &Users) -> BTreeSet<Vec<u8>> {
+        let mut changed = BTreeSet::new();
         let mut table = self.users.write();
         if users.version <= self.version() {
-            return None;
+            return changed;
         }
-        let mut new = Table::default();
-        for (name, record) in &users.all {
-            // Making a user of its rules takes a while, so those that have not changed stay.
-            let is_same = |(rules, user): &&(Text, Arc<User>)| *rules == record.rules && user.no == record.no;
-            let known = table.names.get(&name.0).filter(is_same).map(|(_, user)| Arc::clone(user));
-            let user = known.unwrap_or_else(|| Arc::new(read(&name.0, record.no, &record.rules.0)));
-            new.numbers.insert(record.no, Arc::clone(&user));
-            new.names.insert(name.0.clone(), (record.rules.clone(), user));
+        let change = users.change_from(&table.source);
+        changed.extend(change.password.map(|_| DEFAULT.to_vec()));
+        for (name, record) in change.records {
+            if let Some(old) = table.names.remove(&name.0) {
+                table.numbers.remove(&old.no);
+            }
+            if let Some(record) = record {
+                let user = Arc::new(read(&name.0, record.no, &record.rules.0));
+                table.numbers.insert(record.no, Arc::clone(&user));
+                table.names.insert(name.0.clone(), user);
+            }
+            changed.insert(name.0);
         }
-        let old = std::mem::replace(&mut *table, Arc::new(new));
+        table.source = users.clone();
         self.version.store(users.version, Ordering::Release);
-        Some(old)
+        changed
     }
 }
 
@@ -119,40 +125,62 @@ pub fn read(name: &[u8], no: UserNo, rules: &[u8]) -> User {
     user
 }
 
-/// The users of a node: those of the cluster, and `default` as the settings have it if nobody has changed it.
+/// The users of a node by name: those of the cluster, and `default` even if nobody has changed it.
 pub fn all(node: &dyn NodePort) -> Vec<Arc<User>> {
-    let table = Arc::clone(&node.clients().access.users.read());
-    let default = table.find(DEFAULT).is_none().then(|| Arc::new(first(node)));
-    let mut all: Vec<Arc<User>> = table.numbers.values().cloned().chain(default).collect();
-    all.sort_by(|one, other| one.name.cmp(&other.name));
-    all
+    let mut all = node.clients().access.users.read().names.clone();
+    all.extend(named(node, DEFAULT).map(|user| (DEFAULT.to_vec(), user)));
+    all.into_values().collect()
 }
 
-/// `default` as it is before anybody changes it.
-pub fn first(node: &dyn NodePort) -> User {
-    let password = node.settings().get(crate::setting!("requirepass"));
-    User::first((!password.is_empty()).then_some(password.as_bytes()))
+/// One of [`all`].
+pub fn named(node: &dyn NodePort, name: &[u8]) -> Option<Arc<User>> {
+    let table = node.clients().access.users.read();
+    table.names.get(name).cloned().or_else(|| (name == DEFAULT).then(|| Arc::new(first(node, &table.source))))
+}
+
+/// Whether one of [`all`] is like that.
+pub fn any(node: &dyn NodePort, is_wanted: impl Fn(&User) -> bool) -> bool {
+    named(node, DEFAULT).is_some_and(|user| is_wanted(&user))
+        || node.clients().access.users.read().names.values().any(|user| is_wanted(user))
+}
+
+/// The digest of this node's `requirepass`.
+pub fn own_password(node: &dyn NodePort) -> Option<String> {
+    node.settings().text(crate::setting!("requirepass")).map(|password| digest(password.as_bytes()))
+}
+
+/// `default` at this node, as long as `users` have no record of it.
+pub fn first(node: &dyn NodePort, users: &Users) -> User {
+    User::first(users.password.in_force(own_password(node).as_deref()))
+}
+
+/// Whether `default` needs a password, and whether it is on.
+fn default_flags(node: &dyn NodePort) -> (bool, bool) {
+    let table = node.clients().access.users.read();
+    let own = node.settings().live().has_password().then_some("some password");
+    match table.names.get(DEFAULT) {
+        Some(user) => (!user.needs_no_password, user.is_on),
+        None => (table.source.password.in_force(own).is_some(), true),
+    }
+}
+
+/// Whether `default` needs a password.
+pub fn needs_password(node: &dyn NodePort) -> bool {
+    default_flags(node).0
 }
 
 /// Whether clients have to say who they are: `default` has a password, or is off.
 pub fn wants_login(node: &dyn NodePort) -> bool {
-    match node.clients().access.find(DEFAULT) {
-        Some(user) => !(user.is_on && user.needs_no_password),
-        None => node.settings().live().has_password(),
-    }
+    default_flags(node) != (false, true)
 }
 
 /// Checks a name and a password; `None` if they are wrong or the user is off. A user that is `None` is `default` as it is before
 /// anybody changes it.
 pub fn authenticate(node: &dyn NodePort, name: &[u8], password: &[u8]) -> Option<Option<Arc<User>>> {
-    let (live, access) = (node.settings().live(), &node.clients().access);
-    match access.find(name) {
-        // The node itself acts for a user.
-        known if access.is_own_password(password) => (known.is_some() || name == DEFAULT).then_some(known),
-        Some(user) => user.accepts(password).then_some(Some(user)),
-        None if name == DEFAULT && (!live.has_password() || live.password_is(password)) => Some(None),
-        None => None,
-    }
+    let user = named(node, name)?;
+    // With a password of its own, the node itself acts for a user.
+    let is_accepted = node.clients().access.is_own_password(password) || user.accepts(password);
+    is_accepted.then(|| (user.no != UserNo::default()).then_some(user))
 }
 
 /// The user that a client's certificate names (`tls-auth-clients-user`). If there is none, or it is off, the client remains `default`,
@@ -176,37 +204,37 @@ pub fn certified(node: &dyn NodePort, name: Vec<u8>, client: &Client) -> Option<
 /// channels which are not theirs any more. A blocking command ends if its user may not run it any more.
 pub fn hear(node: &dyn NodePort, users: &Users) {
     let clients = node.clients();
-    let Some(before) = clients.access.replace(users) else { return };
-    if let Some(default) = clients.access.find(DEFAULT)
-        && before.find(DEFAULT).is_none_or(|known| !Arc::ptr_eq(known, &default))
-    {
-        compare_password(node, &default);
+    let changed = clients.access.replace(users);
+    if changed.is_empty() {
+        return;
+    }
+    if changed.contains(DEFAULT) && clients.access.accepted_setting.lock().is_some() {
+        compare_password(node);
     }
     for client in clients.list() {
-        let Some(old) = client.user() else {
-            // `default` has changed for the first time.
-            if let Some(user) = clients.access.find(DEFAULT) {
-                settle(clients, &client, &user);
-            }
+        let old = client.user();
+        let name = old.as_ref().map_or(DEFAULT, |user| &user.name);
+        if !changed.contains(name) {
             continue;
-        };
-        match clients.access.find(&old.name).filter(|user| user.no == old.no) {
-            Some(user) if before.find(&user.name).is_some_and(|known| Arc::ptr_eq(known, &user)) => {}
-            Some(user) => settle(clients, &client, &user),
-            None => client.close_when_idle(),
+        }
+        match (clients.access.find(name), &old) {
+            (Some(user), Some(old)) if user.no != old.no => client.close_when_idle(),
+            (Some(user), _) => settle(clients, &client, &user),
+            (None, Some(_)) => client.close_when_idle(),
+            (None, None) => {}
         }
     }
 }
 
 /// Tells operators if the password that they have given this node is not the one that counts.
-fn compare_password(node: &dyn NodePort, default: &User) {
-    let Some(password) = node.settings().text(crate::setting!("requirepass")) else { return };
+pub fn compare_password(node: &dyn NodePort) {
+    let Some((password, default)) = own_password(node).zip(named(node, DEFAULT)) else { return };
     if default.needs_no_password {
-        tracing::error!(
-            "clients need no password here, although requirepass is set: the cluster keeps the user default, which has none. \
-             CONFIG SET requirepass gives it one on all nodes"
+        tracing::warn!(
+            "clients need no password, although requirepass is set here: the password of the user default was removed on all \
+             nodes. The next start of this node sets it again"
         );
-    } else if default.is_on && !default.accepts(password.as_bytes()) {
+    } else if default.is_on && !default.passwords().contains(&password) {
         tracing::warn!(
             "requirepass is not the password of this cluster's user default, which counts. CONFIG SET requirepass changes it \
              on all nodes"

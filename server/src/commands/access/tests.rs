@@ -30,6 +30,15 @@ fn check(user: &User, line: &str) -> Result<(), Refused> {
 
 /// As Redis 8.2 shows them.
 #[test]
+fn a_password_is_compared_whole() {
+    let user = user("on >secret");
+    assert!(user.accepts(b"secret"));
+    for wrong in [&b""[..], b"secre", b"secret\0", b"Secret"] {
+        assert!(!user.accepts(wrong));
+    }
+}
+
+#[test]
 fn a_rule_replaces_what_was_said_of_the_same_command() {
     for (rules, shown) in [
         ("", "-@all"),

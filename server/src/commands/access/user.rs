@@ -3,11 +3,9 @@
 use super::RuleError;
 use super::selector::{Call, Refused, Selector};
 use crate::ids::UserNo;
+pub use crate::users::DEFAULT;
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
-
-/// The user of connections that have not said who they are.
-pub const DEFAULT: &[u8] = b"default";
 
 /// A user, as ACL SETUSER makes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,12 +50,12 @@ impl User {
         }
     }
 
-    /// `default` as it is before anybody changes it: it may do everything.
-    pub fn first(password: Option<&[u8]>) -> Self {
+    /// `default` as it is before anybody changes it: it may do everything. `password` is a digest.
+    pub fn first(password: Option<&str>) -> Self {
         Self {
             is_on: true,
             needs_no_password: password.is_none(),
-            passwords: password.into_iter().map(digest).collect(),
+            passwords: password.into_iter().map(str::to_owned).collect(),
             selectors: vec![Selector::everything()],
             ..Self::new(DEFAULT.to_vec(), UserNo::default())
         }
@@ -151,6 +149,12 @@ impl User {
             _ => self.selectors[0].apply(rule)?,
         }
         Ok(())
+    }
+
+    /// Replaces its passwords by the one with this digest, or has it need none.
+    pub fn set_password(&mut self, digest: Option<&str>) {
+        self.needs_no_password = digest.is_none();
+        self.passwords = digest.into_iter().map(str::to_owned).collect();
     }
 
     fn add_password(&mut self, digest: String) {

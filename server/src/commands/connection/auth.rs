@@ -2,7 +2,7 @@
 
 use crate::commands::access::denials::{Denial, Origin, Reason};
 use crate::commands::access::{self, user::DEFAULT};
-use crate::commands::port::{ConnectionContext, Flow, NodePort};
+use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -27,7 +27,7 @@ fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     match args.len() {
         2 => {
             // The form without a user name is for `requirepass` only, and fails if that is not set.
-            if !has_password(&**context.node) {
+            if !access::needs_password(&**context.node) {
                 // redis-py compares the whole text.
                 return Err(CommandError::text(
                     "ERR AUTH <password> called without any password configured for the default user. \
@@ -41,14 +41,6 @@ fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     }
     reply.ok();
     Ok(Flow::Done)
-}
-
-/// Whether `default` has any password.
-fn has_password(node: &dyn NodePort) -> bool {
-    match node.clients().access.find(DEFAULT) {
-        Some(user) => !user.needs_no_password,
-        None => node.settings().live().has_password(),
-    }
 }
 
 /// Checks a user and a password, and lets the connection act for the user. `command` is what ACL LOG shows.

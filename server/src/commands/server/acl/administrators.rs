@@ -30,7 +30,10 @@ pub async fn make(node: Arc<dyn NodePort>, name: String, digest: String) -> Resu
         Ok(())
     });
     let done = apply(&node, ProtocolVersion::Resp2, &change).await;
-    done.map(drop).map_err(|error| error.to_string().trim_start_matches("ERR ").to_owned())
+    if let Err(nodes) = done.map_err(|error| error.to_string().trim_start_matches("ERR ").to_owned())? {
+        tracing::warn!("larder unlock: the new user may not be in force on {nodes} yet");
+    }
+    Ok(())
 }
 
 /// Whether somebody can log in who may change users.
@@ -38,11 +41,11 @@ pub(super) fn exist(node: &dyn NodePort) -> bool {
     let args = Args::new(TEXT, &WORDS);
     let Ok(entry) = Lookup::global().find(args) else { return true };
     let has_certificates = node.settings().get(setting!("tls-auth-clients-user")) != "off";
-    let may = |user: &Arc<User>| {
+    let may = |user: &User| {
         let can_log_in = user.needs_no_password || !user.passwords().is_empty() || has_certificates;
         user.is_on && can_log_in && user.check(&Call { entry, args, database: DatabaseNo::FIRST }).is_ok()
     };
-    access::all(node).iter().any(may)
+    access::any(node, may)
 }
 
 /// Tells the log if nobody can log in who may change users.

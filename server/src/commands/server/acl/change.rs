@@ -1,6 +1,7 @@
-//! ACL SETUSER and DELUSER, and how nodes hear of a change.
+//! ACL SETUSER and DELUSER, and what all changes of the users have in common.
 
-use super::{ADMIN, administrators, denials};
+use super::propagation::propagate;
+use super::{ADMIN, administrators};
 use crate::commands::access;
 use crate::commands::access::user::{DEFAULT, User, join_selectors};
 use crate::commands::agreement::agree;
@@ -9,12 +10,10 @@ use crate::commands::{CommandError, CommandSpec, Handler};
 use crate::ids::UserNo;
 use crate::setting;
 use crate::text::Text;
-use crate::users::{BYTES_MAX, UserRecord, Users};
+use crate::users::{BYTES_MAX, UserRecord, Users, UsersChange};
 use bytes::Bytes;
-use futures::future::{BoxFuture, OptionFuture};
-use larder_protocol::{Args, Arity, ReplyBuffer};
+use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(super) static SETUSER: CommandSpec = CommandSpec {
     name: "setuser",
@@ -38,94 +37,97 @@ pub(super) static DELUSER: CommandSpec = CommandSpec {
     ..ADMIN
 };
 
-/// Tells another node the users that the directory has now.
-const USERS: u8 = 13;
-
-/// Answers a request about users; `None` if it is about something else.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let Some(users) = request.strip_prefix(&[USERS]) else { return denials::answer(node, request) };
-    access::hear(node, &serde_json::from_slice(users).ok()?);
-    Some(Bytes::from_static(if is_denying(node) { DENYING } else { &[1] }))
-}
-
-/// The answer while blocked commands that the change forbids are still being ended.
-const DENYING: &[u8] = &[2];
-/// How often that is waited for, and the pause in between.
-const DENYING_LOOKS: u32 = 100;
-const DENYING_PAUSE: Duration = Duration::from_millis(10);
-
-fn is_denying(node: &dyn NodePort) -> bool {
-    node.clients().list().iter().any(|client| client.is_being_denied())
-}
-
 /// What a change makes of the users, and its reply. An error leaves them as they are.
 pub(super) type Change =
     Box<dyn Fn(&dyn NodePort, &mut Users, &mut ReplyBuffer) -> Result<(), CommandError> + Send + Sync>;
 
-/// Has the directory record a change, and tells all nodes before the client hears of it.
+/// Has the cluster record a change, and replies once it is in force on all nodes.
 pub(super) fn change(node: &Arc<dyn NodePort>, reply: &ReplyBuffer, change: Change) -> Flow {
-    Flow::Wait(reply_to(node, reply, change))
-}
-
-/// The reply to a change, once that is made.
-fn reply_to(node: &Arc<dyn NodePort>, reply: &ReplyBuffer, change: Change) -> BoxFuture<'static, Bytes> {
     let (node, version) = (Arc::clone(node), reply.version());
-    Box::pin(async move {
-        let mut reply = ReplyBuffer::new(version);
-        match apply(&node, version, &change).await {
-            Ok(done) => reply.raw(&done),
-            Err(error) => error.write(&mut reply),
-        }
-        reply.take()
-    })
+    Flow::Wait(Box::pin(async move { reply_of(apply(&node, version, &change).await, version) }))
 }
 
-/// Makes a change on all nodes, and returns its reply.
-pub(super) async fn apply(
+/// A change that the metadata group has recorded, and that is in force on this node.
+pub(super) struct Recorded {
+    /// The users after it.
+    pub users: Users,
+    pub change: UsersChange,
+    /// Whether it does nothing but add users. A node that misses it then grants nothing that it should not.
+    only_adds: bool,
+    reply: Bytes,
+}
+
+/// Has the metadata group record a change.
+pub(super) async fn record(
     node: &Arc<dyn NodePort>,
-    version: larder_protocol::ProtocolVersion,
+    version: ProtocolVersion,
     change: &Change,
-) -> Result<Bytes, CommandError> {
+) -> Result<Recorded, CommandError> {
     let next = || {
         let (mut users, mut reply) = (node.users(), ReplyBuffer::new(version));
         let before = users.clone();
         change(&**node, &mut users, &mut reply)?;
-        if users.bytes() > BYTES_MAX {
+        if users.all.bytes() > BYTES_MAX {
             return Err(CommandError::text("ERR the rules of all users would take more than 4 MiB together"));
         }
         if users != before {
             users.version += 1;
         }
-        Ok((users, reply.take()))
+        Ok((before, users, reply.take()))
     };
-    let had_administrators = administrators::exist(&**node);
-    let (users, reply) =
-        agree("users", &node.clients().access.changes, next, |(users, _)| node.set_users(users)).await?;
+    let (before, users, reply) =
+        agree("users", &node.clients().access.changes, next, |(_, users, _)| node.set_users(users)).await?;
     access::hear(&**node, &users);
-    // They would hear of it anyway, a moment later.
-    let request = [vec![USERS], serde_json::to_vec(&users).unwrap_or_default()].concat();
-    let request = Bytes::from(request);
-    for _ in 0..DENYING_LOOKS {
-        let replies = OptionFuture::from(node.ask_other_nodes(request.clone())).await.unwrap_or_default();
-        if !is_denying(&**node) && !replies.iter().any(|reply| reply == DENYING) {
-            break;
-        }
-        tokio::time::sleep(DENYING_PAUSE).await;
-    }
+    let change = users.change_from(&before);
+    let is_new = |(name, _): &(Text, _)| name.0 != DEFAULT && before.all.get(&name.0).is_none();
+    // A command that changes nothing may be the repetition of one that was not confirmed.
+    let only_adds = !change.records.is_empty() && change.records.iter().all(is_new) && change.password.is_none();
+    Ok(Recorded { users, change, only_adds, reply })
+}
+
+/// The reply to a recorded change, or the names of the nodes on which it may not be in force.
+pub(super) type Applied = Result<Bytes, String>;
+
+/// Makes a change on all nodes.
+///
+/// # Errors
+/// If it was not recorded, or nobody knows.
+pub(super) async fn apply(
+    node: &Arc<dyn NodePort>,
+    version: ProtocolVersion,
+    change: &Change,
+) -> Result<Applied, CommandError> {
+    let had_administrators = administrators::exist(&**node);
+    let Recorded { users, change, only_adds, reply } = record(node, version, change).await?;
+    let propagated = propagate(&**node, &users, change, !only_adds).await;
     if had_administrators {
         administrators::warn_if_none(&**node);
     }
-    Ok(reply)
+    Ok(propagated.map(|()| reply))
+}
+
+/// What the client is told of a change.
+pub(super) fn reply_of(applied: Result<Applied, CommandError>, version: ProtocolVersion) -> Bytes {
+    let mut reply = ReplyBuffer::new(version);
+    match applied {
+        Ok(Ok(done)) => reply.raw(&done),
+        Ok(Err(nodes)) => reply.error(&format!(
+            "UNCERTAIN the change is recorded and in force, except perhaps on {nodes}: a node that is cut off keeps the earlier \
+             users and passwords until it is back. Repeat the command then, or remove the node"
+        )),
+        Err(error) => error.write(&mut reply),
+    }
+    reply.take()
 }
 
 /// The user of this name as it is, or a new one that may do nothing.
 pub(super) fn existing(node: &dyn NodePort, users: &mut Users, name: &[u8]) -> User {
-    if let Some(record) = users.all.get(&Text(name.to_vec())) {
+    if let Some(record) = users.all.get(name) {
         return access::read(name, record.no, &record.rules.0);
     }
     users.last.0 += 1;
     if name == DEFAULT {
-        let mut user = access::first(node);
+        let mut user = access::first(node, users);
         user.no = users.last;
         return user;
     }
@@ -191,28 +193,11 @@ fn delete_users(
         return Err(CommandError::text("ERR The 'default' user cannot be removed"));
     }
     let apply = move |_: &dyn NodePort, users: &mut Users, reply: &mut ReplyBuffer| {
-        let deleted = names.iter().filter(|name| users.all.remove(name).is_some()).count();
+        let deleted = names.iter().filter(|name| users.all.remove(&name.0).is_some()).count();
         reply.integer(deleted as i64);
         Ok(())
     };
     Ok(change(context.node, reply, Box::new(apply)))
-}
-
-/// CONFIG SET has changed `requirepass`, which is the password of `default`. `None` if the setting alone says so, since nobody has
-/// changed that user.
-pub fn password_changed(node: &Arc<dyn NodePort>, reply: &ReplyBuffer) -> Option<BoxFuture<'static, Bytes>> {
-    node.clients().access.find(DEFAULT)?;
-    let apply = |node: &dyn NodePort, users: &mut Users, reply: &mut ReplyBuffer| {
-        let mut user = existing(node, users, DEFAULT);
-        let password = node.settings().get(setting!("requirepass"));
-        let rule = if password.is_empty() { b"nopass".to_vec() } else { [b">", password.as_bytes()].concat() };
-        let done = user.apply(b"resetpass", false).and_then(|()| user.apply(&rule, false));
-        done.map_err(|error| CommandError::Other(format!("ERR {error}").into()))?;
-        store(users, &user);
-        reply.ok();
-        Ok(())
-    };
-    Some(reply_to(node, reply, Box::new(apply)))
 }
 
 /// Takes over the users of an ACL file. Those that it lacks are deleted.
@@ -230,11 +215,10 @@ pub(super) fn replace(node: &dyn NodePort, users: &mut Users, text: &str) -> Res
         let (Some("user"), Some(name)) = (words.next(), words.next()) else {
             return Err(wrong("it should begin with 'user' and a name".to_owned()));
         };
-        let key = Text(name.as_bytes().to_vec());
-        if users.all.contains_key(&key) {
+        if users.all.get(name.as_bytes()).is_some() {
             return Err(wrong(format!("user {name} is there twice")));
         }
-        let no = before.get(&key).map_or_else(
+        let no = before.get(name.as_bytes()).map_or_else(
             || {
                 users.last.0 += 1;
                 users.last

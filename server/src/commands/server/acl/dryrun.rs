@@ -20,7 +20,7 @@ pub(super) static DRYRUN: CommandSpec = CommandSpec {
 
 fn dry_run(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let (name, args) = (&args[2], args.from(3));
-    let user = access::all(&**context.node).into_iter().find(|user| user.name == name);
+    let user = access::named(&**context.node, name);
     let user = user.ok_or_else(|| CommandError::repeating(&[b"ERR User '", name, b"' not found"]))?;
     let entry = Lookup::global().find(args);
     let entry = entry.map_err(|_| CommandError::repeating(&[b"ERR Command '", &args[0], b"' not found"]))?;

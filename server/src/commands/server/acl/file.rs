@@ -2,6 +2,7 @@
 
 use super::ADMIN;
 use super::change::{change, replace};
+use super::password::close;
 use crate::commands::access;
 use crate::commands::agreement::agree;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
@@ -81,7 +82,7 @@ fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
 pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
     let Some(path) = node.settings().text(setting!("aclfile")).map(PathBuf::from) else { return Ok(()) };
     let mut users = node.users();
-    if !users.is_default() {
+    if !users.is_pristine() {
         let before = users.clone();
         let is_read = read_text(&path).is_ok_and(|text| replace(&*node, &mut users, &text).is_ok());
         if !is_read || users.all != before.all {
@@ -97,8 +98,12 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
     let text = read_text(&path).map_err(|error| wrong(error.to_string()))?;
     let next = || {
         let mut users = node.users();
-        if users.is_default() {
+        if users.is_pristine() {
+            let password = access::first(&*node, &users).passwords().first().cloned();
             replace(&*node, &mut users, &text)?;
+            if let Some(password) = password {
+                close(&mut users, &password, node.level());
+            }
             users.version += 1;
         }
         Ok(users)

@@ -7,13 +7,15 @@ mod denials;
 mod dryrun;
 pub mod file;
 pub mod genpass;
+pub mod password;
+mod propagation;
 mod show;
 
 use super::SERVER;
 use crate::commands::{CommandSpec, Family, Handler};
 use larder_protocol::{Arity, Flags};
 
-pub use change::answer;
+pub use propagation::answer;
 
 const KNOWN: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
 

@@ -59,7 +59,7 @@ fn get_user(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let Some(user) = access::all(&**context.node).into_iter().find(|user| user.name == args[2]) else {
+    let Some(user) = access::named(&**context.node, &args[2]) else {
         reply.null();
         return Ok(Flow::Done);
     };

@@ -73,7 +73,7 @@ async fn change(node: Arc<dyn NodePort>, mut local: Checked, mut reply: ReplyBuf
     if let Some(relayed) = relayed.flatten() {
         relayed.await;
     }
-    if let Some(changed) = is_password.then(|| acl::change::password_changed(&node, &mut reply)).flatten() {
+    if let Some(changed) = is_password.then(|| acl::password::password_changed(&node, &reply)).flatten() {
         return changed.await;
     }
     reply.ok();

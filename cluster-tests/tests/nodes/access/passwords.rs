@@ -1,0 +1,163 @@
+//! One password for the whole cluster: at the client ports, and at the peer port where there is no cluster secret.
+
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, Value, run_larder, wait_until};
+use rustix::process::Signal;
+use std::path::Path;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// The reply as text, also if it is an error.
+fn say(client: &mut Client, command: &str) -> String {
+    match client.words(command).unwrap() {
+        Value::Error(text) => text,
+        reply => reply.text(),
+    }
+}
+
+fn connect(node: &Node) -> Client {
+    Client::connect(node.address(), LIMIT).unwrap()
+}
+
+fn log_in(node: &Node, password: &str) -> Client {
+    let mut client = connect(node);
+    assert_eq!(say(&mut client, &format!("AUTH {password}")), "OK", "{}", node.name());
+    client
+}
+
+fn is_closed(node: &Node) -> bool {
+    say(&mut connect(node), "PING").starts_with("NOAUTH")
+}
+
+fn restart(node: &mut Node, flags: &[&str]) {
+    node.stop(LIMIT);
+    node.set_flags(flags);
+    node.start_again();
+    node.wait_ready(LIMIT);
+}
+
+fn join(cluster: &Cluster, directory: &Path, name: &str, flags: &[&str]) -> Node {
+    let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    Node::start(name, directory, NodeOptions { join: vec![cluster[0].peer_address()], flags, ..Default::default() })
+}
+
+#[test]
+fn config_set_closes_every_node_and_outlasts_restarts() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut admin = connect(&cluster[1]);
+    assert_eq!(say(&mut admin, "SET key value"), "OK");
+    // A node that is shut down meanwhile gets back in without the password.
+    cluster[2].stop(LIMIT);
+    assert_eq!(say(&mut admin, "CONFIG SET requirepass sesame"), "OK");
+    assert!(is_closed(&cluster[0]) && is_closed(&cluster[1]));
+    cluster[2].start_again();
+    cluster.wait_ready();
+    restart(&mut cluster[1], &[]);
+    for node in 0..3 {
+        assert!(is_closed(&cluster[node]), "node {node}");
+        assert_eq!(say(&mut log_in(&cluster[node], "sesame"), "GET key"), "value");
+    }
+    // A node that has never been given the password does not drop it with a permission.
+    let mut admin = log_in(&cluster[0], "sesame");
+    assert_eq!(say(&mut admin, "ACL SETUSER default -flushall"), "OK");
+    assert!((0..3).all(|node| is_closed(&cluster[node])));
+    assert_eq!(admin.command(&[b"CONFIG", b"SET", b"requirepass", b""]).unwrap().text(), "OK");
+    assert!((0..3).all(|node| !is_closed(&cluster[node])));
+}
+
+#[test]
+fn a_node_that_starts_with_a_password_closes_the_cluster() {
+    let mut cluster = Cluster::start(2, &[]);
+    assert_eq!(say(&mut connect(&cluster[0]), "ACL SETUSER default -flushall"), "OK");
+    restart(&mut cluster[1], &["--requirepass", "sesame"]);
+    assert!(is_closed(&cluster[1]));
+    wait_until("the other node is closed", LIMIT, || is_closed(&cluster[0]).then_some(()).ok_or("it is open"));
+    assert!(say(&mut log_in(&cluster[0], "sesame"), "FLUSHALL").starts_with("NOPERM"));
+}
+
+#[test]
+fn the_password_is_changed_and_removed_by_restarts_with_other_flags() {
+    let mut cluster = Cluster::start(3, &["--requirepass", "old"]);
+    for node in 0..3 {
+        restart(&mut cluster[node], &["--requirepass", "new"]);
+        for other in 0..3 {
+            assert!(say(&mut connect(&cluster[other]), "AUTH old").starts_with("WRONGPASS"), "{node}, {other}");
+            log_in(&cluster[other], "new");
+        }
+    }
+    for node in 0..3 {
+        assert!((0..3).all(|other| is_closed(&cluster[other])), "node {node} still has the password");
+        restart(&mut cluster[node], &[]);
+    }
+    assert!((0..3).all(|node| !is_closed(&cluster[node])));
+}
+
+#[test]
+fn without_a_secret_only_a_node_with_the_password_joins() {
+    let cluster = Cluster::start(1, &["--requirepass", "sesame"]);
+    assert_eq!(say(&mut log_in(&cluster[0], "sesame"), "SET key value"), "OK");
+    let directory = tempfile::tempdir().unwrap();
+    for (name, flags) in [("without", &[][..]), ("wrong", &["--requirepass", "barley"])] {
+        let mut node = join(&cluster, directory.path(), name, flags);
+        let (status, _) = wait_until("the node ends", LIMIT, || node.try_wait().ok_or("it runs"));
+        assert!(!status.success() && node.log().contains("another password (requirepass)"), "{}", node.log());
+    }
+    let mut node = join(&cluster, directory.path(), "right", &["--requirepass", "sesame"]);
+    node.wait_ready(LIMIT);
+    assert_eq!(say(&mut log_in(&node, "sesame"), "GET key"), "value");
+}
+
+#[test]
+fn a_right_is_not_reported_as_revoked_while_a_node_is_out_of_reach() {
+    let cluster = Cluster::start(3, &[]);
+    let mut admin = connect(&cluster[0]);
+    assert_eq!(say(&mut admin, "ACL SETUSER gone on >secret ~* +@all"), "OK");
+    cluster[2].signal(Signal::STOP);
+    assert_eq!(say(&mut admin, "ACL SETUSER new on >secret"), "OK", "a node that lacks a new user is safe");
+    for command in ["ACL DELUSER gone", "ACL DELUSER gone", "CONFIG SET requirepass sesame"] {
+        let reply = say(&mut admin, command);
+        assert!(reply.starts_with("UNCERTAIN") && reply.contains(&cluster[2].address().to_string()), "{reply}");
+    }
+    assert!(say(&mut connect(&cluster[1]), "AUTH gone secret").starts_with("WRONGPASS"));
+    cluster[2].signal(Signal::CONT);
+    wait_until("the repetition is confirmed", LIMIT, || match admin.words("ACL DELUSER gone").unwrap() {
+        Value::Error(text) => Err(text),
+        _ => Ok(()),
+    });
+    assert!(say(&mut connect(&cluster[2]), "AUTH gone secret").starts_with("WRONGPASS") && is_closed(&cluster[2]));
+}
+
+#[test]
+fn a_further_user_writes_about_as_much_as_the_first() {
+    let cluster = Cluster::start(1, &[]);
+    let mut admin = connect(&cluster[0]);
+    let written = || -> u64 {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", cluster[0].pid().unwrap())).unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+    };
+    let costs: Vec<u64> = (0..4)
+        .map(|round| {
+            let before = written();
+            for user in 0..50 {
+                let command = format!("ACL SETUSER u{round}:{user} on >secret ~{}", "k".repeat(500));
+                assert_eq!(say(&mut admin, &command), "OK");
+            }
+            written() - before
+        })
+        .collect();
+    assert!(costs[3] < 2 * costs[0], "{costs:?}");
+}
+
+#[test]
+fn logs_and_status_warn_of_a_short_secret_and_show_text_as_text() {
+    let launcher = ["env", "LARDER_CLUSTER_SECRET=short"].map(str::to_owned).to_vec();
+    let cluster = Cluster::start_at(vec![Place { launcher, ..Place::default() }], &["--zone", "a\u{1b}[2J\nb"]);
+    let script = b"redis.log(redis.LOG_WARNING, 'one\\r\\nERROR forged \\27[2J')";
+    connect(&cluster[0]).command(&[b"EVAL", script, b"0"]).unwrap();
+    let log = cluster[0].log();
+    assert!(log.contains("the cluster secret is shorter than 16 bytes"), "{log}");
+    assert!(log.contains(r"one\r\nERROR forged") && !log.contains(['\u{1b}', '\r']), "{log}");
+    let status = run_larder(&["status", "--node", &cluster[0].address().to_string()]).unwrap();
+    let status = String::from_utf8(status.stdout).unwrap();
+    assert!(status.contains(r"a\u001b[2J\nb"), "{status}");
+}

@@ -1,0 +1,45 @@
+//! How a node has the metadata group change the users.
+
+use super::directory::DirectoryCommand;
+use super::node::ClusterNode;
+use super::operations::HEAR_TIMEOUT;
+use crate::commands::port::Unset;
+use crate::ids::NodeNo;
+use crate::level::Level;
+use crate::topology::NodeState;
+use crate::users::Users;
+use tokio::time::timeout;
+
+impl ClusterNode {
+    /// Has the metadata group take these users. Only the difference enters its log.
+    ///
+    /// # Errors
+    /// If others are in force than those of the version before, or the metadata group cannot decide.
+    pub async fn set_users(&self, users: Users) -> Result<(), Unset> {
+        let (version, mut states, state) = (users.version, self.directory.subscribe(), self.state());
+        let command = match state.level >= Level::ACCESS_CHANGES {
+            true if version != state.users.version + 1 && users != state.users => return Err(Unset::Outdated),
+            true => DirectoryCommand::ChangeUsers(users.change_from(&state.users)),
+            false => DirectoryCommand::SetUsers(users),
+        };
+        self.change_everywhere(command).await?;
+        // The next change begins with these users.
+        let _ = timeout(HEAR_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
+        Ok(())
+    }
+
+    /// The other nodes that may be serving clients, whether they can be reached or not. One that has gone with the stop permit does
+    /// not: it registers again before it serves data.
+    pub fn serving_peers(&self) -> Vec<NodeNo> {
+        let state = self.state();
+        let others = state.nodes.values().filter(|node| {
+            let may_stop = state
+                .stop_permit
+                .is_some_and(|holder| (holder.node, holder.incarnation) == (node.no, node.incarnation));
+            let is_gone = matches!(node.state, NodeState::Down | NodeState::Left)
+                || may_stop && !self.peers.is_connected(node.no);
+            node.no != self.no() && !is_gone
+        });
+        others.map(|node| node.no).collect()
+    }
+}
