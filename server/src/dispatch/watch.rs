@@ -10,6 +10,7 @@ use crate::keyspace::{Keyspace, WatchToken};
 use crate::partition::{Partition, PartitionGuard, Role};
 use bytes::Bytes;
 use larder_protocol::{Args, Slot};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use std::time::Duration;
 pub(crate) struct Watched {
     /// Set once one of the keys has changed, or the copy begins with other items, so that changes may have been missed.
     pub token: WatchToken,
-    keys: Vec<(DatabaseNo, Box<[u8]>)>,
+    keys: BTreeSet<(DatabaseNo, Box<[u8]>)>,
 }
 
 impl Watched {
@@ -32,9 +33,8 @@ impl Watched {
     fn add(&mut self, keyspace: &mut Keyspace, database: DatabaseNo, keys: Args<'_>) {
         keyspace.select(database);
         for key in keys.iter() {
-            if !self.keys.iter().any(|(of, other)| *of == database && **other == *key) {
+            if self.keys.insert((database, key.into())) {
                 keyspace.watch(key, &self.token);
-                self.keys.push((database, key.into()));
             }
         }
     }

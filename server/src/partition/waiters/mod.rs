@@ -37,6 +37,7 @@ use crate::limits::REPLY_BYTES_MAX;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_protocol::{Args, Flags, ProtocolVersion, ReplyBuffer, scan};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -98,12 +99,8 @@ impl Wanted {
         let Some(blocking) = blocking::of(command.spec) else { return Ok(None) };
         let wait = (blocking.timeout)(command.args)?;
         let (from, to) = (blocking.keys)(command.args);
-        let mut keys: Vec<Arc<[u8]>> = Vec::with_capacity(to.saturating_sub(from));
-        for key in command.args.between(from, to).iter() {
-            if !keys.iter().any(|other| **other == *key) {
-                keys.push(key.into());
-            }
-        }
+        let mut seen = BTreeSet::new();
+        let keys = command.args.between(from, to).iter().filter(|key| seen.insert(*key)).map(Arc::from).collect();
         let (CommandOptions { version, database, .. }, flags) = (command.options, command.spec.flags);
         let (writes, grows) = (flags.contains(Flags::WRITE), flags.contains(Flags::DENYOOM));
         // It may also be a key with this name: then settling changes nothing.
@@ -215,9 +212,10 @@ impl Wanted {
         }
         let mut reader = BlockReader::new(&self.block);
         let Ok(Some(command)) = reader.next_command() else { return };
+        let meant = BTreeMap::from_iter(meant);
         let (mut bytes, mut ranges) = (Vec::new(), Vec::with_capacity(command.args.len()));
         for (at, arg) in command.args.iter().enumerate() {
-            let arg = meant.iter().find(|(place, _)| *place == at).map_or(arg, |(_, meant)| meant);
+            let arg = meant.get(&at).map_or(arg, Vec::as_slice);
             let start = bytes.len() as u32;
             bytes.extend_from_slice(arg);
             ranges.push((start, bytes.len() as u32));
