@@ -14,6 +14,7 @@ use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
 use crate::ids::PartitionId;
 use crate::keyspace::Keyspace;
+use crate::limits::SCAN_COUNT_MAX;
 use crate::partition::{Partition, Role};
 use bytes::Bytes;
 use larder_protocol::{Args, ReplyBuffer, scan};
@@ -169,7 +170,11 @@ impl Conversation {
             if scope.contains(&holder) {
                 let digits = (among(id) | position).to_string();
                 let renamed = args.iter().enumerate().map(|(at, arg)| if at == 1 { digits.as_bytes() } else { arg });
-                let piece = Piece { command: Commands::one(renamed), ..self.piece(holder, Args::new(&[], &[])) };
+                // The last COUNT holds, so the steps together return no more than one may.
+                let left = (found > 0).then(|| count.saturating_sub(found).max(1).to_string());
+                let left = left.iter().flat_map(|left| [&b"COUNT"[..], left.as_bytes()]);
+                let piece =
+                    Piece { command: Commands::one(renamed.chain(left)), ..self.piece(holder, Args::new(&[], &[])) };
                 let result = self.run_pieces(entry, run, std::slice::from_ref(&piece)).await.pop();
                 let reply = result.unwrap_or(Ok(Bytes::new()));
                 let reply = reply.map_err(|failure| self.dispatcher.rejection(failure, piece.slot))?;
@@ -217,9 +222,9 @@ pub(super) fn port_of(entry: &Entry, port: PortKind) -> PortKind {
 
 /// The value of COUNT, or the default if it does not parse; the handler refuses it then.
 fn scan_count(args: Args<'_>) -> usize {
-    let given = (2..args.len().saturating_sub(1)).find(|at| args[*at].eq_ignore_ascii_case(b"count"));
+    let given = (2..args.len().saturating_sub(1)).step_by(2).rfind(|at| args[*at].eq_ignore_ascii_case(b"count"));
     let number = given.and_then(|at| std::str::from_utf8(&args[at + 1]).ok()?.parse().ok());
-    number.unwrap_or(SCAN_COUNT).max(1)
+    number.unwrap_or(SCAN_COUNT).clamp(1, SCAN_COUNT_MAX)
 }
 
 /// The reply of one partition to one step of SCAN.
