@@ -251,7 +251,8 @@ impl KeySpec {
         destination.into_iter().chain((first..end).step_by(step))
     }
 
-    /// The positions of the keys that options name. Only [`KeySpec::WithStore`] has any.
+    /// The positions of the keys that options name; of a repeated option the last one counts. Only [`KeySpec::WithStore`] has
+    /// any.
     pub fn stores(self, args: Args<'_>) -> Vec<usize> {
         let Self::WithStore { options, words, takes, .. } = self else { return Vec::new() };
         let (mut at, mut stores) = (usize::from(options), Vec::new());
@@ -259,6 +260,7 @@ impl KeySpec {
             at += 1;
             if words.iter().any(|store| word.eq_ignore_ascii_case(store.as_bytes())) {
                 if at < args.len() {
+                    stores.retain(|earlier: &usize| !args[earlier - 1].eq_ignore_ascii_case(word));
                     stores.push(at);
                 }
                 at += 1;
@@ -313,7 +315,7 @@ mod tests {
             spec.stores(Args::new(words.concat().as_bytes(), &ranges))
         };
         assert_eq!(stores("SORT k"), Vec::<usize>::new());
-        assert_eq!(stores("SORT k ASC store d STORE e STORE"), [4, 6]);
+        assert_eq!(stores("SORT k ASC store d STORE e STORE"), [6]);
         assert_eq!(stores("SORT k BY STORE LIMIT STORE STORE STORE d"), [8]);
     }
 

@@ -10,7 +10,7 @@ use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 /// The part that all rows below share.
 const ROW: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(6),
-    flags: Flags::WRITE.union(Flags::DENYOOM).union(Flags::FAST),
+    flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),
     access: &[KeyAccess::UPDATE],
     family: Family::Hash,
