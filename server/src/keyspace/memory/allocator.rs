@@ -7,18 +7,72 @@ use std::alloc::{GlobalAlloc, Layout};
 /// As C's `malloc`, mimalloc aligns blocks that are at least this long to this.
 const ALIGNED_BYTES: usize = 16;
 
+/// Blocks from this size on are mapped from the system one by one. mimalloc copies a block that grows and keeps the old one for a
+/// while, so a buffer that doubles would take up to three times its length.
+const MAPPED_BYTES_MIN: usize = 16 * 1024 * 1024;
+/// Mappings begin at a page, and no system has smaller pages than this.
+const MAPPED_ALIGN_MAX: usize = 4096;
+
+#[inline]
+fn is_mapped(size: usize, align: usize) -> bool {
+    size >= MAPPED_BYTES_MIN && align <= MAPPED_ALIGN_MAX
+}
+
+/// Blocks that grow without a copy, and whose memory goes back to the system when they are freed.
+#[cfg(target_os = "linux")]
+struct Mapped;
+#[cfg(not(target_os = "linux"))]
+use std::alloc::System as Mapped;
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+// SAFETY: each block is a private mapping of its own, of the layout's size. `is_mapped` admits no alignment beyond a page.
+unsafe impl GlobalAlloc for Mapped {
+    #[cold]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
+        let (anywhere, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        // SAFETY: the system chooses addresses that are not in use.
+        unsafe { mmap_anonymous(anywhere, layout.size(), access, MapFlags::PRIVATE) }
+            .unwrap_or(std::ptr::null_mut())
+            .cast()
+    }
+
+    #[cold]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: as the caller has promised. A new mapping reads as zeros.
+        unsafe { self.alloc(layout) }
+    }
+
+    #[cold]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the block is a whole mapping, which the caller uses no more. If the system refuses, it stays mapped.
+        let _ = unsafe { rustix::mm::munmap(block.cast(), layout.size()) };
+    }
+
+    #[cold]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        use rustix::mm::{MremapFlags, mremap};
+        // SAFETY: the block is a whole mapping, and the caller uses the new address from now on. A failure leaves it as it is.
+        unsafe { mremap(block.cast(), layout.size(), size, MremapFlags::MAYMOVE) }
+            .unwrap_or(std::ptr::null_mut())
+            .cast()
+    }
+}
+
 /// mimalloc, which is asked for an alignment only where it might give less by itself. That takes longer, and Lua asks for one
 /// with every object.
 pub struct Allocator;
 
 #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
-// SAFETY: all blocks come from mimalloc, and are aligned as the layout says.
+// SAFETY: the layout of a block says which of the two allocators it comes from, and both align it as the layout says.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: any size may be asked for.
         unsafe {
             match layout.align() <= ALIGNED_BYTES.min(layout.size()) {
+                _ if is_mapped(layout.size(), layout.align()) => Mapped.alloc(layout),
                 true => libmimalloc_sys::mi_malloc(layout.size()).cast(),
                 false => MiMalloc.alloc(layout),
             }
@@ -28,19 +82,43 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as the caller has promised.
-        unsafe { MiMalloc.alloc_zeroed(layout) }
+        unsafe {
+            match is_mapped(layout.size(), layout.align()) {
+                true => Mapped.alloc_zeroed(layout),
+                false => MiMalloc.alloc_zeroed(layout),
+            }
+        }
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: mimalloc frees its blocks however they were asked for.
-        unsafe { MiMalloc.dealloc(block, layout) }
+        unsafe {
+            match is_mapped(layout.size(), layout.align()) {
+                true => Mapped.dealloc(block, layout),
+                false => MiMalloc.dealloc(block, layout),
+            }
+        }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: likewise.
-        unsafe { MiMalloc.realloc(block, layout, size) }
+        // SAFETY: the caller has promised that the new size makes a layout. A block that changes its allocator is copied as far as
+        // both sizes reach.
+        unsafe {
+            match (is_mapped(layout.size(), layout.align()), is_mapped(size, layout.align())) {
+                (false, false) => MiMalloc.realloc(block, layout, size),
+                (true, true) => Mapped.realloc(block, layout, size),
+                (false, true) | (true, false) => {
+                    let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                    if !moved.is_null() {
+                        moved.copy_from_nonoverlapping(block, layout.size().min(size));
+                        self.dealloc(block, layout);
+                    }
+                    moved
+                }
+            }
+        }
     }
 }
 
@@ -97,6 +175,26 @@ mod tests {
                 assert!(blocks.iter().all(|block| !block.is_null() && block.addr() % align == 0), "{layout:?}");
                 blocks.into_iter().for_each(|block| super::Allocator.dealloc(block, layout));
             }
+        }
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+    fn a_block_keeps_its_content_while_it_grows_and_shrinks() {
+        const MAPPED: usize = super::MAPPED_BYTES_MIN;
+        let layout = |size| Layout::from_size_align(size, 8).unwrap();
+        // SAFETY: the block is used within its present size, and freed once.
+        unsafe {
+            let (mut block, mut before) = (super::Allocator.alloc_zeroed(layout(MAPPED)), MAPPED);
+            assert_eq!(block.add(MAPPED - 1).read(), 0);
+            block.write_bytes(7, 100);
+            for size in [100, MAPPED - 1, MAPPED, 3 * MAPPED + 5, MAPPED + 1, 100] {
+                block = super::Allocator.realloc(block, layout(before), size);
+                assert_eq!(std::slice::from_raw_parts(block, 100), [7; 100], "{size}");
+                block.add(size - 1).write(7);
+                before = size;
+            }
+            super::Allocator.dealloc(block, layout(before));
         }
     }
 
