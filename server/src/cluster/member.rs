@@ -99,6 +99,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         let partitions: Arc<[_]> = (0..settings.partitions).map(partition).collect();
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
         let routes = Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder));
+        // Until a leader has announced itself, the node would split commands whose keys are together.
+        routes.hear_layout(state.keys.settled(), (world.boot_ns)());
         let room = Room::new(routes.partitions());
         let host = Arc::new(GroupHost {
             world,
