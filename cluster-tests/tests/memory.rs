@@ -283,7 +283,7 @@ fn a_long_value_needs_room_once() {
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 101);
 }
 
-/// A value that is longer than the limit is refused once all of it has arrived. What is stored stays meanwhile, but for what the
+/// A value that is longer than the limit is answered OOM once all of it has arrived. What is stored stays meanwhile, but for what the
 /// reserve for small writes takes.
 #[test]
 fn what_can_never_be_stored_pushes_nothing_out() {
@@ -314,6 +314,8 @@ fn commands_after_multi_count() {
     let value = vec![b'x'; 10 * MIB];
     let begins =
         |reply: Value, word: &str| assert!(matches!(&reply, Value::Error(text) if text.starts_with(word)), "{reply:?}");
+    // Otherwise the limit of one transaction would come first.
+    assert_eq!(client.words("CONFIG SET maxmemory-clients 128mb").unwrap().text(), "OK");
     assert_eq!(client.words("MULTI").unwrap().text(), "OK");
     // The limit is 64 MiB: the seventh command would exceed it.
     for _ in 0..6 {

@@ -14,6 +14,9 @@ pub enum ProtocolVersion {
     Resp3,
 }
 
+/// From this length on, encoded replies are moved into a buffer instead of copied.
+const MOVED_BYTES_MIN: usize = 1024 * 1024;
+
 /// A buffer that encodes replies.
 ///
 /// Every method appends one whole reply, except the `*_header` methods: the caller must append as many replies as they announce.
@@ -99,6 +102,49 @@ impl ReplyBuffer {
     pub fn unbound(&mut self) -> bool {
         self.length_max = usize::MAX;
         std::mem::take(&mut self.exceeded)
+    }
+
+    /// Whether the limit of [`ReplyBuffer::bound`] is passed, also by errors and nulls. If so, [`ReplyBuffer::unbound`] reports it,
+    /// and the writer may stop.
+    pub fn is_over_bound(&mut self) -> bool {
+        self.exceeded |= self.bytes.len() > self.length_max;
+        self.exceeded
+    }
+
+    /// An empty buffer for a part of a reply whose header is not known yet. It is limited to what this one may still take.
+    pub fn nested(&self) -> Self {
+        Self { length_max: self.length_max.saturating_sub(self.bytes.len()), ..Self::new(self.version) }
+    }
+
+    /// The content of a [nested](ReplyBuffer::nested) buffer. What was left out there counts as left out here.
+    pub fn unnest(&mut self, nested: Self) -> Bytes {
+        self.exceeded |= nested.exceeded;
+        nested.bytes.freeze()
+    }
+
+    /// Appends the content of a [nested](ReplyBuffer::nested) buffer.
+    pub fn append(&mut self, nested: Self) {
+        let encoded = self.unnest(nested);
+        self.raw_owned(encoded);
+    }
+
+    /// [`ReplyBuffer::raw`], which takes over the memory of long replies if nobody else refers to it, so that they are held once.
+    pub fn raw_owned(&mut self, encoded: Bytes) {
+        let (before, length) = (self.bytes.len(), encoded.len());
+        if length < MOVED_BYTES_MIN.max(before) || !self.fits(length) {
+            return self.raw(&encoded);
+        }
+        match encoded.try_into_mut() {
+            Ok(mut bytes) => {
+                if before > 0 {
+                    bytes.resize(before + length, 0);
+                    bytes.copy_within(..length, before);
+                    bytes[..before].copy_from_slice(&self.bytes);
+                }
+                self.bytes = bytes;
+            }
+            Err(shared) => self.raw(&shared),
+        }
     }
 
     fn fits(&mut self, bytes: usize) -> bool {
@@ -292,6 +338,30 @@ mod tests {
         reply.truncate(length);
         reply.bulk(&[b'x'; 1000]);
         assert!(!reply.unbound() && reply.len() > 1000);
+    }
+
+    #[test]
+    fn a_nested_buffer_shares_the_bound() {
+        for (length, is_cut) in [(5, false), (50, true)] {
+            let mut reply = ReplyBuffer::default();
+            reply.bound(20);
+            let mut nested = reply.nested();
+            nested.bulk(&vec![b'x'; length]);
+            assert_eq!(nested.is_empty(), is_cut);
+            reply.append(nested);
+            assert_eq!((reply.is_empty(), reply.unbound()), (is_cut, is_cut));
+        }
+    }
+
+    #[test]
+    fn long_replies_are_moved_behind_what_is_there() {
+        let mut long = BytesMut::with_capacity(2 * MOVED_BYTES_MIN);
+        long.extend((0..MOVED_BYTES_MIN).map(|at| at as u8));
+        let (expected, address) = ([b"+OK\r\n", &long[..]].concat(), long.as_ptr());
+        let mut reply = ReplyBuffer::default();
+        reply.ok();
+        reply.raw_owned(long.freeze());
+        assert!(reply.as_slice() == expected && reply.as_slice().as_ptr() == address);
     }
 
     #[test]

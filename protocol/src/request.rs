@@ -180,6 +180,22 @@ impl RequestDecoder {
         Ok(start)
     }
 
+    /// Passes over the incomplete array at the beginning of `buffer`, in place of [`RequestDecoder::decode`]. Returns how many bytes
+    /// the caller removes from the front of `buffer`, and whether the command ends there. Until it does, the caller reads more and
+    /// calls this again.
+    pub fn discard(&mut self, buffer: &[u8]) -> Result<(usize, bool), ProtocolError> {
+        let mut progress = std::mem::take(&mut self.progress);
+        (self.ranges, self.missing_bytes) = (Vec::new(), 0);
+        let is_complete = self.array(buffer, 0, &mut progress, &mut Vec::new());
+        if is_complete.inspect_err(|error| self.failed = Some(*error))? {
+            return Ok((progress.at, true));
+        }
+        let arrived = progress.bulk.map_or(0, |length| (length as usize).min(buffer.len() - progress.at));
+        let bulk = progress.bulk.map(|length| length - arrived as u32);
+        self.progress = Progress { at: 0, searched: 0, args: progress.args, bulk };
+        Ok((progress.at + arrived, false))
+    }
+
     /// Stores an error. Returns it at once only if no complete command precedes it.
     #[cold]
     fn fail(

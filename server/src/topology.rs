@@ -114,3 +114,48 @@ impl Topology {
         self.nodes.iter().find(|node| node.no == no)
     }
 }
+
+/// Why a word that an operator has typed names no node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoSuchNode {
+    Unknown,
+    /// It begins the ids of so many nodes.
+    SeveralIds(usize),
+    /// It is the number of one node, and begins the id of another.
+    NumberAndId,
+}
+
+/// Finds the node that `word` names by its number, or by a beginning of its id. `names` returns both for a node.
+///
+/// # Errors
+/// If no node is meant, or more than one could be.
+pub fn find_node<'a, T>(nodes: &'a [T], word: &str, names: impl Fn(&T) -> (u32, String)) -> Result<&'a T, NoSuchNode> {
+    /// A number below this is never taken for the beginning of an id: it may be that of a node that has left.
+    const NUMBERS: u32 = 1000;
+    let word = word.to_ascii_lowercase();
+    let number = word.parse::<u32>().ok().filter(|number| *number != 0 && number.to_string() == word);
+    let by_id: Vec<&T> = nodes.iter().filter(|node| !word.is_empty() && names(node).1.starts_with(&word)).collect();
+    match (nodes.iter().find(|node| Some(names(node).0) == number), &by_id[..]) {
+        (Some(node), _) if by_id.iter().all(|other| std::ptr::eq(*other, node)) => Ok(node),
+        (Some(_), _) => Err(NoSuchNode::NumberAndId),
+        (None, _) if number.is_some_and(|number| number < NUMBERS) => Err(NoSuchNode::Unknown),
+        (None, []) => Err(NoSuchNode::Unknown),
+        (None, [node]) => Ok(*node),
+        (None, _) => Err(NoSuchNode::SeveralIds(by_id.len())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_never_names_another_node() {
+        let nodes = [(1, "3abc"), (2, "2def"), (3, "4000"), (5, "3a00")];
+        let find = |word| find_node(&nodes, word, |(no, id)| (*no, (*id).to_owned())).map(|(no, _)| *no);
+        assert_eq!(["1", "2", "5", "3AB", "4000"].map(find), [1, 2, 5, 1, 3].map(Ok));
+        assert_eq!(find("3"), Err(NoSuchNode::NumberAndId));
+        assert_eq!(find("3a"), Err(NoSuchNode::SeveralIds(2)));
+        assert_eq!(["4", "40", "0", "+1", ""].map(find), [Err(NoSuchNode::Unknown); 5]);
+    }
+}

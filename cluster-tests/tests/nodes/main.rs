@@ -15,6 +15,7 @@ mod flushes;
 mod guide;
 mod importing;
 mod keys;
+mod limits;
 mod loading;
 mod long_commands;
 mod messages;

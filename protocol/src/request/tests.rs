@@ -184,3 +184,25 @@ fn usual_commands_allocate_nothing() {
     }
     assert_eq!(held[held.len() / 2], held[held.len() - 1]);
 }
+
+#[test]
+fn a_discarded_command_ends_where_the_next_begins() {
+    let command = b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$12\r\n*1\r\n$2\r\nab\r\n\r\n";
+    for (first, step) in (1..command.len()).flat_map(|first| [1, 2, 7, 100].map(|step| (first, step))) {
+        let (mut decoder, mut batch) = (RequestDecoder::default(), CommandBatch::default());
+        let mut buffer = command[..first].to_vec();
+        assert_eq!(decoder.decode(&buffer, &mut batch, 10), Ok(0));
+        let mut reads = command[first..].chunks(step);
+        loop {
+            let (bytes, is_complete) = decoder.discard(&buffer).unwrap();
+            buffer.drain(..bytes);
+            assert!(buffer.len() <= 4, "only a part of a line is kept");
+            if is_complete {
+                break;
+            }
+            buffer.extend_from_slice(reads.next().unwrap());
+        }
+        assert!(buffer.is_empty() && reads.next().is_none());
+        assert_eq!((decoder.decode(command, &mut batch, 10), batch.len()), (Ok(command.len()), 1));
+    }
+}

@@ -37,8 +37,8 @@ struct Writer<'a, 'l> {
 impl Writer<'_, '_> {
     /// Whether the reply is given up. Headers may make it somewhat longer than its values are in Lua.
     #[inline]
-    fn is_endless(&self) -> bool {
-        self.cuts > CUTS_MAX || self.stack.is_too_long((self.out.len() - self.start) / 2)
+    fn is_endless(&mut self) -> bool {
+        self.out.is_over_bound() || self.cuts > CUTS_MAX || self.stack.is_too_long((self.out.len() - self.start) / 2)
     }
 
     fn value(&mut self, at: usize, depth: usize) {

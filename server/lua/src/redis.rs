@@ -14,6 +14,8 @@ use std::rc::Rc;
 
 /// A buffer that has grown larger than this is not kept.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
+/// A message for the log is cut to this length.
+const LOG_BYTES_MAX: usize = 64 * 1024;
 
 /// The arguments of a command that a script calls, and its reply. Kept, so that calls need no memory.
 #[derive(Default)]
@@ -33,6 +35,10 @@ impl Command {
         for at in 0..stack.arguments() {
             let start = self.bytes.len() as u32;
             match stack.get(at) {
+                // One string may be passed thousands of times.
+                Slot::Text(text) if stack.is_too_long(self.bytes.len() + text.len()) => {
+                    return Err("ERR the arguments of the command take more memory than a script may have");
+                }
                 Slot::Text(text) => self.bytes.extend_from_slice(text),
                 Slot::Number(number) => self.number(number),
                 _ => return Err("ERR Lua redis lib command arguments must be strings or integers"),
@@ -190,7 +196,16 @@ pub fn logging(lua: &Lua, redis: &Table) -> mlua::Result<()> {
             let Some(level) = LogLevel::ALL.get(level as usize).filter(|_| level >= 0.0) else {
                 return Err(error("ERR Invalid log level."));
             };
-            let words: Vec<Vec<u8>> = args.iter().skip(1).filter_map(string).collect();
+            let mut left = LOG_BYTES_MAX;
+            let cut = |mut word: Vec<u8>| {
+                word.truncate(left);
+                word.shrink_to_fit();
+                (left > 0).then(|| {
+                    left -= word.len();
+                    word
+                })
+            };
+            let words: Vec<Vec<u8>> = args.iter().skip(1).filter_map(string).map_while(cut).collect();
             HOST.with(|host| host.log(*level, &words.join(&b' ')));
             Ok(())
         })?,

@@ -105,8 +105,8 @@ impl IntoLuaMulti for InPlace {
 
 /// Makes a function that returns all that `body` leaves behind its arguments. `raise` makes the error that the script gets.
 ///
-/// What `body` makes has to be in proportion to what it is given: the limit of memory holds again only afterwards. It must not use
-/// handles of mlua.
+/// What `body` makes has to be in proportion to the limit of memory, which holds again only afterwards. An interpreter that has passed
+/// its limit in that way calls no further function. `body` must not use handles of mlua.
 pub fn function<E>(
     lua: &Lua,
     body: impl Fn(&mut Stack<'_>) -> Result<(), E> + 'static,
@@ -114,6 +114,11 @@ pub fn function<E>(
 ) -> mlua::Result<Function> {
     lua.create_function(move |lua, InPlace(arguments)| {
         let limit = lua.set_memory_limit(0)?;
+        let is_over = || limit != 0 && lua.used_memory() > limit;
+        if is_over() && (lua.gc_collect().is_err() || is_over()) {
+            lua.set_memory_limit(limit)?;
+            return Err(Error::runtime("not enough memory"));
+        }
         let mut stack = Stack { bytes_max: limit, ..Stack::above(lua, arguments) };
         let result = body(&mut stack).map_err(|error| raise(error, lua));
         lua.set_memory_limit(limit)?;

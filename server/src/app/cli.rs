@@ -280,7 +280,9 @@ fn file(name: &'static str, help: &'static str) -> Arg {
 }
 
 fn node_argument() -> Arg {
-    Arg::new("NODE").required(true).help("An id, a unique beginning of one, or an address of the node, HOST:PORT")
+    Arg::new("NODE")
+        .required(true)
+        .help("The number of the node in larder status, its id, a unique beginning of that, or an address, HOST:PORT")
 }
 
 #[cfg(test)]

@@ -52,12 +52,12 @@ impl<'a> ScanOptions<'a> {
 /// Writes the next cursor and the elements found. `step` writes the elements to the buffer that it is given, and returns the
 /// cursor and the number of array elements that it wrote.
 pub(super) fn reply_step(reply: &mut ReplyBuffer, step: impl FnOnce(&mut ReplyBuffer) -> (u64, usize)) {
-    let mut shown = ReplyBuffer::new(reply.version());
+    let mut shown = reply.nested();
     let (next, count) = step(&mut shown);
     reply.array_header(2);
     reply.bulk(itoa::Buffer::new().format(next).as_bytes());
     reply.array_header(count);
-    reply.raw(shown.as_slice());
+    reply.append(shown);
 }
 
 /// The reply for a key that does not exist.

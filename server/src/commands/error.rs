@@ -22,6 +22,9 @@ pub enum CommandError {
     /// A string would become longer than 512 MiB.
     #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
     StringTooLong,
+    /// A value would take more memory than the node may use for it.
+    #[error("OOM command not allowed when used memory > 'maxmemory'.")]
+    OutOfMemory,
     /// The key does not exist.
     #[error("ERR no such key")]
     NoSuchKey,
@@ -56,10 +59,10 @@ pub enum CommandError {
     #[error("ERR value is out of range")]
     OutOfRange,
     /// The reply needs more memory than one reply may take.
-    #[error("ERR the reply is longer than 1 GiB")]
+    #[error("ERR the reply is longer than 1 GiB, or than maxmemory-clients allows")]
     ReplyTooLong,
     /// The same for a command that changes data: the change was made.
-    #[error("ERR the command was carried out, but its reply is longer than 1 GiB")]
+    #[error("ERR the command was carried out, but its reply is longer than 1 GiB, or than maxmemory-clients allows")]
     DoneReplyTooLong,
     /// Nothing was done: the command has to begin again on another thread. No client sees this.
     #[error("ERR the command takes too long here")]

@@ -11,6 +11,7 @@ pub mod bitmap;
 pub mod block;
 pub mod blocking;
 mod blocking_pop;
+pub mod budget;
 pub mod categories;
 mod client;
 pub mod client_memory;

@@ -79,6 +79,8 @@ pub struct CommandSpec {
     pub stores_pairs: bool,
     /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take long.
     pub lists_keys: bool,
+    /// Whether its reply is one stored value, which may be longer than other replies ([`ReplyBudget`](super::budget::ReplyBudget)).
+    pub returns_value: bool,
     /// Which of its arguments are secrets, by position. MONITOR, SLOWLOG and their kin do not show them.
     pub secrets: Option<fn(Args<'_>, usize) -> bool>,
     /// The position of the first member or field, if it works on a collection that has some.
@@ -216,6 +218,7 @@ impl CommandSpec {
         once_everywhere: false,
         stores_pairs: false,
         lists_keys: false,
+        returns_value: false,
         secrets: None,
         member: 2,
         prepares: Prepares::Nothing,

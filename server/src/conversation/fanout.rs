@@ -3,16 +3,17 @@
 use super::Conversation;
 use super::everywhere::port_of;
 use super::gates::Candidate;
-use crate::commands::Fanout;
 use crate::commands::block::{self, CommandOptions};
 use crate::commands::effort::{self, LONG};
 use crate::commands::lookup::Entry;
 use crate::commands::run::run_one;
 use crate::commands::session::PortKind;
 use crate::commands::spec::DataFn;
+use crate::commands::{CommandError, Fanout, budget};
+use crate::dispatch::arguments::Commands;
 use crate::dispatch::pieces::{Piece, PieceResult};
 use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::RoutedBlock;
+use crate::dispatch::route::{Failure, RoutedBlock};
 use crate::dispatch::run::{self, Block, answers_alone};
 use crate::ids::PartitionId;
 use crate::keyspace::Scope;
@@ -23,6 +24,21 @@ use larder_protocol::{Args, Flags, ReplyBuffer};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
+/// Why a piece cannot run at once.
+enum NotNow {
+    /// It takes long, or has a long reply.
+    Long,
+    /// This node may not answer alone, or the partition is busy.
+    NotAlone,
+}
+
+/// The results of pieces whose replies together are too long.
+fn too_long(pieces: &[Piece]) -> Vec<PieceResult> {
+    let mut error = ReplyBuffer::default();
+    CommandError::ReplyTooLong.write(&mut error);
+    vec![Ok(error.take()); pieces.len()]
+}
+
 impl Conversation {
     /// Runs a command with keys in several partitions.
     pub(super) async fn split(
@@ -32,22 +48,48 @@ impl Conversation {
         fanout: Fanout,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        let pieces = self.dispatcher.pieces(candidate.entry.spec, candidate.args)?;
+        let mut pieces = self.dispatcher.pieces(candidate.entry.spec, candidate.args)?;
         if candidate.entry.is_write() {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
-        let results = self.run_pieces(candidate.entry, run, &pieces).await;
+        let mut results = self.run_pieces(candidate.entry, run, &pieces).await;
+        if !candidate.entry.is_write() && self.dispatcher.routes.is_together() {
+            // This node has learnt only now that keys are together, where a read is atomic. The pieces were read one by one.
+            self.read_clocks();
+            self.seen.together = true;
+            let (keys, command) = ((0..candidate.args.len() - 1).collect(), Commands::one(candidate.args.iter()));
+            let whole = vec![Piece { partition: PartitionId(0), slot: pieces[0].slot, keys, command }];
+            let again = self.run_pieces(candidate.entry, run, &whole).await;
+            if !matches!(again[..], [Err(Failure::KeysSpread)]) {
+                (pieces, results) = (whole, again);
+            }
+        }
         self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
     }
 
-    /// Runs every piece: at once if this node may answer alone, the others all at the same time.
+    /// Runs every piece: at once if this node may answer alone, the others all at the same time. Long reads run one after the
+    /// other, so that they end when their replies together are too long.
     pub(super) async fn run_pieces(&mut self, entry: &Entry, run: DataFn, pieces: &[Piece]) -> Vec<PieceResult> {
         let mut results: Vec<Option<PieceResult>> = Vec::with_capacity(pieces.len());
-        let mut room = REPLY_BYTES_MAX;
+        let bytes_max = budget::request_bytes_max(self.dispatcher.node.settings().live());
+        let bytes_of = |result: &Option<PieceResult>| result.iter().flatten().map(Bytes::len).sum::<usize>();
+        let mut bytes = 0;
         for piece in pieces {
-            let reply = self.run_now(entry, run, piece.partition, piece.command.get(0), room);
-            room = room.saturating_sub(reply.as_ref().map_or(0, Bytes::len));
-            results.push(reply.map(Ok));
+            let result = match self.run_now(entry, run, piece.partition, piece.command.get(0)) {
+                Ok(reply) => Some(Ok(reply)),
+                Err(NotNow::Long) if !entry.is_write() => {
+                    self.meter.stop();
+                    let settled = self.dispatcher.deliver(&self.routed(entry, piece), self.seen.moment).await;
+                    self.read_clocks();
+                    Some(settled.into())
+                }
+                Err(NotNow::Long | NotNow::NotAlone) => None,
+            };
+            bytes += bytes_of(&result);
+            if bytes > bytes_max {
+                return too_long(pieces);
+            }
+            results.push(result);
         }
         if results.iter().any(Option::is_none) {
             self.meter.stop();
@@ -57,38 +99,35 @@ impl Conversation {
             for (at, settled) in waiting.into_iter().zip(settled) {
                 results[at] = Some(settled.into());
             }
+            if results.iter().map(bytes_of).sum::<usize>() > bytes_max {
+                return too_long(pieces);
+            }
         }
         results.into_iter().flatten().collect()
     }
 
     /// Runs a command on one partition if this node may answer alone and it does not take long.
-    fn run_now(
-        &mut self,
-        entry: &Entry,
-        run: DataFn,
-        partition: PartitionId,
-        args: Args<'_>,
-        room: usize,
-    ) -> Option<Bytes> {
+    fn run_now(&mut self, entry: &Entry, run: DataFn, partition: PartitionId, args: Args<'_>) -> Result<Bytes, NotNow> {
         let (seed, options) = (self.dice.roll(), self.options_for(entry));
         let partition = self.dispatcher.partition(partition);
-        let mut guard = partition.enter()?;
-        if !answers_alone(&guard, partition, (options.scope, entry.is_write()), self.seen.moment)
-            || entry.needs_estimate(args) && run::effort(&mut guard, entry.spec, options, args) > LONG
-        {
-            return None;
+        let mut guard = partition.enter().ok_or(NotNow::NotAlone)?;
+        if !answers_alone(&guard, partition, (options.scope, entry.is_write()), self.seen.moment) {
+            return Err(NotNow::NotAlone);
+        }
+        if entry.needs_estimate(args) && run::effort(&mut guard, entry.spec, options, args) > LONG {
+            return Err(NotNow::Long);
         }
         let mut out = ReplyBuffer::new(self.session.version);
         let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, options, seed);
         context.by = self.by;
-        let room = if entry.is_write() { room } else { room.min(effort::REPLY_BYTES_MAX) };
+        let room = if entry.is_write() { REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
         let ran = run_one(entry.spec, (run, entry.is_write()), context, args, &mut out, room);
         drop(guard);
-        if ran.cut && !entry.is_write() && room == effort::REPLY_BYTES_MAX {
-            return None;
+        if ran.cut && !entry.is_write() {
+            return Err(NotNow::Long);
         }
         self.meter.looked_up(ran.hits, ran.misses);
-        Some(out.take())
+        Ok(out.take())
     }
 
     /// The options of a piece. A command for all partitions must not find other keys than each one's own.

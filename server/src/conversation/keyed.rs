@@ -69,6 +69,10 @@ impl Conversation {
                 let ran = run_one(entry.spec, handler, context, args, out, room);
                 if ran.again || ran.cut && !writes {
                     out.truncate(mark);
+                    if ran.cut {
+                        // Its reply is sent before the next command runs.
+                        self.outstanding.allowance.learn(1, room);
+                    }
                     break;
                 }
                 self.look_back(begun, entry, args, out.len() - mark);

@@ -114,7 +114,17 @@ impl Conversation {
         });
         let reply_bytes = reply_bytes.sum();
         self.outstanding.allowance.learn(holes.len(), reply_bytes);
-        let put = move |dispatcher: &Dispatcher, out: &mut ReplyBuffer| {
+        let mut put = move |dispatcher: &Dispatcher, out: &mut ReplyBuffer| {
+            // If the replies go behind the output as they are, they need not be copied.
+            let is_last = |hole: &ReplyPlace| hole.at == out.len() && hole.part == Part::Alone { silent: false };
+            if let [Settled::Applied(replies)] = &mut settled[..]
+                && holes.iter().all(is_last)
+            {
+                for hole in &holes {
+                    meter::answered(&dispatcher.stats, usize::from(hole.command), replies.get(hole.index));
+                }
+                return out.raw_owned(std::mem::take(&mut replies.bytes));
+            }
             splice(out, &holes, |hole, out| {
                 let mark = out.len();
                 write(dispatcher, hole, &settled[hole.share], out);

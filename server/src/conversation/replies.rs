@@ -15,6 +15,13 @@ impl Conversation {
         self.write_error(rejection, args, out);
     }
 
+    /// Answers a command that was discarded as it arrived, since there is no memory for it.
+    pub fn refuse_discarded(&mut self, out: &mut ReplyBuffer) {
+        let mark = out.len();
+        self.refuse(&Rejection::OutOfMemory, Args::new(&[], &[]), out);
+        self.end_command(mark, out);
+    }
+
     /// Writes and counts the error of a command that had begun.
     pub(super) fn fail(&self, entry: &Entry, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
         let mark = out.len();

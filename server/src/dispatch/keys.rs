@@ -6,7 +6,6 @@ use super::Moment;
 use crate::commands::CommandError;
 use crate::commands::block::CommandOptions;
 use crate::commands::generic::keys::KeyFilter;
-use crate::limits::REPLY_BYTES_MAX;
 use crate::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
@@ -34,7 +33,7 @@ impl Keys {
         let filter = KeyFilter::new(&self.pattern);
         let mut keys = ReplyBuffer::new(self.options.version);
         let (mut count, mut position) = (0, 0);
-        keys.bound(REPLY_BYTES_MAX);
+        keys.bound(partition.locked().await.reply_bytes_max());
         loop {
             {
                 let mut state = partition.locked().await;
@@ -60,7 +59,7 @@ impl Keys {
             out.error(&CommandError::ReplyTooLong.to_string());
         } else {
             out.array_header(count);
-            out.raw(keys.as_slice());
+            out.append(keys);
         }
         let bytes = out.take();
         ShareOutcome::Applied(Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, slow: None })

@@ -6,6 +6,7 @@ use super::watch::Watched;
 use super::{Dispatcher, Moment, splitmix};
 use crate::commands::CommandSpec;
 use crate::commands::block::{self, BlockError, BlockReader, CommandOptions};
+use crate::commands::budget::ReplyBudget;
 use crate::commands::effort::{self, Effort, LONG};
 use crate::commands::maintenance::arrange::layout_of;
 use crate::commands::maintenance::receipt::Receipt;
@@ -140,8 +141,8 @@ impl Block {
 
     /// Runs its commands, which were inspected before, under the lock of their partition.
     ///
-    /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any reply, the
-    /// command whose reply does not fit is answered with an error instead.
+    /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any reply, a
+    /// command whose reply exceeds the [`ReplyBudget`] is answered with an error instead.
     fn run(
         &self,
         state: &mut PartitionState,
@@ -152,6 +153,7 @@ impl Block {
         let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), Ran::default());
         let mut reader = BlockReader::new(&self.bytes);
         let mut keys = self.keys.iter().copied();
+        let mut budget = ReplyBudget::new(state.reply_bytes_max());
         while let Ok(Some(command)) = reader.next_command() {
             if Receipt::read(command.spec, command.args).is_some() {
                 continue;
@@ -165,10 +167,12 @@ impl Block {
                     context.key_hash = key_hash;
                     context.is_full |= self.is_full;
                     context.by = self.by;
-                    let room = reply_max.saturating_sub(out.len());
+                    let mark = out.len();
+                    let room = reply_max.saturating_sub(mark).min(budget.bytes_for(command.spec, run.1));
                     let may_take_long = command.spec.runs_scripts || effort::depends_on_keys(command.spec);
                     let begun = timing.begin(may_take_long || command.args.len() > effort::ARGUMENTS_MANY);
                     ran += run_one(command.spec, run, context, command.args, &mut out, room);
+                    budget.spend(out.len() - mark);
                     let is_fast = command.spec.flags.contains(Flags::FAST);
                     if let Some(us) = begun.and_then(|begun| timing.end(begun, is_fast)) {
                         replies.slow.get_or_insert_default().push((replies.ends.len() as u32, us));

@@ -1,6 +1,6 @@
 //! The buffers that a connection works with. Its core's pool lends them while there is input, so idle connections hold none.
 
-use crate::commands::client_memory::{ClientMemoryKind, RunningCommandMemory};
+use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES, RunningCommandMemory};
 use crate::commands::port::NodePort;
 use crate::commands::session::Client;
 use crate::keyspace::reclaim;
@@ -56,7 +56,7 @@ pub(super) struct Buffers {
     pub input: BytesMut,
     pub batch: CommandBatch,
     pub output: ReplyBuffer,
-    /// Accounts for the memory of long commands ([`LONG_BYTES`](crate::commands::client_memory::LONG_BYTES)) while they are carried
+    /// Accounts for the memory of long commands ([`LONG_BYTES`]) while they are carried
     /// out.
     pub passing: Option<RunningCommandMemory>,
     /// The same for a command that will be refused for its length, or has just been.
@@ -134,7 +134,9 @@ impl Buffers {
     /// commands that still wait to be carried out stay valid, and so do their positions in the input.
     pub fn shrunk_to_content(mut self: Box<Self>) -> Box<Self> {
         let held = self.input.len();
-        if self.bytes() <= (2 * held).max(2 * INPUT_BYTES) {
+        // A long buffer that has just doubled takes no memory for its empty half, but a copy of it would.
+        let factor = if held >= LONG_BYTES { 4 } else { 2 };
+        if self.bytes() <= (factor * held).max(2 * INPUT_BYTES) {
             return self;
         }
         let mut input = BytesMut::with_capacity(held.max(INPUT_BYTES));

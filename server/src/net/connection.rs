@@ -6,6 +6,7 @@ use super::core_balancer::Place;
 use super::door::Door;
 use super::gathering::after_others;
 use super::socket::Socket;
+use crate::commands::budget::request_bytes_max;
 use crate::commands::client_memory::{
     ClientMemoryKind, LARGE_BYTES, LONG_BYTES, UNAUTHENTICATED_COMMAND_BYTES_MAX, UnauthenticatedInput,
 };
@@ -14,7 +15,7 @@ use crate::commands::pubsub::inbox::Inbox;
 use crate::commands::session::{Activity, Client};
 use crate::conversation::Conversation;
 use crate::limits;
-use bytes::Buf;
+use bytes::{Buf, BytesMut};
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
 use std::future::{Future, poll_fn};
 use std::io;
@@ -29,7 +30,7 @@ const LINGER_BYTES_MAX: usize = 1024 * 1024;
 const LINGER: Duration = Duration::from_millis(200);
 
 /// Longest command (Redis: `client-query-buffer-limit`).
-pub(super) const COMMAND_BYTES_MAX: u32 = 1 << 30;
+const COMMAND_BYTES_MAX: u32 = 1 << 30;
 /// Messages are sent in pieces of about this size, with commands of the subscriber in between.
 const MESSAGE_BYTES_AT_ONCE: usize = 64 * 1024;
 /// How often a subscriber's task yields to others before it sends messages, so that publishers with commands ready can add theirs. On
@@ -47,11 +48,25 @@ pub(super) struct Connection {
     client: Arc<Client>,
     conversation: Conversation,
     decoder: RequestDecoder,
+    arriving: Arriving,
     connection_io: ConnectionIo,
     /// Held while an incomplete command of an unauthenticated client is kept.
     unauthenticated_permit: Option<UnauthenticatedInput>,
     /// There until the first byte has come, if the port speaks TLS, too.
     door: Option<Door>,
+}
+
+/// What becomes of the command that has not arrived completely.
+#[derive(Clone, Copy)]
+enum Arriving {
+    /// It is kept. The most bytes that one of its arguments has lacked stand for the length of its longest one.
+    Kept { longest_bytes: usize },
+    /// It is too long for the memory limit: its bytes are dropped as they come, and it is answered OOM.
+    Discarded,
+}
+
+impl Arriving {
+    const NONE: Self = Self::Kept { longest_bytes: 0 };
 }
 
 /// Why a connection ends.
@@ -73,6 +88,7 @@ impl Connection {
             client,
             conversation,
             decoder: RequestDecoder::default(),
+            arriving: Arriving::NONE,
             connection_io,
             unauthenticated_permit: None,
             door,
@@ -241,6 +257,33 @@ impl Connection {
         true
     }
 
+    /// Decides whether to keep the incomplete command, of which `held` bytes have arrived. It may have one value of up to `maxmemory`;
+    /// all the rest has to fit into the limit of a request.
+    fn admit_arriving(&mut self, held: usize) {
+        let Arriving::Kept { longest_bytes } = self.arriving else { return };
+        let (live, missing) = (self.node.settings().live(), self.decoder.missing_bytes());
+        let longest_bytes = longest_bytes.max(missing);
+        let (bytes, bytes_max) = (held + missing + self.decoder.memory_bytes(), request_bytes_max(live));
+        let is_too_long = live.maxmemory() > 0
+            && bytes > bytes_max
+            && (bytes as u64 > live.maxmemory() || bytes.saturating_sub(longest_bytes) > bytes_max);
+        self.arriving = if is_too_long { Arriving::Discarded } else { Arriving::Kept { longest_bytes } };
+    }
+
+    /// Drops what has arrived of a discarded command, and answers it if that was all. A command that breaks the protocol ends there,
+    /// too; the decoder reports that next.
+    fn discard(&mut self, buffers: &mut Buffers) {
+        let discarded = self.decoder.discard(&buffers.input);
+        if let Ok((bytes, is_complete)) = discarded {
+            buffers.input = BytesMut::from(&buffers.input[bytes..]);
+            if !is_complete {
+                return;
+            }
+            self.conversation.refuse_discarded(&mut buffers.output);
+        }
+        self.arriving = Arriving::NONE;
+    }
+
     /// Carries out every complete command that was read.
     async fn handle_input(&mut self, stream: &mut Socket) -> Result<(), End> {
         while let Some(mut buffers) = self.connection_io.buffers.take() {
@@ -257,6 +300,14 @@ impl Connection {
                 inline_bytes_max,
                 ..Limits::default()
             });
+            if let Arriving::Discarded = self.arriving {
+                self.discard(&mut buffers);
+                self.connection_io.write(stream, &mut buffers.output).await?;
+                if let Arriving::Discarded = self.arriving {
+                    self.connection_io.buffers = Some(buffers);
+                    return Ok(());
+                }
+            }
             // Before authentication commands are decoded one by one: AUTH lifts the limits for those behind it.
             let limit = if authenticated { limits::BATCH_COMMANDS_MAX } else { 1 };
             let decoded = self.decoder.decode(&buffers.input, &mut buffers.batch, limit);
@@ -272,6 +323,10 @@ impl Connection {
                 }
             };
             let complete = buffers.batch.len();
+            match consumed {
+                0 => self.admit_arriving(buffers.input.len()),
+                _ => self.arriving = Arriving::NONE,
+            }
             if complete > 0 && consumed >= LARGE_BYTES as usize {
                 // From now on the values that this input becomes are counted. Counting both would evict twice as much as
                 // necessary.
@@ -337,7 +392,7 @@ impl Connection {
             let is_long = buffers.input.len() > LONG_INPUT_BYTES;
             self.connection_io.buffers = Some(buffers);
             // A protocol error after complete commands is reported by the next turn of the loop, when those are answered.
-            if complete == 0 {
+            if complete == 0 && !matches!(self.arriving, Arriving::Discarded) {
                 return Ok(());
             }
             if is_long {

@@ -6,9 +6,10 @@
 
 use super::backlog::{Backlog, SENT_AT_ONCE};
 use super::buffers::{Buffers, ReadSizeEstimate};
-use super::connection::{COMMAND_BYTES_MAX, End};
+use super::connection::End;
 use super::socket::Socket;
 use crate::clock;
+use crate::commands::budget::request_bytes_max;
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
 use crate::commands::port::NodePort;
 use crate::commands::session::{Activity, Client};
@@ -212,7 +213,9 @@ impl ConnectionIo {
         let clients = self.node.clients();
         let most = clients.replies.bytes_max();
         held < EARLY_BYTES_MAX
-            || self.authenticated && held < COMMAND_BYTES_MAX as usize && (most == 0 || (clients.much() as u64) < most)
+            || self.authenticated
+                && held < request_bytes_max(self.node.settings().live())
+                && (most == 0 || (clients.much() as u64) < most)
     }
 
     /// Whether no more commands are carried out until the client has taken waiting replies: always before it has authenticated,

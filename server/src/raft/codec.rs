@@ -253,7 +253,12 @@ pub trait WriteMessage: BufMut {
         (tick, seed): (Tick, u64),
         expects: Option<&LogId>,
     ) {
-        match limits {
+        // Nodes of an earlier feature level cannot decode the memory limit, and it is not in force there.
+        let known = |limits: &Limits| match level >= Level::EARLY_LIMITS {
+            true => *limits,
+            false => Limits { memory_bytes: 0, ..*limits },
+        };
+        match limits.map(known).as_ref() {
             limits if !level.is_first() => {
                 self.put_u8(4);
                 self.put_u8(level.0);

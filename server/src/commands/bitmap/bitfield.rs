@@ -170,6 +170,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         }
         bytes.len()
     })?;
+    context.admit_growth(length, needed)?;
     if length.is_none() {
         reply.array_header(operations.len());
         context.keyspace.set_string(key, b"", Deadline::Clear, context.touch);

@@ -32,6 +32,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let (at, mask) = ((offset / 8) as usize, 0x80 >> (offset % 8));
     let old =
         context.string_for_write(key, |bytes| (bytes.len(), bytes.get(at).is_some_and(|byte| byte & mask != 0)))?;
+    context.admit_growth(old.map(|(length, _)| length), at + 1)?;
     if old.is_none() {
         context.keyspace.set_string(key, b"", Deadline::Clear, context.touch);
     }

@@ -23,6 +23,7 @@ pub static DUMP: CommandSpec = CommandSpec {
     differs: "Writes version 10 of the format, which Redis 7.0 and later read, and version 12 for hashes whose fields have deadlines. The times at which a stream's consumers were last active are left out.",
     tips: Some(&[tips::VARIES]),
     work: Work::Elements(50),
+    returns_value: true,
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

@@ -25,7 +25,7 @@ pub static KEYS: CommandSpec = CommandSpec {
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let filter = KeyFilter::new(&args[1]);
     // The array header needs the number of keys, so the keys are collected in a buffer of their own first.
-    let mut keys = ReplyBuffer::new(reply.version());
+    let mut keys = reply.nested();
     let mut count = 0;
     context.keyspace.each_key(context.now, &mut |key| {
         if filter.allows(key) {
@@ -34,7 +34,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
     });
     reply.array_header(count);
-    reply.raw(keys.as_slice());
+    reply.append(keys);
     Ok(())
 }
 

@@ -72,7 +72,7 @@ impl<'a> Options<'a> {
 fn step(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let position = parse_cursor(&args[1])?;
     let options = Options::parse(args.from(2))?;
-    let mut keys = ReplyBuffer::new(reply.version());
+    let mut keys = reply.nested();
     let mut found = 0;
     // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the scan.
     let next = context.keyspace.scan(position, options.count, context.now, &mut |key, item| {
@@ -85,7 +85,7 @@ fn step(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
     reply.array_header(2);
     reply.bulk(itoa::Buffer::new().format(next).as_bytes());
     reply.array_header(found);
-    reply.raw(keys.as_slice());
+    reply.append(keys);
     Ok(())
 }
 

@@ -13,6 +13,7 @@ pub static HGET: CommandSpec = CommandSpec {
     since: "2.0.0",
     usage: "key field",
     summary: "Get the value of a field.",
+    returns_value: true,
     handler: Handler::Read(hget),
     ..CommandSpec::BASE
 };

@@ -14,6 +14,7 @@ pub static LINDEX: CommandSpec = CommandSpec {
     usage: "key index",
     summary: "Get the element at a position; -1 is the last.",
     complexity: "O(N), N elements to the nearer end",
+    returns_value: true,
     handler: Handler::Read(lindex),
     ..CommandSpec::BASE
 };

@@ -3,10 +3,12 @@
 use super::functions::Functions;
 use super::limits::Running;
 use super::sharing::Outbox;
+use crate::commands::budget;
 use crate::commands::effort::{Effort, LONG};
 use crate::commands::figures::Figures;
 use crate::commands::lookup::Entry;
 use crate::commands::port::NodePort;
+use crate::limits::REPLY_BYTES_MAX;
 use crate::telemetry::{CommandCounters, Stats};
 use larder_lua::shebang::{self, ScriptFlags};
 use parking_lot::RwLock;
@@ -173,6 +175,7 @@ pub struct Scripts {
     pub heap_bytes: AtomicUsize,
     /// Most memory of one interpreter.
     pub heap_bytes_max: AtomicUsize,
+    request_bytes_max: AtomicUsize,
     pub running: Running,
     pub outbox: Outbox,
     /// Whether anybody is in MONITOR.
@@ -194,6 +197,7 @@ impl Default for Scripts {
             evicted: AtomicU64::default(),
             heap_bytes: AtomicUsize::default(),
             heap_bytes_max: AtomicUsize::new(HEAP_BYTES_MAX),
+            request_bytes_max: AtomicUsize::new(REPLY_BYTES_MAX),
             running: Running::default(),
             outbox: Outbox::default(),
             monitored: OnceLock::default(),
@@ -214,6 +218,7 @@ impl Scripts {
     /// Tells it of its node, which scripts publish messages through, and where to count the commands that they call.
     pub fn connect(&self, node: &Arc<dyn NodePort>, stats: &Arc<Stats>) {
         let _ = self.node.set(Arc::downgrade(node));
+        self.limit_requests();
         let _ = self.stats.set(Arc::clone(stats));
         let _ = self.monitored.set(node.clients().monitors.flag());
     }
@@ -237,6 +242,18 @@ impl Scripts {
         let heap =
             if bytes_max == 0 { HEAP_BYTES_MAX } else { (bytes_max / 4).clamp(HEAP_BYTES_LEAST, HEAP_BYTES_MAX) };
         self.heap_bytes_max.store(heap, Ordering::Relaxed);
+        self.limit_requests();
+    }
+
+    fn limit_requests(&self) {
+        if let Some(node) = self.node() {
+            self.request_bytes_max.store(budget::request_bytes_max(node.settings().live()), Ordering::Relaxed);
+        }
+    }
+
+    /// See [`budget::request_bytes_max`].
+    pub fn request_bytes_max(&self) -> usize {
+        self.request_bytes_max.load(Ordering::Relaxed)
     }
 
     /// This node, once it serves.

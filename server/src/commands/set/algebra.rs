@@ -201,7 +201,7 @@ fn show(
     let keys = args.from(1);
     look_up(context, keys)?;
     let sets = sets(context, keys);
-    let (mut shown, mut count) = (ReplyBuffer::new(reply.version()), 0);
+    let (mut shown, mut count) = (reply.nested(), 0);
     let mut write = |member: &[u8]| {
         shown.bulk(member);
         count += 1;
@@ -221,7 +221,7 @@ fn show(
         }
     }
     reply.set_header(count);
-    reply.raw(shown.as_slice());
+    reply.append(shown);
     Ok(())
 }
 

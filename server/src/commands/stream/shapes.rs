@@ -26,10 +26,10 @@ pub(super) fn reply_id_and_pairs(reply: &mut ReplyBuffer, entry: &Entry<'_>) {
 
 /// Writes an array whose length is known only at its end, when `write` returns it.
 pub(super) fn reply_array(reply: &mut ReplyBuffer, write: impl FnOnce(&mut ReplyBuffer) -> usize) {
-    let mut elements = ReplyBuffer::new(reply.version());
+    let mut elements = reply.nested();
     let length = write(&mut elements);
     reply.array_header(length);
-    reply.raw(elements.as_slice());
+    reply.append(elements);
 }
 
 /// An array of entries.

@@ -86,7 +86,7 @@ fn last_id_at(last: &[u8], then: UnixMs, now: UnixMs) -> Vec<u8> {
 fn answer(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<bool, CommandError> {
     let options = Options::parse(args, Of::Read)?;
     let after = resolve(context, &options)?;
-    let mut parts = Parts::new(reply.version());
+    let mut parts = Parts::new(reply);
     for (key, after) in options.keys.iter().zip(after) {
         let Some(stream) = context.peek_stream(key)? else { continue };
         let Some(start) = stream.last_entry_id().filter(|last| *last > after).and_then(|_| after.next()) else {
@@ -124,8 +124,8 @@ pub(super) struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    pub(super) fn new(version: ProtocolVersion) -> Self {
-        Self { entries: ReplyBuffer::new(version), streams: Vec::new() }
+    pub(super) fn new(reply: &ReplyBuffer) -> Self {
+        Self { entries: reply.nested(), streams: Vec::new() }
     }
 
     /// Begins the part of the stream at `key`.
@@ -153,14 +153,14 @@ impl<'a> Parts<'a> {
         } else {
             reply.map_header(self.streams.len());
         }
-        let mut start = 0;
+        let (entries, mut start) = (reply.unnest(self.entries), 0);
         for (key, count, end) in self.streams {
             if nested {
                 reply.array_header(2);
             }
             reply.bulk(key);
             reply.array_header(count);
-            reply.raw(&self.entries.as_slice()[start..end]);
+            reply.raw(&entries[start..end]);
             start = end;
         }
         true

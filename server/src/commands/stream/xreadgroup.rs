@@ -109,7 +109,7 @@ fn answer(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     let (group, consumer) = options.group.expect("it was asked for");
     let after = resolve(context, &options, group)?;
     let now_ms = context.now.cast_signed();
-    let mut parts = Parts::new(reply.version());
+    let mut parts = Parts::new(reply);
     for (key, after) in options.keys.iter().zip(after) {
         tell_of_new_consumer(context, key, (group, consumer))?;
         context.edit_stream(key, OrCreate::No, |stream| {

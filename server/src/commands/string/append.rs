@@ -29,6 +29,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             if length > most {
                 return Err(CommandError::StringTooLong);
             }
+            context.admit_growth(Some(old), length)?;
             context.keyspace.edit_string(key, length, context.touch, |bytes| bytes[old..].copy_from_slice(value));
             length
         }

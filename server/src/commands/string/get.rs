@@ -13,6 +13,7 @@ pub static GET: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "key",
     summary: "Get a string.",
+    returns_value: true,
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

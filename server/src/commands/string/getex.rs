@@ -25,6 +25,7 @@ pub static GETEX: CommandSpec = CommandSpec {
         _ if args[2].eq_ignore_ascii_case(b"PERSIST") => (0, &["persist"]),
         _ => (0, &["expire"]),
     }),
+    returns_value: true,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

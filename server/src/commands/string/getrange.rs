@@ -15,6 +15,7 @@ pub static GETRANGE: CommandSpec = CommandSpec {
     usage: "key start end",
     summary: "Get the part of a string between two byte positions.",
     complexity: "O(N), N bytes of the answer",
+    returns_value: true,
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };
@@ -31,6 +32,7 @@ pub static SUBSTR: CommandSpec = CommandSpec {
     summary: "The old name of GETRANGE.",
     complexity: "O(N), N bytes of the answer",
     deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "`GETRANGE`" }),
+    returns_value: true,
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

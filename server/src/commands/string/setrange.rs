@@ -31,6 +31,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let most = context.keyspace.limits().string_bytes as usize;
     let end = offset.checked_add(value.len()).filter(|end| *end <= most);
     let end = end.ok_or(CommandError::StringTooLong)?;
+    context.admit_growth(old, end)?;
     if old.is_none() {
         context.keyspace.set_string(key, b"", Deadline::Clear, context.touch);
     }

@@ -44,6 +44,8 @@ pub struct Limits {
     pub sparse_bytes: u32,
     /// `proto-max-bulk-len`: the longest string that a command may create. Longer ones are refused.
     pub string_bytes: u32,
+    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from [`Level::EARLY_LIMITS`] on.
+    pub memory_bytes: u32,
     /// The longest collection that is small although Redis would have made a table of it, for the length of an element. This is no
     /// setting: it follows from the level ([`Limits::at`]).
     pub wide_bytes: u32,
@@ -72,9 +74,10 @@ impl Limits {
         stream_block_entries: 100,
         sparse_bytes: 3000,
         string_bytes: BULK_BYTES_MAX as u32,
+        memory_bytes: 0,
         wide_bytes: 0,
     };
-    pub const COUNT: usize = 12;
+    pub const COUNT: usize = 13;
     /// The names of the settings, in the order of [`Limits::words`].
     const NAMES: [&str; Self::COUNT] = [
         "hash-max-listpack-entries",
@@ -89,6 +92,7 @@ impl Limits {
         "stream-node-max-entries",
         "hll-sparse-max-bytes",
         "proto-max-bulk-len",
+        "maxmemory",
     ];
 
     /// The thresholds in a node's settings, which `value` looks up by name.
@@ -118,6 +122,7 @@ impl Limits {
             stream_block_entries: most(9, any),
             sparse_bytes: most(10, any),
             string_bytes: most(11, BULK_BYTES_MAX as u64),
+            memory_bytes: most(12, any),
             wide_bytes: 0,
         }
     }
@@ -137,6 +142,7 @@ impl Limits {
             self.stream_block_entries,
             self.sparse_bytes,
             self.string_bytes,
+            self.memory_bytes,
         ]
     }
 
@@ -196,7 +202,7 @@ mod tests {
         let settings = Settings::default();
         assert_eq!(Limits::of(|name| settings.find(name)), Limits::DEFAULT);
         for (at, name) in Limits::NAMES.into_iter().enumerate() {
-            let value = if name == "proto-max-bulk-len" { 1 << 20 } else { 7 };
+            let value = if matches!(name, "proto-max-bulk-len" | "maxmemory") { 64 << 20 } else { 7 };
             settings.set(&[(name.into(), value.to_string())]).unwrap();
             let mut words = Limits::DEFAULT.words();
             words[at] = value;

@@ -5,3 +5,10 @@ pub(crate) mod ceiling;
 pub(crate) mod demand;
 pub(crate) mod room;
 pub(crate) mod wait;
+
+impl super::PartitionState {
+    /// The limit for the replies of a command, a transaction or a sub-batch.
+    pub(crate) fn reply_bytes_max(&self) -> usize {
+        self.scripts.as_ref().map_or(crate::limits::REPLY_BYTES_MAX, |scripts| scripts.request_bytes_max())
+    }
+}

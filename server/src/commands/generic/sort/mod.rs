@@ -226,6 +226,7 @@ fn run(stores: bool, context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
     };
     match options.destination {
         Some(destination) => {
+            admit(context, &shown, &options.gets)?;
             let (built, length) = (build(context, &shown, &options.gets), shown.len() * options.gets.len().max(1));
             context.store_built(destination, built);
             reply.integer(length as i64);
@@ -239,6 +240,9 @@ fn show(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>], repl
     let mut text = Text::default();
     reply.array_header(shown.len() * gets.len().max(1));
     for element in shown {
+        if reply.is_over_bound() {
+            return;
+        }
         let element = element.bytes(&mut text);
         if gets.is_empty() {
             reply.bulk(element);
@@ -247,6 +251,20 @@ fn show(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>], repl
             reply.bulk_or_null(get.value(context, element).as_deref());
         }
     }
+}
+
+/// Refuses a list that would be too long to store, before it is built. Without GET it is no longer than the sorted collection.
+fn admit(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>]) -> Result<(), CommandError> {
+    /// What an element of a list takes at least, besides its bytes.
+    const ELEMENT_BYTES: usize = 2;
+    let (mut left, mut text) = (context.result_bytes_max(), Text::default());
+    for element in shown {
+        for get in gets {
+            let length = get.value(context, element.bytes(&mut text)).map_or(0, |value| value.len());
+            left = left.checked_sub(length + ELEMENT_BYTES).ok_or(CommandError::OutOfMemory)?;
+        }
+    }
+    Ok(())
 }
 
 /// The list to store. Values that do not exist become empty strings.

@@ -90,7 +90,7 @@ fn arrange<'a, W>(
 /// first. Only the elements in the window are certain to be in their places.
 pub(super) fn by_weights<'a>(
     elements: Vec<Element<'a>>,
-    weight: impl Fn(&[u8]) -> Option<Vec<u8>>,
+    weight: impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>,
     alpha: bool,
     descending: bool,
     window: Range<usize>,

@@ -2,7 +2,9 @@
 
 use crate::commands::{CommandError, Context};
 use crate::keyspace::ValueRef;
+use crate::keyspace::collections::listpack::Element;
 use larder_protocol::slot_of;
+use std::borrow::Cow;
 
 /// A pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,16 +59,19 @@ impl<'a> Pattern<'a> {
     }
 
     /// The value for an element: a string, or a field of a hash.
-    pub(super) fn value(&self, context: &Context<'_>, element: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn value<'k>(&self, context: &'k Context<'_>, element: &[u8]) -> Option<Cow<'k, [u8]>> {
         if self.is_element() {
-            return Some(element.to_vec());
+            return Some(Cow::Owned(element.to_vec()));
         }
         let star = self.star?;
         let key_end = self.arrow.unwrap_or(self.text.len());
         let key = [&self.text[..star], element, &self.text[star + 1..key_end]].concat();
         match (context.keyspace.peek(&key, context.now)?.value, self.arrow) {
-            (ValueRef::Hash(hash), Some(arrow)) => hash.get(&self.text[arrow + 2..]).map(|value| value.to_vec()),
-            (ValueRef::String(value), None) => Some(value.to_vec()),
+            (ValueRef::Hash(hash), Some(arrow)) => hash.get(&self.text[arrow + 2..]).map(|value| match value {
+                Element::Bytes(bytes) => Cow::Borrowed(bytes),
+                Element::Integer(_) => Cow::Owned(value.to_vec()),
+            }),
+            (ValueRef::String(value), None) => Some(Cow::Borrowed(value)),
             _ => None,
         }
     }

@@ -1,0 +1,134 @@
+//! Requests that would take too much memory or time are refused before they take it.
+
+use cluster_tests::process::{Client, Cluster, Node, Value};
+
+const MIB: usize = 1 << 20;
+
+/// The most memory that the process has had resident; `None` where the system does not say.
+fn peak_bytes(node: &Node) -> Option<usize> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid()?)).ok()?;
+    let kib: usize = status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()?;
+    Some(kib * 1024)
+}
+
+#[track_caller]
+fn assert_error(reply: &Value, part: &str) {
+    let shown = format!("{reply:?}");
+    assert!(matches!(reply, Value::Error(text) if text.contains(part)), "{part}: {shown:.200}");
+}
+
+fn set(client: &mut Client, key: &str, bytes: usize) {
+    assert_eq!(client.command(&[b"SET", key.as_bytes(), &vec![b'x'; bytes]]).unwrap().text(), "OK");
+}
+
+#[test]
+fn no_value_grows_beyond_maxmemory() {
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &["--maxmemory", "32mb"]);
+        cluster.wait_even();
+        let mut client = cluster[nodes - 1].connect().unwrap();
+        (0..100).for_each(|key| set(&mut client, &format!("key:{key}"), 10));
+        for command in ["SETBIT long 400000000 1", "SETRANGE long 50000000 x", "BITFIELD long SET u8 400000000 1"] {
+            assert_error(&client.words(command).unwrap(), "OOM");
+        }
+        let script = b"return redis.call('SETRANGE', KEYS[1], 50000000, 'x')";
+        assert_error(&client.command(&[b"EVAL", script, b"1", b"long"]).unwrap(), "OOM");
+        assert_eq!(client.words("SETBIT short 8000000 1").unwrap().integer(), 0);
+        assert_eq!(client.words("DBSIZE").unwrap().integer(), 101);
+        // No replica has made the value, either.
+        for peak in (0..nodes).filter_map(|node| peak_bytes(&cluster[node])) {
+            assert!(peak < 100 * MIB, "{peak}");
+        }
+    }
+}
+
+#[test]
+fn what_was_stored_can_be_read() {
+    let cluster = Cluster::start(1, &["--maxmemory", "100mb", "--save", ""]);
+    let mut client = cluster[0].connect().unwrap();
+    // More than a request may take besides one value.
+    set(&mut client, "long", 70 * MIB);
+    let commands: [&[&[u8]]; 3] = [&[b"GET", b"long"], &[b"GET", b"long"], &[b"STRLEN", b"long"]];
+    commands.iter().for_each(|command| client.queue(command));
+    client.flush().unwrap();
+    (0..2).for_each(|_| assert_eq!(client.read().unwrap().text().len(), 70 * MIB));
+    assert_eq!(client.read().unwrap().integer() as usize, 70 * MIB);
+}
+
+#[test]
+fn a_long_reply_is_held_once() {
+    let cluster = Cluster::start(1, &["--save", ""]);
+    let mut client = cluster[0].connect().unwrap();
+    set(&mut client, "a", MIB);
+    let before = peak_bytes(&cluster[0]).unwrap_or(0);
+    let reply = client.words(&format!("MGET{}", " a".repeat(130))).unwrap();
+    assert!(matches!(reply, Value::Array(Some(values)) if values.len() == 130));
+    let taken = peak_bytes(&cluster[0]).unwrap_or(0) - before;
+    assert!(taken < 180 * MIB, "{} MiB", taken / MIB);
+}
+
+#[test]
+fn fields_get_a_ttl_at_full_memory() {
+    let cluster = Cluster::start(1, &["--maxmemory-policy", "noeviction"]);
+    let mut client = cluster[0].connect().unwrap();
+    client.words("HSET hash field 1").unwrap();
+    set(&mut client, "filler", 12 * MIB);
+    assert_eq!(client.words("CONFIG SET maxmemory 6mb").unwrap().text(), "OK");
+    assert_error(&client.words("HSET hash other 1").unwrap(), "OOM");
+    for command in ["HEXPIRE hash 1000", "HPEXPIRE hash 900000", "HEXPIREAT hash 9000000000"] {
+        let reply = client.words(&format!("{command} FIELDS 1 field")).unwrap();
+        assert!(matches!(&reply, Value::Array(Some(codes)) if codes[0].integer() == 1), "{reply:?}");
+    }
+}
+
+#[test]
+fn a_step_of_scan_keeps_its_limit() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster[0].connect().unwrap();
+    client.words(&(0..25_000).fold("MSET".to_owned(), |line, key| line + &format!(" {key} 1"))).unwrap();
+    let (mut cursor, mut steps) = ("0".to_owned(), Vec::new());
+    while steps.is_empty() || cursor != "0" {
+        let reply = client.words(&format!("SCAN {cursor} COUNT 1000000")).unwrap();
+        let Value::Array(Some(reply)) = reply else { panic!("{reply:?}") };
+        let Value::Array(Some(keys)) = &reply[1] else { panic!("{reply:?}") };
+        steps.push(keys.len());
+        cursor = reply[0].text();
+    }
+    assert_eq!(steps, [10_000, 10_000, 5000]);
+}
+
+/// If each key were compared with all before it, no reply would come before the client's timeout.
+#[test]
+fn very_many_keys_are_waited_for_and_watched() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster[0].connect().unwrap();
+    let keys: String = (0..300_000).map(|key| format!(" {{q}}{key}")).collect();
+    assert!(matches!(client.words(&format!("BLPOP{keys} 0.01")).unwrap(), Value::Array(None)));
+    assert_eq!(client.words(&format!("WATCH{keys}")).unwrap().text(), "OK");
+    set(&mut client, "{q}299999", 1);
+    client.words("MULTI").unwrap();
+    assert!(matches!(client.words("EXEC").unwrap(), Value::Array(None)));
+}
+
+#[test]
+fn a_node_knows_from_its_start_that_keys_are_together() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.wait_even();
+    assert_eq!(cluster[0].connect().unwrap().words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
+    for _ in 0..3 {
+        cluster[2].kill();
+        cluster[2].start_again();
+        // The first status in which it has a place in the cluster.
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        let status = loop {
+            assert!(std::time::Instant::now() < deadline, "the node does not come back");
+            let status = cluster[2].connect().and_then(|mut client| client.words("LARDER STATUS"));
+            match status.map(|status| status.text()) {
+                Ok(status) if status.starts_with("epoch") && !status.contains("level 0") => break status,
+                _ => std::thread::yield_now(),
+            }
+        };
+        assert!(status.contains("keys together"), "{status}");
+        cluster.wait_ready();
+    }
+}

@@ -1,0 +1,147 @@
+//! How much memory one request may take while it runs.
+//!
+//! A node at `maxmemory` has a quarter of that and 128 MiB left in a container of the advised size. A request is held twice for a
+//! moment where it is forwarded or merged, so it gets a little less than half of that.
+
+use super::{CommandError, CommandSpec, Context};
+use crate::config::Live;
+use crate::level::Level;
+use crate::limits::REPLY_BYTES_MAX;
+
+/// What a request may take however small `maxmemory` is.
+const REQUEST_BYTES_MIN: u64 = 48 * 1024 * 1024;
+
+fn share_of(maxmemory: u64) -> u64 {
+    maxmemory / 8 + REQUEST_BYTES_MIN
+}
+
+/// The limit for the arguments of a command, for the commands of a transaction, for their replies, and for the writes of a script.
+/// An operator who has more memory to spare raises it with `maxmemory-clients`.
+pub fn request_bytes_max(live: &Live) -> usize {
+    match (live.maxmemory(), live.clients_bytes_max(0)) {
+        (0, _) | (_, 0) => REPLY_BYTES_MAX,
+        (maxmemory, clients) => share_of(maxmemory).max(clients).min(REPLY_BYTES_MAX as u64) as usize,
+    }
+}
+
+/// What is left for the replies of a transaction or a sub-batch.
+///
+/// Two kinds of replies may pass the limit. Whatever was stored can be read back, so one single value may be longer. And the reply
+/// of a write is not given up for it, since it may hold all that is left of what the write has removed.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplyBudget {
+    left: usize,
+    /// What is left of [`REPLY_BYTES_MAX`], which holds without exception.
+    left_at_most: usize,
+    /// Whether a reply has passed the limit.
+    is_passed: bool,
+}
+
+impl ReplyBudget {
+    pub fn new(bytes_max: usize) -> Self {
+        Self { left: bytes_max, left_at_most: REPLY_BYTES_MAX, is_passed: false }
+    }
+
+    /// How long the reply to the next command may be.
+    #[inline]
+    pub fn bytes_for(&self, spec: &CommandSpec, writes: bool) -> usize {
+        let may_pass = if spec.returns_value || writes && spec.runs_scripts { !self.is_passed } else { writes };
+        if may_pass { self.left_at_most } else { self.left.min(self.left_at_most) }
+    }
+
+    /// Counts a reply. One that has passed the limit leaves the rest to the commands behind it.
+    #[inline]
+    pub fn spend(&mut self, bytes: usize) {
+        self.left_at_most = self.left_at_most.saturating_sub(bytes);
+        match self.left.checked_sub(bytes) {
+            Some(left) => self.left = left,
+            None => self.is_passed = true,
+        }
+    }
+}
+
+/// Limits for values that are longer than the command that makes them. They come with the log entry, so all replicas decide alike.
+impl Context<'_> {
+    fn maxmemory(&self) -> Option<u64> {
+        let bytes = self.keyspace.limits().memory_bytes;
+        (bytes != 0 && self.level >= Level::EARLY_LIMITS).then_some(u64::from(bytes))
+    }
+
+    /// To be called before a string grows from `old` to `new` bytes.
+    ///
+    /// # Errors
+    /// OOM if it could not stay even after all other keys were evicted.
+    pub fn admit_growth(&self, old: Option<usize>, new: usize) -> Result<(), CommandError> {
+        match self.maxmemory() {
+            Some(most) if new > old.unwrap_or(0) && new as u64 > most => Err(CommandError::OutOfMemory),
+            _ => Ok(()),
+        }
+    }
+
+    /// The limit for a result that may repeat stored values any number of times. Keys are evicted for it only once it is built.
+    pub fn result_bytes_max(&self) -> usize {
+        match self.maxmemory() {
+            Some(most) => most.min(share_of(most)) as usize,
+            None if self.level >= Level::EARLY_LIMITS => REPLY_BYTES_MAX,
+            None => usize::MAX,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::list::pop::LPOP;
+    use crate::commands::string::{get::GET, mget::MGET};
+    use crate::commands::testing::Bench;
+    use crate::config::Settings;
+    use crate::keyspace::collections::limits::Limits;
+
+    #[test]
+    fn the_limit_follows_maxmemory_and_can_be_raised() {
+        for (maxmemory, clients, mib) in
+            [("0", "5%", 1024), ("64mb", "5%", 56), ("64mb", "200mb", 200), ("64mb", "0", 1024), ("64gb", "5%", 1024)]
+        {
+            let settings = Settings::default();
+            let values = [("maxmemory".into(), maxmemory.into()), ("maxmemory-clients".into(), clients.into())];
+            settings.set(&values).unwrap();
+            assert_eq!(request_bytes_max(settings.live()), mib << 20, "{maxmemory} {clients}");
+        }
+    }
+
+    #[test]
+    fn one_value_and_writes_may_pass_the_limit() {
+        let mut budget = ReplyBudget::new(100);
+        budget.spend(30);
+        assert_eq!((budget.bytes_for(&MGET, false), budget.bytes_for(&GET, false)), (70, REPLY_BYTES_MAX - 30));
+        budget.spend(500);
+        assert_eq!((budget.bytes_for(&GET, false), budget.bytes_for(&LPOP, true)), (70, REPLY_BYTES_MAX - 530));
+    }
+
+    #[test]
+    fn no_value_grows_beyond_maxmemory() {
+        let oom = format!("-{}|", CommandError::OutOfMemory);
+        let mut bench = Bench::new();
+        bench.keyspace.set_limits(Limits { memory_bytes: 10, ..Limits::DEFAULT });
+        bench.expect(&[
+            ("SETBIT k 80 1", &oom),
+            ("SETRANGE k 10 x", &oom),
+            ("BITFIELD k SET u8 73 1", &oom),
+            ("EXISTS k", ":0|"),
+            ("GETBIT k 800", ":0|"),
+            ("SETRANGE k 9 x", ":10|"),
+            ("APPEND k x", &oom),
+            ("RPUSH l a b", ":2|"),
+            ("SORT l ALPHA GET # GET # GET # GET # STORE k", &oom),
+            ("STRLEN k", ":10|"),
+        ]);
+    }
+
+    #[test]
+    fn entries_of_an_earlier_level_know_no_memory_limit() {
+        let mut bench = Bench::new();
+        bench.keyspace.set_limits(Limits { memory_bytes: 10, ..Limits::DEFAULT });
+        let context = Context { level: Level::SECOND, ..bench.context() };
+        assert_eq!((context.admit_growth(None, 11), context.result_bytes_max()), (Ok(()), usize::MAX));
+    }
+}
