@@ -68,6 +68,8 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LostLinkIsIgnored, &[], 300),
     (Bug::ExpiryInvalidatesNothing, &[], 300),
     (Bug::EvictionInvalidatesNothing, &[], 600),
+    (Bug::MissHidesWrite, &[], 300),
+    (Bug::OwnChangeHidesTheNext, &[], 300),
     (Bug::SubscribersAreNotTold, &[], 300),
 ];
 

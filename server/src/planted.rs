@@ -151,6 +151,10 @@ bugs! {
     ExpiryInvalidatesNothing: "expiry-invalidates-nothing",
     /// The same for those that are evicted.
     EvictionInvalidatesNothing: "eviction-invalidates-nothing",
+    /// A write that follows a miss of its key invalidates nothing.
+    MissHidesWrite: "miss-hides-write",
+    /// A write that follows another client's write of its key is not reported, although that client has chosen NOLOOP.
+    OwnChangeHidesTheNext: "own-change-hides-the-next",
     /// A node does not tell of its subscribers when a link is made.
     SubscribersAreNotTold: "subscribers-are-not-told",
 }

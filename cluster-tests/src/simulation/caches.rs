@@ -7,9 +7,10 @@ use super::cluster::Cluster;
 use super::extras::Stream;
 use super::node::Connection;
 use super::runtime::{Sim, current, ms, sleep};
-use crate::linearizability::{Outcome, StringInput};
+use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::{Value, encode, read_value};
 use bytes::Bytes;
+use futures::future::join_all;
 use larder::commands::tracking::vigil;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
@@ -30,6 +31,11 @@ const TTL_MS_MAX: u64 = 1_000;
 const BULKY_TTL_MS: u64 = 3_600_000;
 /// The numbers of the keys that push all others out of a limited memory, and the length of their values.
 const FLOOD: (Range<u64>, usize) = (300..324, 16_000);
+/// The numbers of the keys that are missed and stored at once in the check at rest, and of those that clients store at the same time.
+const MISSED: Range<u64> = 210..213;
+const CONTENDED: Range<u64> = 220..226;
+/// How many other clients store such a key. Some of their writes share a log entry.
+const CONTENDERS: usize = 2;
 /// Clients in the check at rest, and how often each key is read by all of them and changed then.
 const CACHES_AT_REST: u64 = 3;
 const ROUNDS_AT_REST: u64 = 3;
@@ -66,6 +72,10 @@ fn some_key(stream: &mut Stream) -> String {
     KINDS[stream.below(KINDS.len() as u64) as usize].key(KEYS.0 + stream.below(KEYS.1))
 }
 
+fn registers(numbers: Range<u64>) -> impl Iterator<Item = String> {
+    numbers.map(|number| KeyKind::Register.key(number))
+}
+
 fn all_keys() -> impl Iterator<Item = String> {
     KINDS.into_iter().flat_map(|kind| (KEYS.0..KEYS.0 + KEYS.1).map(move |number| kind.key(number)))
 }
@@ -99,25 +109,28 @@ pub async fn write(cluster: Arc<Cluster>, mut stream: Stream) {
             0 if ttl_ms.is_none() => StringInput::Delete,
             _ => StringInput::Set(Bytes::from(format!("{connection}.{number};"))),
         };
-        if send(&cluster, &mut open, (connection, number), &key, (input, ttl_ms)).await && stream.below(10) > 0 {
+        if send(&cluster, &mut open, (connection, number), &key, [(input, ttl_ms)]).await && stream.below(10) > 0 {
             line = Some((connection, number + 1, open));
         }
         stream.pause(300).await;
     }
 }
 
-/// Sends one command and records it; false if the connection can no longer be used.
-async fn send(
+/// Sends commands on one key in a pipeline and records them; false if the connection can no longer be used.
+async fn send<const N: usize>(
     cluster: &Cluster,
     open: &mut Connection,
     (connection, number): (u64, u64),
     key: &str,
-    (input, ttl_ms): (StringInput, Option<u64>),
+    inputs: [(StringInput, Option<u64>); N],
 ) -> bool {
-    let (key, outcome) = (key.to_owned(), Outcome::Unknown);
-    let mut command = [Command { connection, number, key, input, ttl_ms, outcome, invoked_ns: 0, returned_ns: 0 }];
-    let is_usable = exchange(cluster, open, &mut command, false).await;
-    cluster.record(command.into());
+    let command = |(number, (input, ttl_ms))| {
+        let (key, outcome) = (key.to_owned(), Outcome::Unknown);
+        Command { connection, number, key, input, ttl_ms, outcome, invoked_ns: 0, returned_ns: 0 }
+    };
+    let mut commands: Vec<Command> = (number..).zip(inputs).map(command).collect();
+    let is_usable = exchange(cluster, open, &mut commands, false).await;
+    cluster.record(commands);
     is_usable
 }
 
@@ -134,7 +147,7 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
                     stream.pause(100).await;
                 }
             }
-            None => cache = Cache::open(&cluster, &mut stream).await,
+            None => cache = Cache::open(&cluster, &mut stream, false).await,
         }
         if cache.as_ref().is_some_and(|cache| cache.is_lost) {
             cache = None;
@@ -148,7 +161,7 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
 pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) {
     let mut caches = Vec::new();
     for _ in 0..CACHES_AT_REST {
-        caches.extend(Cache::open(cluster, &mut stream).await);
+        caches.extend(Cache::open(cluster, &mut stream, false).await);
     }
     for _ in 0..ROUNDS_AT_REST {
         read_all(cluster, &mut caches).await;
@@ -161,6 +174,12 @@ pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) 
     let flood = FLOOD.0.filter(|_| evicts).map(|number| KeyKind::Bulky.key(number));
     let long = |token: Bytes| StringInput::Set([&token[..], &[b'x'; FLOOD.1]].concat().into());
     send_to(cluster, flood, |_, token| (long(token), Some(BULKY_TTL_MS))).await;
+    miss_and_store(cluster, &mut caches).await;
+    if let Some(mut cache) = Cache::open(cluster, &mut stream, true).await {
+        contend(cluster, &mut cache).await;
+        caches.push(cache);
+    }
+    let all_keys = || all_keys().chain(registers(MISSED)).chain(registers(CONTENDED));
     // What another client finds is proof that a value is not current any more.
     send_to(cluster, all_keys(), |_, _| (StringInput::Get, None)).await;
     let proven_ns = current().now_ns();
@@ -171,6 +190,30 @@ pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) 
         if !cache.is_closed() {
             all_keys().for_each(|key| _ = cache.use_value(cluster, &key));
         }
+    }
+}
+
+/// Has clients keep the absence of keys, which another one then looks for and stores in one pipeline.
+async fn miss_and_store(cluster: &Cluster, caches: &mut [Cache]) {
+    for key in registers(MISSED) {
+        for cache in caches.iter_mut().filter(|cache| !cache.is_lost) {
+            cache.read(&key).await;
+        }
+        let Some(mut open) = cluster.connect() else { return };
+        let connection = cluster.next_connection();
+        let set = StringInput::Set(Bytes::from(format!("{connection}.1;")));
+        send(cluster, &mut open, (connection, 0), &key, [(StringInput::Get, None), (set, None)]).await;
+    }
+}
+
+/// Has a client with NOLOOP store keys and keep its values, while others store the same keys.
+async fn contend(cluster: &Cluster, cache: &mut Cache) {
+    for (number, key) in (0..).zip(registers(CONTENDED)) {
+        if cache.is_lost {
+            return;
+        }
+        let other = || send_to(cluster, std::iter::once(key.clone()), |_, token| (StringInput::Set(token), None));
+        futures::future::join(cache.store(cluster, &key, number), join_all((0..CONTENDERS).map(|_| other()))).await;
     }
 }
 
@@ -195,7 +238,7 @@ async fn send_to(
     let connection = cluster.next_connection();
     for (number, key) in (0..).zip(keys) {
         let input = input(&key, Bytes::from(format!("{connection}.{number};")));
-        if !send(cluster, &mut open, (connection, number), &key, input).await {
+        if !send(cluster, &mut open, (connection, number), &key, [input]).await {
             return;
         }
     }
@@ -213,12 +256,14 @@ struct Cache {
 }
 
 impl Cache {
-    async fn open(cluster: &Cluster, stream: &mut Stream) -> Option<Self> {
+    /// Connects a client. One that `stores` keeps what it writes, with BCAST and NOLOOP.
+    async fn open(cluster: &Cluster, stream: &mut Stream, stores: bool) -> Option<Self> {
         let open = cluster.connect_by(|count| stream.below(count))?;
         let connection = cluster.next_connection();
         let mut cache = Self { connection, open, target: None, values: BTreeMap::new(), is_lost: false };
         let mut tracking = vec!["CLIENT", "TRACKING", "ON"];
-        if stream.below(3) == 0 {
+        tracking.extend(stores.then_some("NOLOOP"));
+        if stores || stream.below(3) == 0 {
             tracking.push("BCAST");
             PREFIXES.iter().for_each(|prefix| tracking.extend(["PREFIX", prefix]));
         }
@@ -275,6 +320,32 @@ impl Cache {
         };
         self.values.insert(key.to_owned(), (value, current().now_ns()));
         true
+    }
+
+    /// Stores a value, and keeps it.
+    async fn store(&mut self, cluster: &Cluster, key: &str, number: u64) {
+        let (connection, invoked_ns) = (self.connection, current().now_ns());
+        let value = format!("{connection}.{number};");
+        // As for the commands of other clients.
+        sleep(cluster.network.delay()).await;
+        let reply = self.ask(&["SET", key, &value]).await;
+        let (key, value, returned_ns) = (key.to_owned(), Bytes::from(value), current().now_ns());
+        let mut outcome = Outcome::Unknown;
+        if reply.is_some_and(|reply| reply.starts_with(b"+OK")) {
+            self.values.insert(key.clone(), (Some(value.clone()), returned_ns));
+            outcome = Outcome::Ok(StringOutput::Done);
+        }
+        let input = StringInput::Set(value);
+        cluster.record(vec![Command {
+            connection,
+            number,
+            key,
+            input,
+            ttl_ms: None,
+            outcome,
+            invoked_ns,
+            returned_ns,
+        }]);
     }
 
     /// Takes the invalidations that have come.

@@ -15,7 +15,7 @@ use larder::cluster::member::{Member, Surroundings};
 use larder::cluster::member_addresses::Place;
 use larder::cluster::{forwarding, service};
 use larder::commands::port::NodePort;
-use larder::commands::pubsub::{exchange, hearing, key_events};
+use larder::commands::pubsub::{exchange, hearing};
 use larder::commands::scripting::sharing;
 use larder::commands::session::{Client, PortKind, Session};
 use larder::commands::table;
@@ -173,7 +173,6 @@ impl Node {
         let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));
         if settings.tells_changes {
             spawn(member.messages.serve(&port));
-            spawn(key_events::relay(Arc::downgrade(&port)));
             spawn(vigil::run(Arc::downgrade(&port)));
             spawn(sharing::learn(Arc::downgrade(&port)));
         }
@@ -201,7 +200,9 @@ impl Node {
                 let requests = forwarding::decode_requests(body).expect("messages come whole");
                 forwarding::encode_outcomes(&self.dispatcher.serve_reads(requests, from).await)
             }
-            service::MESSAGES if hearing::is_batch(&body) => self.member.messages.answer(from, body).await,
+            service::MESSAGES if hearing::is_batch(&body) || body[..] == [vigil::ASK] => {
+                self.member.messages.answer(from, body).await
+            }
             service::MESSAGES => exchange::answer(&*self.port, body),
             service::LEADERS => {
                 self.member.hear(from, number, body);

@@ -79,10 +79,6 @@ impl NodePort for Port {
         self.member.messages.ask_others(request)
     }
 
-    fn unsent_requests(&self) -> u64 {
-        self.member.messages.unsent_requests()
-    }
-
     fn leadership(&self) -> u64 {
         self.member.routes.leadership()
     }

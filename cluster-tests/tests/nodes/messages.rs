@@ -1,5 +1,8 @@
 //! Messages between clients of different nodes, also while one of the nodes does not answer.
 
+mod commits;
+mod failures;
+
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};

@@ -40,7 +40,7 @@ pub(super) fn figures(routes: &Routes, port: PortKind, databases: u16) -> BoxFut
     let (mut elsewhere, mut asked) = (Vec::new(), Vec::new());
     for partition in routes.partitions().iter() {
         let (role, here): (Role, Databases) = partition.see(
-            |state| (state.role, state.keyspace.figures(now).into_iter().collect()),
+            |state| (state.role, state.figures(now).into_iter().collect()),
             |seen| (seen.role, seen.databases.iter().cloned().collect()),
         );
         let leads = matches!(role, Role::Solo | Role::Leader);

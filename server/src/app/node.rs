@@ -44,7 +44,6 @@ use crate::users::Users;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use larder_protocol::slot_of;
 use rustls::ServerConfig;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -264,7 +263,7 @@ impl NodePort for Node {
         let mut sum = KeyspaceFigures::default();
         for partition in self.partitions() {
             sum.bytes += partition.memory_bytes() as u64;
-            let databases = partition.see(|state| state.keyspace.figures(now), |seen| seen.databases.clone());
+            let databases = partition.see(|state| state.figures(now), |seen| seen.databases.clone());
             for (database, figures) in databases {
                 sum.databases.entry(database).or_default().add(&figures);
             }
@@ -403,30 +402,7 @@ impl NodePort for Node {
 
     fn slot_keys(&self, database: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
         let partition = Arc::clone(self.cluster.routes().partition_of(slot));
-        async move {
-            let mut found = SlotKeys::default();
-            let mut position = 0;
-            loop {
-                let mut visit = |key: &[u8]| {
-                    if slot_of(key) == slot {
-                        found.count += 1;
-                        if limit.is_some_and(|limit| found.keys.len() < limit) {
-                            found.keys.push(key.to_vec());
-                        }
-                    }
-                };
-                {
-                    let mut state = partition.locked().await;
-                    state.keyspace.select(database);
-                    position = state.keyspace.scan(position, SLICE_ITEMS, clock::unix_ms(), &mut |key, _| visit(key));
-                }
-                if position == 0 || limit.is_some_and(|limit| found.keys.len() >= limit) {
-                    return found;
-                }
-                tokio::task::yield_now().await;
-            }
-        }
-        .boxed()
+        slot_sizes::keys(partition, database, slot, limit).boxed()
     }
 
     fn slot_sizes(&self, database: DatabaseNo, slots: Vec<u16>) -> BoxFuture<'static, Vec<(u16, SlotSize)>> {
@@ -521,10 +497,6 @@ impl NodePort for Node {
 
     fn ask_other_nodes(&self, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.cluster.member().messages.ask_others(request)
-    }
-
-    fn unsent_requests(&self) -> u64 {
-        self.cluster.member().messages.unsent_requests()
     }
 
     fn leadership(&self) -> u64 {

@@ -30,7 +30,6 @@ use crate::cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
 use crate::cluster::routes::Forward;
 use crate::commands::access;
 use crate::commands::port::{NodeFacts, NodePort, SaveOrder};
-use crate::commands::pubsub::key_events;
 use crate::commands::scripting::sharing;
 use crate::commands::server::acl;
 use crate::commands::session::{Clients, PortKind};
@@ -253,7 +252,6 @@ async fn serve(
     let port = Arc::clone(&node) as Arc<dyn NodePort>;
     core.spawn(sharing::relay(Arc::downgrade(&port)));
     core.spawn(sharing::learn(Arc::downgrade(&port)));
-    core.spawn(key_events::relay(Arc::downgrade(&port)));
     core.spawn(vigil::run(Arc::downgrade(&port)));
     let scripts = Arc::clone(&node.clients.scripts);
     // Before any client is let in.

@@ -1,15 +1,65 @@
-//! Counts the keys of slots, and the memory that they take (CLUSTER SLOT-STATS).
+//! Counts the keys of slots, and the memory that they take (CLUSTER SLOT-STATS), and lists the keys of one slot.
 
 use crate::clock;
 use crate::cluster::routes::Routes;
-use crate::commands::port::SlotSize;
+use crate::commands::port::{SlotKeys, SlotSize};
 use crate::ids::DatabaseNo;
 use crate::partition::Partition;
 use larder_protocol::{SLOTS, slot_of};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// Items that are visited under one hold of the lock: some tens of microseconds.
 const SLICE_ITEMS: usize = 256;
+/// How long a listing waits for a log entry whose changes it has seen, and how often it checks.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+const COMMIT_POLL_PERIOD: Duration = Duration::from_millis(1);
+
+/// Counts the keys of a slot, or lists up to `limit` of them.
+///
+/// A leader that runs scripts all the time nearly always has uncommitted changes, so the scan does not wait for a moment without any.
+/// It checks afterwards that those it has seen were committed.
+pub(super) async fn keys(partition: Arc<Partition>, database: DatabaseNo, slot: u16, limit: Option<usize>) -> SlotKeys {
+    let (mut found, mut position) = (SlotKeys::default(), 0);
+    // The first and the last uncommitted entry that the scan has met.
+    let mut speculative = None;
+    loop {
+        {
+            let mut state = partition.locked().await;
+            if let Some(entry) = state.early_entry() {
+                speculative.get_or_insert((entry, entry)).1 = entry;
+            }
+            state.keyspace.select(database);
+            position = state.keyspace.scan(position, SLICE_ITEMS, clock::unix_ms(), &mut |key, _| {
+                if slot_of(key) == slot {
+                    found.count += 1;
+                    if limit.is_some_and(|limit| found.keys.len() < limit) {
+                        found.keys.push(key.to_vec());
+                    }
+                }
+            });
+        }
+        if position == 0 || limit.is_some_and(|limit| found.keys.len() >= limit) {
+            break;
+        }
+        tokio::task::yield_now().await;
+    }
+    let Some((first, last)) = speculative else { return found };
+    let is_committed = async {
+        loop {
+            {
+                let state = partition.locked().await;
+                if state.early_entry() != Some(last) {
+                    // Entries are lost only when another leader takes over.
+                    return state.applied().is_some_and(|id| id.leader_id == first.leader_id);
+                }
+            }
+            sleep(COMMIT_POLL_PERIOD).await;
+        }
+    };
+    SlotKeys { is_uncommitted: timeout(COMMIT_TIMEOUT, is_committed).await != Ok(true), ..found }
+}
 
 /// Goes once through each partition that has keys of these slots. The result is in their order.
 pub(super) async fn count(routes: Arc<Routes>, database: DatabaseNo, slots: Vec<u16>) -> Vec<(u16, SlotSize)> {

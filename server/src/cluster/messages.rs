@@ -3,8 +3,11 @@
 use super::member_addresses::PeerLinks;
 use super::service;
 use crate::commands::port::NodePort;
+use crate::commands::pubsub::feed::Sender;
+use crate::commands::pubsub::news::News;
 use crate::commands::pubsub::other_nodes::OtherNode;
 use crate::commands::pubsub::{exchange, hearing};
+use crate::commands::tracking::vigil;
 use crate::ids::NodeNo;
 use crate::links::CallError;
 use crate::world::World;
@@ -18,6 +21,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
+/// A node with subscribers is sent a batch at least this often, so that they stop counting if it hangs.
+const PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// How long a client waits for a node that does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// It waits a millisecond longer for so many bytes, which a link of 100 Mbit/s carries in that time.
@@ -42,8 +47,6 @@ pub struct Messages {
     silent: Mutex<BTreeSet<NodeNo>>,
     /// Held while a batch is carried out, so that the first one of a new link does not overtake the last one of the old.
     hearing: tokio::sync::Mutex<()>,
-    /// How many requests were not sent, and batches that did not arrive.
-    unsent: AtomicU64,
     link_changes: AtomicU64,
 }
 
@@ -56,7 +59,6 @@ impl Messages {
             feeds: Mutex::default(),
             silent: Mutex::default(),
             hearing: tokio::sync::Mutex::default(),
-            unsent: AtomicU64::new(0),
             link_changes: AtomicU64::new(0),
         })
     }
@@ -98,7 +100,13 @@ impl Messages {
 
     /// Sends a node its news, batch after batch, as long as the link lasts.
     async fn feed(self: Arc<Self>, to: NodeNo, peer: Arc<OtherNode>) {
-        while peer.feed.has_news().await {
+        loop {
+            match self.world.timeout(PROBE_PERIOD, peer.feed.has_news()).await {
+                Some(true) => {}
+                Some(false) => return,
+                None if peer.has_subscribers() => drop(peer.feed.add(News::Probe, Sender::GoesOn)),
+                None => continue,
+            }
             // Connections that are ready add theirs.
             tokio::task::yield_now().await;
             let Some((batch, mut done)) = peer.feed.take() else { continue };
@@ -115,7 +123,7 @@ impl Messages {
             match (answer, done) {
                 (Ok(_), Some(done)) => drop(done.send(())),
                 (Ok(_), None) => {}
-                (Err(_), _) => drop(self.unsent.fetch_add(1, Ordering::Relaxed)),
+                (Err(_), _) => peer.feed.count_loss(),
             }
             if peer.feed.answers()
                 && let Some(node) = self.node()
@@ -143,16 +151,14 @@ impl Messages {
                 let this = Arc::clone(self);
                 let mut told = Box::pin(async move {
                     let answer = this.links.call(node, service::MESSAGES, request, ANSWER_TIMEOUT).await;
-                    if answer != Err(CallError::Timeout) {
-                        this.silent.lock().remove(&node);
+                    if answer != Err(CallError::Timeout) && this.silent.lock().remove(&node) {
+                        this.link_changes.fetch_add(1, Ordering::Relaxed);
                     }
                 });
                 // Sent at once, so that the next request does not overtake it.
                 if (&mut told).now_or_never().is_none() {
                     (self.world.spawn)(told);
                 }
-            } else {
-                self.unsent.fetch_add(1, Ordering::Relaxed);
             }
             return None;
         }
@@ -169,10 +175,14 @@ impl Messages {
     /// Answers a request of another node. All but batches are carried out before this returns, and so in the order of their link.
     pub fn answer(self: &Arc<Self>, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes> {
         let Some(node) = self.node() else { return Box::pin(ready(Bytes::new())) };
+        let peer = node.clients().other_nodes.get(from).unwrap_or_default();
+        if request.first() == Some(&vigil::ASK) {
+            return Box::pin(ready(vigil::answer(&*node, &peer)));
+        }
         if !hearing::is_batch(&request) {
             return Box::pin(ready(exchange::answer(&*node, request)));
         }
-        let (this, peer) = (Arc::clone(self), node.clients().other_nodes.get(from).unwrap_or_default());
+        let this = Arc::clone(self);
         Box::pin(async move {
             let _alone = this.hearing.lock().await;
             hearing::hear(&*node, (from, &peer), &request).await;
@@ -180,12 +190,7 @@ impl Messages {
         })
     }
 
-    /// A number that is another one after something did not get to another node.
-    pub fn unsent_requests(&self) -> u64 {
-        self.unsent.load(Ordering::Relaxed) + self.node().map_or(0, |node| node.clients().other_nodes.dropped())
-    }
-
-    /// How many times links were made or lost.
+    /// How many times links were made or lost, or a silent node has answered again.
     pub fn link_changes(&self) -> u64 {
         self.link_changes.load(Ordering::Relaxed)
     }

@@ -4,7 +4,6 @@ use super::access::Access;
 use super::client::Client;
 use super::client_memory::{ClientMemory, RunningCommandMemory, UnauthenticatedInputs, WaitingReplies};
 use super::key_costs::HotKeys;
-use super::pubsub::key_events::Unsent;
 use super::pubsub::other_nodes::{OtherNodes, Told};
 use super::pubsub::subscriptions::Subscriptions;
 use super::scripting::scripts::Scripts;
@@ -42,8 +41,6 @@ pub struct Clients {
     pub subscriptions: Subscriptions,
     /// Who listens at the other nodes, and what waits for them.
     pub other_nodes: OtherNodes,
-    /// Key events that were not sent to the other nodes yet.
-    pub unsent: Arc<Unsent>,
     /// Who sees the commands of all others.
     pub monitors: Monitors,
     /// Clients that keep values, and hear when these change (CLIENT TRACKING).

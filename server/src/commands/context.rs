@@ -5,6 +5,7 @@ use super::events::KeyEvent;
 use super::generic::type_::type_name;
 use super::key_costs::HotKeys;
 use super::key_samples::Sample;
+use super::pubsub::transactional::PendingMessage;
 use super::scripting::effects::Effects;
 use super::scripting::scripts::Scripts;
 use crate::clock::{Tick, UnixMs};
@@ -43,6 +44,8 @@ pub struct Context<'a> {
     pub effects: Option<&'a mut Effects>,
     /// Where what happens to keys is noted, if anybody may have asked for messages about it.
     pub events: Option<&'a mut Vec<KeyEvent>>,
+    /// Where published messages wait for the commit. Only the replica that answers the command records them.
+    pub messages: Option<&'a mut Vec<PendingMessage>>,
     /// What counts the cost of the command for its keys, if somebody wants to know.
     pub hot_keys: Option<&'a HotKeys>,
     /// Set if the command is one of those whose keys are looked at.
@@ -75,6 +78,7 @@ impl<'a> Context<'a> {
             scripts: None,
             effects: None,
             events: None,
+            messages: None,
             hot_keys: None,
             sample: None,
             by: 0,

@@ -391,6 +391,8 @@ pub struct SlotKeys {
     pub count: u64,
     /// Some of them, if they were asked for.
     pub keys: Vec<Vec<u8>>,
+    /// Whether the result rests on changes that are not known to be committed, and must not be shown.
+    pub is_uncommitted: bool,
 }
 
 /// How much a slot has.
@@ -545,11 +547,6 @@ pub trait NodePort: Send + Sync + 'static {
     /// there is no other node.
     fn ask_other_nodes(&self, _request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         None
-    }
-
-    /// A number that is another one after something did not get to another node.
-    fn unsent_requests(&self) -> u64 {
-        0
     }
 
     /// A number that is another one after a partition got another leader.

@@ -172,7 +172,7 @@ impl NodePort for StubNode {
     }
     fn slot_keys(&self, _: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
         let keys = vec![format!("key{slot}").into_bytes(); limit.unwrap_or(0).min(2)];
-        futures::future::ready(SlotKeys { count: 2, keys }).boxed()
+        futures::future::ready(SlotKeys { count: 2, keys, is_uncommitted: false }).boxed()
     }
     fn slot_sizes(&self, _: DatabaseNo, slots: Vec<u16>) -> BoxFuture<'static, Vec<(u16, SlotSize)>> {
         let size = |slot: u16| SlotSize { keys: u64::from(slot) % 10, bytes: slot.into() };

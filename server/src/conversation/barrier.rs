@@ -65,6 +65,8 @@ impl Conversation {
             Handler::ReadFanout(run, fanout) | Handler::WriteFanout(run, fanout)
                 if candidate.keys == Keys::SeveralPartitions =>
             {
+                let node = &self.dispatcher.node;
+                let _scope = node.clients().tracking.broadcast_scope(node, self.session.client.id);
                 self.split(candidate, run, fanout, out).await
             }
             Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_) => {

@@ -3,7 +3,8 @@
 //! All data commands of a transaction work on one slot, or on one partition if that holds all keys. They are applied together:
 //! under one lock hold if this node may answer alone, else as one share. Commands on the connection (PING and the like) run here,
 //! each in its place. SCAN runs before or after the share, never in the middle of it. So do all commands on all partitions where
-//! keys are spread; where one partition holds all keys, they are part of the share.
+//! keys are spread; where one partition holds all keys, they are part of the share. So are PUBLISH and SPUBLISH
+//! (`pubsub::transactional`), and SUBSCRIBE takes effect before it (`pubsub::reservation`).
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
@@ -12,10 +13,12 @@ use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
 use crate::commands::effort::{self, Effort, LONG};
 use crate::commands::generic::flush::is_flushall;
 use crate::commands::lookup::Entry;
+use crate::commands::pubsub::reservation::Reservation;
+use crate::commands::pubsub::transactional;
 use crate::commands::run::run_one;
 use crate::commands::session::PortKind;
 use crate::commands::spec::Prepares;
-use crate::commands::{Control, Family, Handler, block, number};
+use crate::commands::{CommandSpec, Control, Family, Handler, block, number};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::key_positions;
@@ -25,6 +28,7 @@ use crate::dispatch::run::{self, Block, answers_alone};
 use crate::dispatch::watch::{Place, Watch};
 use crate::ids::DatabaseNo;
 use crate::keyspace::reclaim;
+use crate::level::Level;
 use crate::limits;
 use crate::partition::{ANY_TERM, PartitionState, Replies, Role};
 use crate::planted::{Bug, planted};
@@ -42,6 +46,18 @@ struct Queued {
     shared: bool,
 }
 
+impl Queued {
+    /// Whether the share may need what it does, if it comes before: it removes keys, or loads scripts.
+    fn comes_first(&self) -> bool {
+        !self.shared && (self.entry.is_everywhere() || self.entry.spec.family == Family::Scripting)
+    }
+
+    /// The command that stands for it in the share.
+    fn spec(&self, port: PortKind) -> &'static CommandSpec {
+        transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)
+    }
+}
+
 /// The commands queued between MULTI and EXEC.
 #[derive(Default)]
 pub(super) struct Transaction {
@@ -52,6 +68,8 @@ pub(super) struct Transaction {
     /// Whether one of its commands may need memory.
     pub denyoom: bool,
     pub writes: bool,
+    /// Whether it has a command of pub/sub.
+    uses_pubsub: bool,
     /// Whether it has a FLUSHALL.
     flushes: bool,
     entries: Vec<Queued>,
@@ -79,6 +97,7 @@ impl Transaction {
         self.needs_several |= candidate.needs_several;
         let entry = candidate.entry;
         self.flushes |= is_flushall(entry.spec);
+        self.uses_pubsub |= entry.spec.family == Family::PubSub;
         let shared = candidate.keys != Keys::None;
         if let Keys::OnePartition(slot) = candidate.keys {
             self.slot = Some(slot);
@@ -89,6 +108,20 @@ impl Transaction {
         self.closed |= !shared && entry.is_everywhere() && self.data > 0;
         self.entries.push(Queued { entry, shared });
         self.commands.push(candidate.args.iter());
+    }
+
+    /// Moves the commands that publish into the share, if there is one, but not past a command that has to run before or after it.
+    fn share_messages(&mut self, port: PortKind) {
+        let Some(first) = self.entries.iter().position(|queued| queued.shared) else { return };
+        let last = self.entries.iter().rposition(|queued| queued.shared).unwrap_or(first);
+        let start = self.entries[..first].iter().rposition(Queued::comes_first).unwrap_or(0);
+        let end = self.entries[last..].iter().position(Queued::comes_first).map_or(self.entries.len(), |at| last + at);
+        for queued in &mut self.entries[start..end] {
+            if transactional::command_for(queued.entry.spec, port).is_some() {
+                (queued.shared, self.writes) = (true, true);
+                self.data += 1;
+            }
+        }
     }
 
     /// Whether all commands are in the share.
@@ -117,10 +150,12 @@ impl Transaction {
 
     /// Whether its share needs keys of several slots, and was queued while it could have them.
     fn needs_joined_keys(&self) -> bool {
-        let mut slots = self.iter().filter(|(queued, _)| queued.shared).flat_map(|(Queued { entry, .. }, args)| {
-            let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
-            keys.map(Some).chain(entry.is_everywhere().then_some(None))
-        });
+        let mut slots = self.iter().filter(|(queued, _)| queued.shared && queued.entry.is_data()).flat_map(
+            |(Queued { entry, .. }, args)| {
+                let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
+                keys.map(Some).chain(entry.is_everywhere().then_some(None))
+            },
+        );
         let first = slots.next().flatten();
         self.together && slots.any(|slot| slot != first)
     }
@@ -250,7 +285,14 @@ impl Conversation {
     }
 
     async fn exec(&mut self, out: &mut ReplyBuffer) -> Result<(), Rejection> {
-        let Some(transaction) = self.transaction.take() else { return Err(Rejection::ExecWithoutMulti) };
+        let Some(mut transaction) = self.transaction.take() else { return Err(Rejection::ExecWithoutMulti) };
+        // After READONLY a transaction without writes runs at a replica, which cannot append to the log.
+        if transaction.uses_pubsub
+            && (transaction.writes || !self.session.readonly)
+            && self.dispatcher.node.level() >= Level::TRANSACTIONAL_MESSAGES
+        {
+            transaction.share_messages(self.session.port);
+        }
         // From now on the values that the commands store are counted, not the queue.
         let queued = transaction.commands.memory_bytes();
         let passing = (queued >= LONG_BYTES).then(|| self.dispatcher.node.clients().passes(queued));
@@ -281,6 +323,8 @@ impl Conversation {
             Err(Rejection::ExecAbort)
         } else if let Err(denied) = self.check_queued(&transaction) {
             Err(Rejection::ExecRefused(Box::new(denied)))
+        } else if transaction.uses_pubsub && transaction.slot.is_some() {
+            Box::pin(self.exec_with_pubsub(&transaction, watch, out)).await
         } else {
             self.exec_queued(&transaction, watch, out).await
         };
@@ -293,6 +337,26 @@ impl Conversation {
             reclaim::later_telling(transaction, passing);
         }
         result
+    }
+
+    /// [`Conversation::exec_queued`] for a transaction that works on keys and may publish or subscribe.
+    async fn exec_with_pubsub(
+        &mut self,
+        transaction: &Transaction,
+        watch: Option<&Watch>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let commands = transaction.commands().map(|(entry, args)| (entry.spec, args));
+        let reservation = Reservation::new(&self.dispatcher.node, &self.session.client, commands);
+        if let Some(reservation) = &reservation {
+            self.meter.stop();
+            reservation.attach().arrived().await;
+            self.read_clocks();
+        }
+        self.exec_queued(transaction, watch, out).await?;
+        // As for PUBLISH, the reply says that the messages are at the other nodes.
+        self.dispatcher.node.clients().other_nodes.committed_messages().arrived().await;
+        Ok(())
     }
 
     async fn exec_queued(
@@ -315,11 +379,7 @@ impl Conversation {
             return Ok(());
         }
         let mut replies = None;
-        // The share may need what such commands before it do: they remove keys, or load scripts.
-        let comes_first = |Queued { entry, shared }: &Queued| {
-            !shared && (entry.is_everywhere() || entry.spec.family == Family::Scripting)
-        };
-        if watch.is_some() || !transaction.entries.iter().any(comes_first) {
+        if watch.is_some() || !transaction.entries.iter().any(Queued::comes_first) {
             match self.exec_share(transaction, watch).await? {
                 Some(done) => replies = Some(done),
                 None => {
@@ -398,17 +458,17 @@ impl Conversation {
         }
         let start = out.len();
         out.array_header(transaction.entries.len());
-        for (Queued { entry, .. }, args) in transaction.iter() {
-            let seed = self.dice.roll();
+        for (queued, args) in transaction.iter() {
+            let (entry, spec, seed) = (queued.entry, queued.spec(self.session.port), self.dice.roll());
             self.meter.begin(entry);
-            let Some(run) = entry.spec.handler.data() else { continue };
+            let Some(run) = spec.handler.data() else { continue };
             let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, self.options(), seed);
             context.by = self.by;
             // A transaction that only reads and has a long reply is run again on another thread.
             let room = if transaction.writes { limits::REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
             let mark = out.len();
             let begun = self.dispatcher.stats.timing.begin(entry.needs_estimate(args));
-            let ran = run_one(entry.spec, run, context, args, out, room.saturating_sub(out.len() - start));
+            let ran = run_one(spec, run, context, args, out, room.saturating_sub(out.len() - start));
             if ran.cut && !transaction.writes {
                 out.truncate(start);
                 return false;
@@ -480,12 +540,12 @@ impl Conversation {
         let mut bytes = BytesMut::new();
         let mut count = 0;
         let mut options = self.options();
-        for (Queued { entry, shared }, args) in transaction.iter() {
-            if shared {
-                block::encode(&mut bytes, entry.spec, options, args);
+        for (queued, args) in transaction.iter() {
+            if queued.shared {
+                block::encode(&mut bytes, queued.spec(self.session.port), options, args);
                 count += 1;
             } else {
-                options.database = selected_after(entry, args, options);
+                options.database = selected_after(queued.entry, args, options);
             }
         }
         Block {

@@ -6,6 +6,7 @@ use super::route::{Failure, RoutedBlock, Settled};
 use super::run::Block;
 use crate::commands::block::{self, BlockReader};
 use crate::commands::key_positions::key_positions;
+use crate::commands::pubsub::transactional::is_message;
 use crate::commands::{CommandSpec, Handler};
 use crate::ids::PartitionId;
 use crate::keyspace::Scope;
@@ -41,6 +42,17 @@ impl Dispatcher {
         let first = slots.next()?;
         let place = PartitionId::of_slot(first, count);
         slots.all(|slot| PartitionId::of_slot(slot, count) == place).then_some((place, first))
+    }
+
+    /// The place of the first command that is no message.
+    fn first_place(&self, block: &[u8]) -> Option<(PartitionId, Slot)> {
+        let mut reader = BlockReader::new(block);
+        loop {
+            let command = reader.next_command().ok()??;
+            if !is_message(command.spec) {
+                return self.place(command.spec, command.args);
+            }
+        }
     }
 
     /// Where a single command belongs now, with the command as it has to be sent there. `None` if its keys are in several
@@ -145,9 +157,14 @@ impl Dispatcher {
         let bytes = block::with_scope(&block.bytes, Scope::Own).ok()?;
         let mut parts: Vec<Part> = Vec::new();
         let mut reader = BlockReader::new(&bytes);
-        let mut start = 0;
+        let (mut start, first_place) = (0, self.first_place(&bytes));
         while let Some(command) = reader.next_command().ok()? {
-            let (place, end) = (self.place(command.spec, command.args), start + command.bytes);
+            // A message has no key, and goes with the rest of its transaction.
+            let place = match is_message(command.spec) {
+                true => first_place,
+                false => self.place(command.spec, command.args),
+            };
+            let end = start + command.bytes;
             match parts.last_mut() {
                 Some(last) if place.is_some() && last.place.map(|(id, _)| id) == place.map(|(id, _)| id) => {
                     last.bytes.extend_from_slice(&bytes[start..end]);

@@ -7,6 +7,7 @@ use super::watch::{REAP_PAUSE, REAP_PAUSES_MAX, WatchRefusal, Watched};
 use super::{Dispatcher, Moment};
 use crate::cluster::routes::{Forward, ForwardKind};
 use crate::commands::block::BlockReader;
+use crate::commands::pubsub::transactional::has_message;
 use crate::commands::scripting::eval::unknown_digest;
 use crate::commands::scripting::sharing;
 use crate::ids::NodeNo;
@@ -121,9 +122,9 @@ impl Dispatcher {
                 fencing::serve(&partition, Fence { node: from, first, last }, block.term_max).await
             }
         };
-        if block.scripts {
-            // What the client publishes next leaves from its own node, and could overtake what its script has published here.
-            self.node.clients().other_nodes.told_by_scripts().arrived().await;
+        if block.scripts || block.writes && block.keys.contains(&None) && has_message(&block.bytes) {
+            // What the client publishes next leaves from its own node, and could overtake what was published for it here.
+            self.node.clients().other_nodes.committed_messages().arrived().await;
         }
         outcome
     }

@@ -184,6 +184,9 @@ impl Applying {
                     if let Some(before) = signed.take() {
                         before.end(reply, out, state);
                     }
+                    if let (Some(effects), 0) = (&mut *effects, next.1) {
+                        effects.note_receipt();
+                    }
                     let is_ours = is_entry && state.receipts.awaits(named.0);
                     *signed = is_ours.then(|| Signed::new(named, out.len()));
                     *number += 1;
@@ -208,7 +211,7 @@ impl Applying {
                         return Ok(false);
                     }
                     out.set_version(command.options.version);
-                    let (length, events) = (out.len(), state.events.len());
+                    let (length, events, messages) = (out.len(), state.events.len(), state.messages.len());
                     match run {
                         Some(run) => {
                             let seed = seed_of(mutations.seed, *number);
@@ -221,6 +224,7 @@ impl Applying {
                             context.is_full |= is_full;
                             // Only the copy that answers notes key events, or there would be one from each copy.
                             context.events = context.events.filter(|_| reply);
+                            context.messages = context.messages.filter(|_| reply);
                             context.hot_keys = context.hot_keys.filter(|_| reply);
                             context.sample = context.sample.filter(|_| reply);
                             context.by = by;
@@ -240,6 +244,9 @@ impl Applying {
                             if may_be_cut && one.cut {
                                 out.truncate(length);
                                 return Ok(false);
+                            }
+                            if let Some(effects) = effects.as_mut().filter(|_| state.messages.len() > messages) {
+                                effects.note_published();
                             }
                             if effects.is_some() && state.events.len() > events {
                                 let time = (state.clock, mutations.tick);

@@ -183,6 +183,8 @@ impl Partition {
             observers: Observers::default(),
             senders: VecDeque::new(),
             events: Vec::new(),
+            messages: Vec::new(),
+            committed_figures: None,
             sampling: Sampling::default(),
             stats: None,
             scripts: None,

@@ -76,7 +76,7 @@ impl Seen {
             term: state.term,
             extent: state.keyspace.extent(),
             layout: state.keyspace.layout(),
-            databases: state.keyspace.figures(state.clock),
+            databases: state.figures(state.clock),
             blocking_keys: state.blocking_keys(),
             waiting: state.waiting(),
             applied: state.applied,

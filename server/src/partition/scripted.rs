@@ -16,11 +16,10 @@ use super::applying::Applying;
 use super::entry::{Applied, Entry, LeaderId, LogId, Mutations, Payload, StoredMembership};
 use super::guarded::{Partition, PartitionGuard, Role};
 use super::receipts;
-use super::state::PartitionState;
+use super::state::{Outbox, PartitionState};
 use crate::clock::UnixMs;
 use crate::commands::block::BlockError;
 use crate::commands::effort::{Effort, LONG};
-use crate::commands::events::KeyEvent;
 use crate::planted::{Bug, planted};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -41,14 +40,14 @@ pub struct Uncommitted {
     /// Empty on a copy that has the changes from a snapshot.
     applied: Applied,
     /// To be published when it is committed.
-    events: Vec<KeyEvent>,
+    outbox: Outbox,
 }
 
 impl Uncommitted {
     /// Changes that no entry of the log accounts for. The next entry makes the copy get other items.
     pub const UNKNOWN: Self = {
         let leader_id = LeaderId { term: 0, node_id: 0 };
-        Self { entry: EarlyEntry { leader_id, seed: 0 }, applied: Applied(Vec::new()), events: Vec::new() }
+        Self { entry: EarlyEntry { leader_id, seed: 0 }, applied: Applied(Vec::new()), outbox: Outbox::EMPTY }
     };
 }
 
@@ -76,8 +75,8 @@ impl PartitionState {
         match &entry.payload {
             Payload::Normal(mutations) if is_own && mutations.seed == uncommitted.entry.seed => {
                 self.applied = Some(entry.log_id);
-                let Some(Uncommitted { applied, events, .. }) = self.uncommitted.take() else { return Settled::Other };
-                self.events.extend(events);
+                let Some(Uncommitted { applied, outbox, .. }) = self.uncommitted.take() else { return Settled::Other };
+                self.append_outbox(outbox);
                 Settled::Done(applied)
             }
             Payload::Blank | Payload::Membership(_) if is_own => Settled::Other,
@@ -97,11 +96,13 @@ impl PartitionState {
 
     /// Notes that the items come from a snapshot with the changes of this entry.
     pub(crate) fn expect_early(&mut self, entry: Option<EarlyEntry>) {
+        self.committed_figures = None;
         self.uncommitted = entry.map(|entry| Uncommitted { entry, ..Uncommitted::UNKNOWN });
     }
 
     /// Notes that the items differ from what the log says. Whatever entry comes next, the copy has to get other items.
     pub(crate) fn lose_track(&mut self) {
+        self.committed_figures = None;
         self.uncommitted = Some(Uncommitted::UNKNOWN);
     }
 
@@ -179,9 +180,11 @@ impl Partition {
         }
         // If nothing enters the log, the clock must not have moved: other copies would judge deadlines by another one.
         let (seed, clock) = (mutations.seed, state.clock);
+        let figures = state.keyspace.figures(clock.max(mutations.clock()));
         // Holds if this is interrupted; `finish_first` replaces it.
         state.lose_track();
-        let before = std::mem::take(&mut state.events);
+        state.committed_figures = Some(figures);
+        let before = state.take_outbox();
         let mut applying = Applying::begin_first(&mut state, mutations, is_full);
         let end = move |mut applying: Applying, state: &mut PartitionState| {
             let (changes, commands) = (applying.take_changes(), applying.commands_of());
@@ -189,12 +192,13 @@ impl Partition {
             (receipts::sign(&commands.blocks, changes, &applied), applied, (seed, clock))
         };
         let ran = applying.run(&mut state, LONG);
-        // Key events are published only once the entry is committed.
-        let mut events = std::mem::replace(&mut state.events, before);
+        // Key events and messages are published only once the entry is committed.
+        let outbox = state.take_outbox();
+        state.append_outbox(before);
         match ran {
             Ok(true) => {
                 let done = end(applying, &mut state);
-                return Begun::Done(Ok(self.finish_first(&mut state, leader_id, (done, events), boot_ns())));
+                return Begun::Done(Ok(self.finish_first(&mut state, leader_id, (done, outbox), boot_ns())));
             }
             Ok(false) => {}
             Err(error) => return Begun::Done(Err(error)),
@@ -204,11 +208,12 @@ impl Partition {
         let partition = Arc::clone(self);
         self.run_off_core(move || {
             let result = work.run(|state| {
+                state.append_outbox(outbox);
                 let ran = applying.run(state, Effort::MAX);
-                events.append(&mut state.events);
+                let outbox = state.take_outbox();
                 ran?;
                 let done = end(applying, state);
-                Ok(partition.finish_first(state, leader_id, (done, events), boot_ns()))
+                Ok(partition.finish_first(state, leader_id, (done, outbox), boot_ns()))
             });
             drop(work);
             let _ = done.send(result);
@@ -220,15 +225,15 @@ impl Partition {
         &self,
         state: &mut PartitionState,
         leader_id: LeaderId,
-        ((changes, applied, (seed, clock_before)), events): (Carried, Vec<KeyEvent>),
+        ((changes, applied, (seed, clock_before)), outbox): (Carried, Outbox),
         now_ns: u64,
     ) -> First {
         if changes.iter().all(Bytes::is_empty) && self.lease_holds(now_ns) {
             (state.clock, state.uncommitted) = (clock_before, None);
-            state.events.extend(events);
+            state.append_outbox(outbox);
             return First::Answered(applied);
         }
-        state.uncommitted = Some(Uncommitted { entry: EarlyEntry { leader_id, seed }, applied, events });
+        state.uncommitted = Some(Uncommitted { entry: EarlyEntry { leader_id, seed }, applied, outbox });
         First::Propose(changes)
     }
 }
@@ -236,6 +241,7 @@ impl Partition {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::maintenance::receipt::{Answer, Receipt};
     use crate::commands::scripting::scripts::Scripts;
     use crate::ids::PartitionId;
     use crate::keyspace::{HashSeed, Scope};
@@ -291,11 +297,12 @@ mod tests {
         let commands = mutations(index, blocks);
         let mut applying = Applying::begin_first(&mut state, commands, false);
         assert_eq!(applying.run(&mut state, Effort::MAX), Ok(true));
-        let changes = applying.take_changes();
+        let (changes, commands) = (applying.take_changes(), applying.commands_of());
         let applied = applying.end(&mut state);
+        let changes = receipts::sign(&commands.blocks, changes, &applied);
         let leader_id = LeaderId { term: 1, node_id: 1 };
         state.uncommitted =
-            Some(Uncommitted { entry: EarlyEntry { leader_id, seed: index }, applied, events: Vec::new() });
+            Some(Uncommitted { entry: EarlyEntry { leader_id, seed: index }, applied, outbox: Outbox::EMPTY });
         entry(index, 1, mutations(index, changes))
     }
 
@@ -311,7 +318,16 @@ mod tests {
                     let lines: Vec<&str> = statements.iter().map(|at| STATEMENTS[*at]).collect();
                     let eval = encode(&["eval", &lines.join("\n"), "0"]);
                     let other = encode(&["append", "s", "beside it"]);
-                    crate::commands::block::with_scope(&[&other[..], &eval[..]].concat(), Scope::Own).unwrap()
+                    // Some come from another node, and some change nothing unless their script does.
+                    let mut block = bytes::BytesMut::new();
+                    if statements.len() % 2 == 1 {
+                        Receipt { by: 1, number: at as u64 }.encode(&mut block, Scope::Own, Answer::Follows);
+                    }
+                    if statements.len() > 2 {
+                        block.extend_from_slice(&other);
+                    }
+                    block.extend_from_slice(&eval);
+                    crate::commands::block::with_scope(&block, Scope::Own).unwrap()
                 };
                 let entry = first(&leader, at as u64, shares.iter().map(share).collect());
                 prop_assert!(follower.apply_rest(std::slice::from_ref(&entry)).unwrap());

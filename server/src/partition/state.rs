@@ -12,11 +12,12 @@ use crate::commands::block::CommandOptions;
 use crate::commands::events::{self, KeyEvent};
 use crate::commands::key_samples::Sample;
 use crate::commands::observers::Observers;
-use crate::commands::pubsub::key_events;
+use crate::commands::pubsub::transactional::{self, PendingMessage};
 use crate::commands::run::Ran;
 use crate::commands::scripting::scripts::Scripts;
 use crate::commands::{CommandSpec, Context};
-use crate::keyspace::{Keyspace, Shape, reclaim};
+use crate::ids::DatabaseNo;
+use crate::keyspace::{DatabaseFigures, Keyspace, Shape, reclaim};
 use crate::level::Level;
 use crate::telemetry::{Sampling, Stats};
 use larder_protocol::Args;
@@ -64,6 +65,10 @@ pub struct PartitionState {
     pub(crate) senders: VecDeque<(u64, Vec<u64>)>,
     /// Key events that were noted since the lock was taken. They are published when it is released.
     pub(crate) events: Vec<KeyEvent>,
+    /// Messages of transactions and scripts, which are sent together with the key events.
+    pub(crate) messages: Vec<PendingMessage>,
+    /// The stats of the databases before this leader's last speculative execution.
+    pub(super) committed_figures: Option<Vec<(DatabaseNo, DatabaseFigures)>>,
     /// Chooses the commands whose keys are looked at.
     pub(crate) sampling: Sampling,
     /// Counts the lookups that log entries and blocked commands make.
@@ -72,7 +77,38 @@ pub struct PartitionState {
     pub(crate) scripts: Option<Arc<Scripts>>,
 }
 
+/// Key events and messages that were taken from a partition until their log entry is committed.
+#[derive(Debug)]
+pub(super) struct Outbox {
+    events: Vec<KeyEvent>,
+    messages: Vec<PendingMessage>,
+}
+
+impl Outbox {
+    pub const EMPTY: Self = Self { events: Vec::new(), messages: Vec::new() };
+}
+
 impl PartitionState {
+    /// Takes what would be sent when the lock is released.
+    pub(super) fn take_outbox(&mut self) -> Outbox {
+        Outbox { events: std::mem::take(&mut self.events), messages: std::mem::take(&mut self.messages) }
+    }
+
+    /// Adds to what is sent when the lock is released.
+    pub(super) fn append_outbox(&mut self, mut outbox: Outbox) {
+        outbox.messages.iter_mut().for_each(|message| message.events_before += self.events.len());
+        self.events.append(&mut outbox.events);
+        self.messages.append(&mut outbox.messages);
+    }
+
+    /// The stats of the databases that have items, without the changes of a leader's uncommitted entry.
+    pub fn figures(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseFigures)> {
+        match &self.committed_figures {
+            Some(figures) if self.has_uncommitted() => figures.clone(),
+            _ => self.keyspace.figures(now),
+        }
+    }
+
     /// Counts the lookups of commands in log entries, and of blocked ones.
     pub(crate) fn count(&self, ran: Ran) {
         if let Some(stats) = &self.stats {
@@ -95,20 +131,21 @@ impl PartitionState {
         self.observers.events
     }
 
-    /// Publishes the key events of the commands that have run.
+    /// Publishes the key events and messages of the commands that have run.
     #[inline]
     pub(super) fn publish_events(&mut self) {
-        if !self.events.is_empty() {
+        if !self.events.is_empty() || !self.messages.is_empty() {
             self.tell();
         }
     }
 
     #[cold]
     fn tell(&mut self) {
-        match self.scripts.as_ref().and_then(|scripts| scripts.node()) {
-            Some(node) => key_events::tell(&*node, &mut self.events),
-            None => self.events.clear(),
+        if let Some(node) = self.scripts.as_ref().and_then(|scripts| scripts.node()) {
+            transactional::send(&*node, self.level, &self.events, &self.messages);
         }
+        self.events.clear();
+        self.messages = Vec::new();
     }
 
     pub(crate) fn stats(&self) -> Option<Arc<Stats>> {
@@ -149,6 +186,7 @@ impl PartitionState {
             scripts: self.scripts.as_deref(),
             effects,
             events: self.observers.events.then_some(&mut self.events),
+            messages: Some(&mut self.messages),
             hot_keys: self.observers.hot_keys.as_deref(),
             sample: Sample::of(sampled, self.stats.as_deref()),
             by: 0,

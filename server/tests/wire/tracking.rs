@@ -77,9 +77,58 @@ fn the_client_chooses_what_it_keeps() {
     most.expect(&invalidation("b"));
     let mut all = reader(&node, "bcast prefix user: prefix group:");
     writer.ask(b"mset user:1 x other x group:1 x\r\n", b"+OK\r\n");
-    let mut heard = [(); 12].map(|()| all.line()).into_iter().filter(|line| line.contains(':')).collect::<Vec<_>>();
-    heard.sort();
-    assert_eq!(heard, ["group:1", "user:1"]);
+    all.expect(&[invalidation("group:1"), invalidation("user:1")].concat());
+}
+
+#[test]
+fn a_broadcast_has_the_keys_of_one_command_in_one_message() {
+    let node = start();
+    let (mut reader, mut writer) = (reader(&node, "bcast"), node.connect());
+    for (command, reply) in [("mset c 1 a 1 b 1 a 2\r\n", "+OK\r\n"), ("del b c a\r\n", ":3\r\n")] {
+        writer.ask(command.as_bytes(), reply.as_bytes());
+        reader.expect(b">2\r\n$10\r\ninvalidate\r\n*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n");
+    }
+}
+
+#[test]
+fn a_write_right_after_a_miss_invalidates() {
+    let node = start();
+    let (mut reader, mut writer) = (reader(&node, ""), node.connect());
+    reader.ask(b"get a\r\nget b\r\n", b"_\r\n_\r\n");
+    writer.ask(b"set a 1 get\r\n", b"$-1\r\n");
+    reader.expect(&invalidation("a"));
+    writer.ask(b"multi\r\nexists b\r\nset b 1\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:0\r\n+OK\r\n");
+    reader.expect(&invalidation("b"));
+}
+
+#[test]
+fn a_reader_is_told_when_its_target_has_quit() {
+    let node = start();
+    let (mut target, mut writer) = (node.connect(), node.connect());
+    target.send(b"client id\r\n");
+    let id = target.line();
+    let mut reader = reader(&node, &format!("redirect {}", id.trim_start_matches(':')));
+    reader.ask(b"get k\r\n", b"_\r\n");
+    target.ask(b"quit\r\n", b"+OK\r\n");
+    writer.ask(b"set k 1\r\n", b"+OK\r\n");
+    reader.expect(format!(">2\r\n$21\r\ntracking-redir-broken\r\n{id}\r\n").as_bytes());
+}
+
+#[test]
+fn options_do_not_outlast_a_change_of_mode() {
+    let node = start();
+    let mut wire = node.connect();
+    for (commands, flags) in [
+        (&["tracking on optin", "caching yes"][..], &["on", "optin", "caching-yes"][..]),
+        (&["tracking off", "tracking on optin"], &["on", "optin"]),
+        (&["tracking on"], &["on"]),
+    ] {
+        commands.iter().for_each(|command| wire.ask(format!("client {command}\r\n").as_bytes(), b"+OK\r\n"));
+        let listed: String = flags.iter().map(|flag| format!("${}\r\n{flag}\r\n", flag.len())).collect();
+        let rest = "$8\r\nredirect\r\n:0\r\n$8\r\nprefixes\r\n*0\r\n";
+        let info = format!("*6\r\n$5\r\nflags\r\n*{}\r\n{listed}{rest}", flags.len());
+        wire.ask(b"client trackinginfo\r\n", info.as_bytes());
+    }
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) static GETKEYSINSLOT: CommandSpec = CommandSpec {
     ..CLUSTER_ROW
 };
 
+const UNCOMMITTED: &str = "TRYAGAIN The slot has changes that are not committed";
+
 fn slot(argument: &[u8]) -> Result<Option<u16>, CommandError> {
     Ok(u16::try_from(integer(argument)?).ok().filter(|slot| *slot < SLOTS))
 }
@@ -59,7 +61,10 @@ fn count_keys(
     let version = reply.version();
     let counted = context.node.slot_keys(context.session.database, slot, None).map(move |found| {
         let mut reply = ReplyBuffer::new(version);
-        reply.integer(found.count as i64);
+        match found.is_uncommitted {
+            true => reply.error(UNCOMMITTED),
+            false => reply.integer(found.count as i64),
+        }
         reply.take()
     });
     Ok(Flow::Wait(counted.boxed()))
@@ -77,8 +82,12 @@ fn get_keys(
     let version = reply.version();
     let gathered = context.node.slot_keys(context.session.database, slot, Some(limit)).map(move |found| {
         let mut reply = ReplyBuffer::new(version);
-        reply.array_header(found.keys.len());
-        found.keys.iter().for_each(|key| reply.bulk(key));
+        if found.is_uncommitted {
+            reply.error(UNCOMMITTED);
+        } else {
+            reply.array_header(found.keys.len());
+            found.keys.iter().for_each(|key| reply.bulk(key));
+        }
         reply.take()
     });
     Ok(Flow::Wait(gathered.boxed()))

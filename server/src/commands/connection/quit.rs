@@ -21,7 +21,10 @@ pub static QUIT: CommandSpec = CommandSpec {
     ..CommandSpec::CONNECTION
 };
 
-fn quit(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+fn quit(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    if let Some(inbox) = context.session.client.inbox() {
+        inbox.note_quit();
+    }
     reply.ok();
     Ok(Flow::Close)
 }

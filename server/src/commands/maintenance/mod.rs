@@ -2,9 +2,10 @@
 //!
 //! Most of them remove items. The leader of the partition decides which; the decision is replicated in log entries like any other
 //! command, so that every copy removes the same items. Internal commands have ids, but no client can call them by name.
-//! SETTLE only reads, and RECEIPT does nothing.
+//! SETTLE only reads, RECEIPT does nothing, and MESSAGE and its kin publish for a transaction.
 
 use super::CommandSpec;
+use super::pubsub::transactional;
 
 pub mod arrange;
 pub mod evict;
@@ -17,5 +18,14 @@ pub mod settle;
 pub const FIRST_ID: u16 = 0xFF00;
 
 /// All of them, indexed by `id - FIRST_ID`.
-pub static MUTATIONS: &[&CommandSpec] =
-    &[&evict::EVICT, &reap::REAP, &migrated::MIGRATED, &settle::SETTLE, &arrange::ARRANGE, &receipt::RECEIPT];
+pub static MUTATIONS: &[&CommandSpec] = &[
+    &evict::EVICT,
+    &reap::REAP,
+    &migrated::MIGRATED,
+    &settle::SETTLE,
+    &arrange::ARRANGE,
+    &receipt::RECEIPT,
+    &transactional::MESSAGE,
+    &transactional::NODE_MESSAGE,
+    &transactional::SHARD_MESSAGE,
+];

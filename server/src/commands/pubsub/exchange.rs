@@ -3,7 +3,7 @@
 //! A request is a byte that says what it is, and its arguments. An older node answers nothing.
 //!
 //! ```text
-//! key events 5, events as `key_events` writes them                             -> nothing
+//! key events 5, events as `key_events` encodes them, below feature level 3     -> nothing
 //! choice     6                                                                 -> the settings for key events made on this node
 //! choose     7, settings                                                       -> nothing
 //! vigil      10                                                                -> a token, see `tracking::vigil`
@@ -20,7 +20,7 @@ use crate::commands::port::{ConnectionContext, Flow, NodePort};
 use crate::commands::scripting;
 use crate::commands::server::{acl, hotkeys, logged_commands, replicaof};
 use crate::commands::session::PortKind;
-use crate::commands::tracking::{redirect, vigil};
+use crate::commands::tracking::redirect;
 use crate::telemetry::WarningLimiter;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, ready};
@@ -95,8 +95,7 @@ pub(in crate::commands) fn answer_with(
 /// Carries out the request of another node.
 pub fn answer(node: &dyn NodePort, request: Bytes) -> Bytes {
     match request.first() {
-        Some(&KEY_EVENTS) => key_events::hear(node, request.slice(1..)),
-        Some(&vigil::ASK) => return vigil::answer(node),
+        Some(&KEY_EVENTS) => key_events::hear(node, &request[1..]),
         Some(&redirect::ASK) => return redirect::answer(node, &request[1..]),
         Some(&CHOICE) => return key_events::shared(node.settings()),
         Some(&CHOOSE) => key_events::choose(node, &request[1..]),

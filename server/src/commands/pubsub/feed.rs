@@ -3,7 +3,7 @@
 //! One batch is under way at a time, and the next one gathers meanwhile. So news arrive in order, whatever their length, and a busy
 //! node sends few requests. `cluster::messages` carries the batches.
 
-use super::news::{BATCH, News};
+use super::news::News;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -16,6 +16,8 @@ use tokio::sync::Notify;
 const BATCH_BYTES: usize = 256 * 1024;
 /// While more bytes than this wait for a node that does not answer, it misses news.
 const BACKLOG_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// A batch that has not arrived after this time counts as lost for client-side caching.
+const LAG_NS_MAX: u64 = 400_000_000;
 
 /// Resolves when the other node has carried out a batch, or with an error when nobody is to wait for that any longer.
 pub type Receipt = Shared<oneshot::Receiver<()>>;
@@ -45,8 +47,8 @@ pub enum Sender {
     Waits,
     /// It does not wait, but what it sends is in proportion to what others wait for.
     GoesOn,
-    /// It is a script, which cannot wait. Whoever answers it may: [`Feed::of_scripts`].
-    Script,
+    /// A transaction or script that commits under a partition's lock. Its reply waits instead: [`Feed::of_commits`].
+    Commit,
     /// It may be faster than the link for good.
     Floods,
 }
@@ -60,7 +62,13 @@ struct State {
     is_closed: bool,
     /// Whether news about subscribers were dropped.
     lacks_table: bool,
-    of_scripts: Option<Receipt>,
+    of_commits: Option<Receipt>,
+    /// Number of batches that were begun, and of those that the node has answered.
+    begun: u64,
+    answered: u64,
+    /// The last batch that was begun at a recent boot time, and that time.
+    lag_mark: (u64, u64),
+    losses: u64,
 }
 
 /// See the [module](self).
@@ -78,18 +86,27 @@ impl Feed {
             return Added::Dropped;
         }
         if state.bytes > BACKLOG_BYTES_MAX && (state.is_silent || sender == Sender::Floods) {
-            state.lacks_table |= !matches!(news, News::Message { .. } | News::Command(_) | News::Invalidate { .. });
+            state.lacks_table |= !matches!(
+                news,
+                News::Message { .. }
+                    | News::Command(_)
+                    | News::Invalidate { .. }
+                    | News::KeyEvents(_)
+                    | News::LegacyKeyEvents(_)
+            );
+            state.losses += 1;
             return Added::Dropped;
         }
         if state.batches.is_empty() {
             self.wake.notify_one();
         }
-        let State { batches, bytes, is_silent, of_scripts, .. } = &mut *state;
+        let State { batches, bytes, is_silent, of_commits, begun, .. } = &mut *state;
         let batch = match batches.back_mut() {
-            Some(batch) if batch.bytes.len() < BATCH_BYTES => batch,
+            Some(batch) if batch.bytes.len() < BATCH_BYTES && batch.bytes[0] == news.request() => batch,
             _ => {
                 let mut first = BytesMut::with_capacity(1024);
-                first.put_u8(BATCH);
+                first.put_u8(news.request());
+                *begun += 1;
                 *bytes += first.len();
                 batches.push_back_mut(Batch { bytes: first, awaited: None })
             }
@@ -104,18 +121,18 @@ impl Feed {
             let (done, receipt) = oneshot::channel();
             (done, receipt.shared())
         });
-        if sender == Sender::Script {
-            *of_scripts = Some(receipt.clone());
+        if sender == Sender::Commit {
+            *of_commits = Some(receipt.clone());
             return Added::Queued;
         }
         Added::Awaited(receipt.clone())
     }
 
-    /// What says when the messages that scripts have published so far have arrived, unless they have.
-    pub fn of_scripts(&self) -> Option<Receipt> {
+    /// The receipt for the messages of all transactions and scripts that have committed, unless these have arrived.
+    pub fn of_commits(&self) -> Option<Receipt> {
         let mut state = self.state.lock();
-        state.of_scripts.take_if(|receipt| receipt.peek().is_some());
-        state.of_scripts.clone()
+        state.of_commits.take_if(|receipt| receipt.peek().is_some());
+        state.of_commits.clone()
     }
 
     /// Waits until there are news. False if the feed is closed.
@@ -146,10 +163,33 @@ impl Feed {
         state.batches.iter_mut().for_each(|batch| batch.awaited = None);
     }
 
+    /// Whether the node has stopped answering. Its subscribers are not counted meanwhile.
+    pub fn is_silent(&self) -> bool {
+        self.state.lock().is_silent
+    }
+
+    /// Notes that a batch may not have arrived.
+    pub fn count_loss(&self) {
+        self.state.lock().losses += 1;
+    }
+
+    /// A counter that rises when the node has missed news, and with each call while they are late. Call it periodically.
+    pub fn losses(&self, now_ns: u64) -> u64 {
+        let mut state = self.state.lock();
+        let (batch, since_ns) = state.lag_mark;
+        if state.answered >= batch {
+            state.lag_mark = (state.begun, now_ns);
+        } else if now_ns.saturating_sub(since_ns) > LAG_NS_MAX {
+            state.losses += 1;
+        }
+        state.losses
+    }
+
     /// Notes that the node has answered. Returns whether it has missed news about subscribers.
     pub fn answers(&self) -> bool {
         let mut state = self.state.lock();
         state.is_silent = false;
+        state.answered += 1;
         std::mem::take(&mut state.lacks_table)
     }
 
@@ -191,6 +231,29 @@ mod tests {
         assert_eq!(receipts.map(FutureExt::now_or_never), [Some(Ok(())), Some(Ok(())), None]);
         assert_eq!(News::read(&mut &feed.take().unwrap().0[1..]), Some(sent[2]));
         assert!(feed.take().is_none() && feed.bytes() == 0);
+    }
+
+    #[test]
+    fn key_events_for_an_older_node_keep_their_place_among_messages() {
+        let feed = Feed::default();
+        for news in
+            [News::LegacyKeyEvents(b"a"), News::LegacyKeyEvents(b"b"), message(b"1"), News::LegacyKeyEvents(b"c")]
+        {
+            feed.add(news, Sender::GoesOn);
+        }
+        let [first, second, third] = [(); 3].map(|()| feed.take().unwrap().0);
+        assert_eq!((&first[..], &third[..]), (&b"\x05ab"[..], &b"\x05c"[..]));
+        assert_eq!(News::read(&mut &second[1..]), Some(message(b"1")));
+    }
+
+    #[test]
+    fn late_batches_count_as_losses_until_they_arrive() {
+        let feed = Feed::default();
+        feed.add(News::KeyEvents(b"a"), Sender::Floods);
+        assert_eq!([0, LAG_NS_MAX, LAG_NS_MAX + 1, LAG_NS_MAX + 2].map(|now_ns| feed.losses(now_ns)), [0, 0, 1, 2]);
+        feed.take().unwrap();
+        feed.answers();
+        assert_eq!([2, 9].map(|periods| feed.losses(periods * LAG_NS_MAX)), [2, 2]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::audience::Audience;
 use super::exchange::deliver;
 use super::feed::Sender;
+use super::key_events;
 use super::news::{BATCH, News};
 use super::other_nodes::OtherNode;
 use super::subscriptions::Message;
@@ -69,7 +70,7 @@ pub async fn hear(node: &dyn NodePort, (from, peer): (NodeNo, &OtherNode), batch
         match news {
             News::Message { topic, channel, payload } => {
                 let buffer = (payload.len() >= OWN_BUFFER_BYTES).then_some(batch);
-                receivers += deliver(node, Message { topic, channel, payload, skips_cluster_port: false, buffer });
+                receivers += deliver(node, Message { topic, channel, payload, remote_partition: None, buffer });
             }
             News::Subscribers { topic, name, number } => change(&|audience| audience.set(topic, name, number)),
             News::Monitors(number) => change(&|audience| audience.monitors = number),
@@ -83,6 +84,8 @@ pub async fn hear(node: &dyn NodePort, (from, peer): (NodeNo, &OtherNode), batch
                 }
             }
             News::Gone { client } => clients.tracking.lose_target(client),
+            News::KeyEvents(events) | News::LegacyKeyEvents(events) => key_events::hear(node, events),
+            News::Probe => {}
         }
         if receivers > RECEIVERS_AT_ONCE {
             receivers = 0;

@@ -1,6 +1,8 @@
 //! What one subscriber has subscribed to, and the messages that wait for it.
 
 use super::subscriptions::{Message, Topic, Waiting};
+use crate::ids::PartitionId;
+use crate::topology::Topology;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use parking_lot::Mutex;
@@ -157,6 +159,10 @@ pub struct Inbox {
     copied: OnceLock<Arc<AtomicUsize>>,
     /// Whether it has got a message that went to many, since this was last asked.
     is_among_many: AtomicBool,
+    /// On the cluster port: the partitions that this node led when the client subscribed to keyspace notifications.
+    followed: Mutex<BTreeSet<PartitionId>>,
+    /// Whether the client has sent QUIT.
+    has_quit: AtomicBool,
     arrived: Notify,
 }
 
@@ -172,7 +178,47 @@ impl Inbox {
     pub(super) fn remove(&self, topic: Topic, name: &[u8]) -> bool {
         let was_there = self.names.lock()[topic as usize].remove(name);
         self.count.fetch_sub(usize::from(was_there), Ordering::Relaxed);
+        if !self.is_subscribed() {
+            self.followed.lock().clear();
+        }
         was_there
+    }
+
+    /// Whether it has this subscription.
+    pub(super) fn has(&self, topic: Topic, name: &[u8]) -> bool {
+        self.names.lock()[topic as usize].contains(name)
+    }
+
+    /// Has the client get the keyspace notifications of the partitions that this node leads now, also when others lead them later.
+    pub(super) fn follow_led_partitions(&self, topology: &Topology) {
+        let led = (0..).zip(&topology.owners).filter(|(_, owners)| owners.leader == Some(topology.me));
+        self.followed.lock().extend(led.map(|(id, _)| PartitionId(id)));
+    }
+
+    /// See [`Inbox::follow_led_partitions`].
+    pub(super) fn follows(&self, partition: PartitionId) -> bool {
+        self.followed.lock().contains(&partition)
+    }
+
+    /// Notes that the client takes nothing any more, although its connection may linger.
+    pub fn note_quit(&self) {
+        self.has_quit.store(true, Ordering::Release);
+    }
+
+    /// See [`Inbox::note_quit`].
+    pub fn has_quit(&self) -> bool {
+        self.has_quit.load(Ordering::Acquire)
+    }
+
+    /// Drops the published messages that wait.
+    pub(super) fn discard_messages(&self) {
+        self.waiting.lock().deliveries.retain(|delivery| {
+            let stays = matches!(delivery, Delivery::Line(_));
+            if !stays {
+                self.forget(delivery);
+            }
+            stays
+        });
     }
 
     /// What it has subscribed to, in order.
@@ -300,7 +346,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn message(payload: &[u8]) -> Message<'_> {
-        Message { topic: Topic::Channel, channel: b"c", payload, skips_cluster_port: false, buffer: None }
+        Message { topic: Topic::Channel, channel: b"c", payload, remote_partition: None, buffer: None }
     }
 
     proptest! {

@@ -1,17 +1,19 @@
 //! PUBSUB: <https://redis.io/docs/latest/commands/pubsub/>
 
 use super::BASE;
-use super::other_nodes::OtherNodes;
+use super::publish::counts_all_nodes;
 use super::subscriptions::Topic;
 use crate::commands::glob::Glob;
 use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::session::PortKind;
 use crate::commands::spec::InScripts;
 use crate::commands::{CommandError, CommandSpec, Family, Handler};
-use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer, slot_of};
 use std::collections::BTreeSet;
 
 const DIFFERS: &str = "On the client port, covers all nodes.";
+const SHARD_DIFFERS: &str =
+    "Covers the subscribers of all nodes; on the cluster port, only for the slots of this master.";
 
 pub static PUBSUB: CommandSpec = CommandSpec {
     name: "pubsub",
@@ -60,6 +62,7 @@ static SHARDCHANNELS: CommandSpec = CommandSpec {
     since: "7.0.0",
     summary: "List the shard channels that have subscribers, or those that match a pattern.",
     complexity: "O(N), N shard channels",
+    differs: SHARD_DIFFERS,
     handler: Handler::Connection(|context, args, reply| channels(context, args, reply, Topic::ShardChannel)),
     ..CHANNELS
 };
@@ -70,27 +73,37 @@ static SHARDNUMSUB: CommandSpec = CommandSpec {
     usage: "[shardchannel ...]",
     summary: "Count the subscribers of shard channels.",
     complexity: "O(N), N shard channels in the command",
+    differs: SHARD_DIFFERS,
     handler: Handler::Connection(|context, args, reply| subscribers(context, args, reply, Topic::ShardChannel)),
     ..CHANNELS
 };
 
 static HELP: CommandSpec = CommandSpec::help(Family::PubSub, "6.2.0");
 
-/// The other nodes, if the client asks about them, too.
-fn others<'a>(context: &'a ConnectionContext<'_>) -> Option<&'a OtherNodes> {
-    (context.session.port == PortKind::Client).then(|| &context.node.clients().other_nodes)
+/// Whether this node reports a name. A subscription stays at its node when the slot moves, so on the cluster port each shard channel
+/// is reported by the present master of its slot alone.
+fn is_reported(context: &ConnectionContext<'_>, topic: Topic, name: &[u8]) -> bool {
+    if topic != Topic::ShardChannel || context.session.port == PortKind::Client {
+        return true;
+    }
+    let topology = context.node.topology();
+    let owners = topology.owners.get(topology.partition_of(slot_of(name)).index());
+    owners.and_then(|owners| owners.leader).is_none_or(|leader| leader == topology.me)
 }
 
 /// The names that have subscribers and match a pattern, if one is given.
 fn names(context: &ConnectionContext<'_>, topic: Topic, pattern: Option<&[u8]>) -> BTreeSet<Box<[u8]>> {
-    let (pattern, mut names) = (pattern.map(Glob::new), BTreeSet::new());
+    let (pattern, mut names) = (pattern.map(Glob::new), BTreeSet::<Box<[u8]>>::new());
     let mut visit = |name: &[u8]| {
         if pattern.as_ref().is_none_or(|pattern| pattern.matches(name)) {
             names.insert(name.into());
         }
     };
     context.node.clients().subscriptions.each_name(topic, &mut visit);
-    others(context).into_iter().for_each(|others| others.each_name(topic, &mut visit));
+    if counts_all_nodes(topic, context.session.port) {
+        context.node.clients().other_nodes.each_name(topic, &mut visit);
+    }
+    names.retain(|name| is_reported(context, topic, name));
     names
 }
 
@@ -125,10 +138,12 @@ fn subscribers(
     topic: Topic,
 ) -> Result<Flow, CommandError> {
     reply.array_header(2 * (args.len() - 2));
+    let (clients, counts_all) = (context.node.clients(), counts_all_nodes(topic, context.session.port));
     for name in args.from(2).iter() {
-        let here = context.node.clients().subscriptions.subscribers(topic, name);
+        let elsewhere = if counts_all { clients.other_nodes.subscribers(topic, name) } else { 0 };
+        let all = clients.subscriptions.subscribers(topic, name) + elsewhere;
         reply.bulk(name);
-        reply.integer((here + others(context).map_or(0, |others| others.subscribers(topic, name))) as i64);
+        reply.integer(if is_reported(context, topic, name) { all as i64 } else { 0 });
     }
     Ok(Flow::Done)
 }

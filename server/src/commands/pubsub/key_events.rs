@@ -4,8 +4,9 @@
 //! __keyspace@0__:KEY   <- the event's name
 //! __keyevent@0__:EVENT <- the key
 //! ```
-//! The copy that carries a command out tells this node's subscribers at once, and the other nodes in batches: while one is on its way,
-//! the next one gathers. An event is `database: u16, by: u64, length: u8, name, length: u32, key`, without a name if it is not to be published.
+//! The replica that answers a command tells this node's subscribers at the commit, and the other nodes through their feeds, in order
+//! with published messages. An event is `database: u16, by: u64, length: u8, name, length: u32, key`, without a name if it is not to
+//! be published.
 //!
 //! The same events tell those who keep values that they are out of date (`commands::tracking`).
 
@@ -15,99 +16,86 @@ use crate::commands::events::{CLEARED, KeyEvent};
 use crate::commands::port::NodePort;
 use crate::config::key_events::Classes;
 use crate::config::{SettingName, Settings};
+use crate::ids::PartitionId;
+use crate::level::Level;
 use crate::planted::{Bug, planted};
 use crate::setting;
-use crate::telemetry::WarningLimiter;
-use crate::world::World;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures::future::{BoxFuture, Either, select};
-use parking_lot::Mutex;
+use bytes::{Buf, BufMut, Bytes};
+use larder_protocol::slot_of;
 use smallvec::SmallVec;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
-use tokio::sync::Notify;
 
-/// If more bytes than this wait for the other nodes, their subscribers miss events.
-const WAITING_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// How long one batch holds up the next one, unless it is longer than this: then the next one would overtake it.
-const PATIENCE: Duration = Duration::from_millis(10);
-const OVERTAKING_BYTES_MAX: usize = 64 * 1024;
-
-/// Events that were not sent to the other nodes yet.
-#[derive(Debug, Default)]
-pub struct Unsent {
-    waiting: Mutex<BytesMut>,
-    wake: Notify,
-}
-
-impl Unsent {
-    /// Returns false if the event is lost.
-    fn push(&self, event: &KeyEvent, name: &str) -> bool {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() > WAITING_BYTES_MAX {
-            static LOST: WarningLimiter = WarningLimiter::new();
-            if let Some(silent) = LOST.may_repeat() {
-                tracing::warn!(
-                    silent,
-                    "key events are lost for subscribers of other nodes: there are too many of them"
-                );
-            }
-            return false;
-        }
-        let was_empty = waiting.is_empty();
-        waiting.put_u16_le(event.database.0);
-        waiting.put_u64_le(event.by);
-        waiting.put_u8(name.len() as u8);
-        waiting.put_slice(name.as_bytes());
-        waiting.put_u32_le(event.key.len() as u32);
-        waiting.put_slice(&event.key);
-        drop(waiting);
-        if was_empty {
-            self.wake.notify_one();
-        }
-        true
+/// Publishes events of commands that this node has answered. `level` is the cluster's feature level.
+pub fn tell(node: &dyn NodePort, level: Level, events: &[KeyEvent]) {
+    if events.is_empty() {
+        return;
     }
-}
-
-/// Publishes events of commands that this node has carried out.
-pub fn tell(node: &dyn NodePort, events: &mut Vec<KeyEvent>) {
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
     let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
     let (keep_there, keep_here) = (clients.interest.holds(node.world()), clients.tracking.any());
-    let mut last: Option<Vec<u8>> = None;
-    for event in events.drain(..) {
-        // A key that was not found has not changed, and one message for a command is enough.
-        let is_new = event.class != Classes::MISSED
-            && last.as_ref() != Some(&event.key)
+    let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
+    let (mut encoded, mut changes) = (Vec::new(), Changes::new());
+    let mut last: Option<(&[u8], u64)> = None;
+    for event in events {
+        // NOLOOP does not hide an expiry from the client whose command has found it.
+        let by = if event.class == Classes::EXPIRED { 0 } else { event.by };
+        let is_change = event.class != Classes::MISSED
             && !(planted(Bug::ExpiryInvalidatesNothing) && event.class == Classes::EXPIRED)
             && !(planted(Bug::EvictionInvalidatesNothing) && event.class == Classes::EVICTED);
-        let is_published = classes.are_wanted() && classes.has(event.class);
+        // One invalidation is enough for consecutive changes of a key by one client.
+        let is_repeated =
+            last.is_some_and(|(key, client)| key == event.key && (client == by || planted(Bug::OwnChangeHidesTheNext)));
+        let is_new = event.name == CLEARED || is_change && !is_repeated;
         if is_new && keep_here {
-            invalidate(node, event.name.as_bytes(), &event.key, event.by);
+            note_change(node, &mut changes, event.name.as_bytes(), (&event.key, by));
         }
-        if others && is_published || is_new && keep_there {
-            let name = if is_published || event.name == CLEARED { event.name } else { "" };
-            if !clients.unsent.push(&event, name) {
-                clients.interest.losses.fetch_add(1, Ordering::Relaxed);
-            }
+        if others && is_published(event) || is_new && keep_there {
+            let name = if is_published(event) || event.name == CLEARED { event.name } else { "" };
+            encode(&mut encoded, (event.database.0, by), name, &event.key);
         }
-        if here && is_published {
-            deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, false);
+        if is_change || planted(Bug::MissHidesWrite) {
+            last = Some((&event.key, by));
         }
-        last = Some(event.key);
+    }
+    clients.tracking.changed(clients, &changes);
+    if !encoded.is_empty() {
+        clients.other_nodes.send_key_events(&encoded, keep_there, level);
+    }
+    for event in events.iter().filter(|event| here && is_published(event)) {
+        deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, None);
     }
 }
 
-/// Tells those who keep a value that it is out of date.
-fn invalidate(node: &dyn NodePort, name: &[u8], key: &[u8], by: u64) {
-    let clients = node.clients();
+/// Changed keys, each with the client of this node that has changed it, or 0.
+type Changes<'a> = SmallVec<[(&'a [u8], u64); 4]>;
+
+/// Adds an event to the changes that tracking clients are to hear of.
+fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], (key, by): (&'a [u8], u64)) {
     if name == CLEARED.as_bytes() {
-        clients.tracking.forget_all(clients);
+        node.clients().tracking.forget_all(node.clients());
     } else {
-        clients.tracking.changed(clients, key, own(node, by));
+        changes.push((key, own(node, by)));
     }
+}
+
+fn encode(out: &mut Vec<u8>, (database, by): (u16, u64), name: &str, key: &[u8]) {
+    out.reserve(15 + name.len() + key.len());
+    out.put_u16_le(database);
+    out.put_u64_le(by);
+    out.put_u8(name.len() as u8);
+    out.put_slice(name.as_bytes());
+    out.put_u32_le(key.len() as u32);
+    out.put_slice(key);
+}
+
+/// The database, client, name and key of each encoded event.
+fn decode(mut events: &[u8]) -> impl Iterator<Item = (u16, u64, &[u8], &[u8])> {
+    std::iter::from_fn(move || {
+        let (database, by) = (events.try_get_u16_le().ok()?, events.try_get_u64_le().ok()?);
+        let length = usize::from(events.try_get_u8().ok()?);
+        let name = events.split_off(..length)?;
+        let length = events.try_get_u32_le().ok()? as usize;
+        Some((database, by, name, events.split_off(..length)?))
+    })
 }
 
 /// The number of the client if it is one of this node's, else 0.
@@ -115,14 +103,21 @@ fn own(node: &dyn NodePort, by: u64) -> u64 {
     if by >> 40 == u64::from(node.topology().me.0) { by & ((1 << 40) - 1) } else { 0 }
 }
 
-fn deliver(node: &dyn NodePort, classes: Classes, database: u16, name: &[u8], key: &[u8], skips_cluster_port: bool) {
+fn deliver(
+    node: &dyn NodePort,
+    classes: Classes,
+    database: u16,
+    name: &[u8],
+    key: &[u8],
+    remote_partition: Option<PartitionId>,
+) {
     let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
         let mut channel = SmallVec::<[u8; 128]>::from_slice(kind);
         channel.extend_from_slice(itoa::Buffer::new().format(database).as_bytes());
         channel.extend_from_slice(b"__:");
         channel.extend_from_slice(name);
         let (topic, channel) = (Topic::Channel, &channel);
-        exchange::deliver(node, Message { topic, channel, payload, skips_cluster_port, buffer: None });
+        exchange::deliver(node, Message { topic, channel, payload, remote_partition, buffer: None });
     };
     if classes.has(Classes::BY_KEY) {
         publish(b"__keyspace@", key, name);
@@ -133,50 +128,22 @@ fn deliver(node: &dyn NodePort, classes: Classes, database: u16, name: &[u8], ke
 }
 
 /// Publishes the events of another node to the subscribers of this one.
-pub(super) fn hear(node: &dyn NodePort, mut events: Bytes) {
+pub(super) fn hear(node: &dyn NodePort, events: &[u8]) {
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
-    let mut next = || {
-        let (database, by) = (events.try_get_u16_le().ok()?, events.try_get_u64_le().ok()?);
-        let length = usize::from(events.try_get_u8().ok()?);
-        let name = (length <= events.len()).then(|| events.split_to(length))?;
-        let length = events.try_get_u32_le().ok()? as usize;
-        Some((database, by, name, (length <= events.len()).then(|| events.split_to(length))?))
-    };
-    while let Some((database, by, name, key)) = next() {
-        if clients.tracking.any() {
-            invalidate(node, &name, &key, by);
+    if clients.tracking.any() {
+        let mut changes = Changes::new();
+        for (_, by, name, key) in decode(events).filter(|(_, _, name, _)| *name != b"keymiss") {
+            note_change(node, &mut changes, name, (key, by));
         }
-        if !name.is_empty() && name != CLEARED && clients.subscriptions.want_key_events() {
-            deliver(node, classes, database, &name, &key, true);
-        }
+        clients.tracking.changed(clients, &changes);
     }
-}
-
-/// Waits for the answers to a batch of so many bytes. A node that hangs must not hold up what the others are told.
-async fn wait(world: World, told: BoxFuture<'static, Vec<Bytes>>, bytes: usize) {
-    if bytes > OVERTAKING_BYTES_MAX {
-        told.await;
-    } else if let Either::Right(((), told)) = select(told, (world.sleep)(PATIENCE)).await {
-        (world.spawn)(Box::pin(async move { drop(told.await) }));
-    }
-}
-
-/// Passes events on to the other nodes until the node is gone.
-pub async fn relay(node: Weak<dyn NodePort>) {
-    loop {
-        let Some(here) = node.upgrade() else { return };
-        let events = std::mem::take(&mut *here.clients().unsent.waiting.lock());
-        if !events.is_empty() {
-            let request = [&[exchange::KEY_EVENTS][..], &events].concat();
-            if let Some(told) = here.ask_other_nodes(request.into()) {
-                wait(here.world(), told, events.len()).await;
+    if clients.subscriptions.want_key_events() {
+        let topology = node.topology();
+        for (database, _, name, key) in decode(events) {
+            if !name.is_empty() && name != CLEARED.as_bytes() {
+                deliver(node, classes, database, name, key, Some(topology.partition_of(slot_of(key))));
             }
-            continue;
         }
-        let unsent = Arc::clone(&here.clients().unsent);
-        // The wait must not keep the node alive.
-        drop(here);
-        unsent.wake.notified().await;
     }
 }
 
@@ -212,10 +179,13 @@ pub(crate) fn choose(node: &dyn NodePort, pairs: &[u8]) {
 mod tests {
     use super::*;
     use crate::commands::port_stub::StubNode;
+    use crate::commands::pubsub::hearing;
     use crate::commands::session::PortKind;
     use crate::commands::tracking::vigil;
-    use crate::ids::DatabaseNo;
+    use crate::ids::{DatabaseNo, NodeNo};
+    use futures::FutureExt;
     use larder_protocol::ReplyBuffer;
+    use std::sync::Arc;
 
     fn event(name: &'static str, class: Classes) -> KeyEvent {
         KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), by: 0 }
@@ -224,12 +194,15 @@ mod tests {
     #[test]
     fn whoever_asks_is_told_of_the_next_change() {
         let node = StubNode::new();
-        let told = || !node.clients().unsent.waiting.lock().is_empty();
-        tell(&*node, &mut vec![event("set", Classes::STRING)]);
-        assert!(!told());
-        vigil::answer(&*node);
-        tell(&*node, &mut vec![event("set", Classes::STRING)]);
-        assert!(told());
+        let peer = hearing::link_made(node.clients(), NodeNo(2));
+        peer.feed.take().unwrap();
+        tell(&*node, Level::NEWEST, &[event("set", Classes::STRING)]);
+        assert!(peer.feed.take().is_none());
+        vigil::answer(&*node, &peer);
+        tell(&*node, Level::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
+        let (request, _) = peer.feed.take().unwrap();
+        assert_eq!(request[0], exchange::KEY_EVENTS);
+        assert_eq!(decode(&request[1..]).collect::<Vec<_>>(), [(2, 0, &b""[..], &b"k"[..])]);
     }
 
     #[test]
@@ -239,7 +212,7 @@ mod tests {
             choose(&**node, br#"[["notify-keyspace-events","KE$"],["maxmemory","1"]]"#);
             assert_eq!(node.settings.live().maxmemory(), 0, "only these settings are shared");
         }
-        let mut events = vec![event("set", Classes::STRING), event("del", Classes::GENERIC)];
+        let events = [event("set", Classes::STRING), event("del", Classes::GENERIC)];
         let messages = |node: &Arc<StubNode>, port| {
             let mut session = node.connect(port);
             node.run(&mut session, "PSUBSCRIBE __key*");
@@ -247,9 +220,9 @@ mod tests {
         };
         let subscriber = messages(&here, PortKind::Client);
         let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
-        super::super::hearing::link_made(here.clients(), crate::ids::NodeNo(2));
-        tell(&*here, &mut events);
-        hear(&*there, here.clients().unsent.waiting.lock().split().freeze());
+        let peer = hearing::link_made(here.clients(), NodeNo(2));
+        tell(&*here, Level::NEWEST, &events);
+        hearing::hear(&*there, (NodeNo(1), &Default::default()), &peer.feed.take().unwrap().0).now_or_never().unwrap();
         let taken = |session: &crate::commands::session::Session| {
             let mut out = ReplyBuffer::default();
             session.client.open_inbox().take(&mut out, usize::MAX);
@@ -258,6 +231,8 @@ mod tests {
         let expected = "*4\r\n$8\r\npmessage\r\n$6\r\n__key*\r\n$16\r\n__keyspace@2__:k\r\n$3\r\nset\r\n\
                         *4\r\n$8\r\npmessage\r\n$6\r\n__key*\r\n$18\r\n__keyevent@2__:set\r\n$1\r\nk\r\n";
         assert_eq!((taken(&subscriber), taken(&distant[0])), (expected.to_owned(), expected.to_owned()));
-        assert_eq!(taken(&distant[1]), "", "clients of Redis Cluster ask every node for its own events");
+        let topology = there.topology();
+        let was_master = topology.owners[topology.partition_of(slot_of(b"k")).index()].leader == Some(topology.me);
+        assert_eq!(taken(&distant[1]), if was_master { expected } else { "" }, "cluster clients ask every master");
     }
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! PUBLISH --> Subscriptions of this node --> Inbox of each subscriber --> its connection, when the socket has room
 //!         --> the feed of each other node where somebody gets it (`other_nodes`) --> `hearing` --> the same there
+//! PUBLISH in a transaction or script --> `transactional`: held by the partition until the commit --> the same
 //! ```
 //! A message reaches the subscribers of every node, whichever node each is connected to. A node holds it once, however many
 //! subscribers it has. Nothing is kept for clients that are not connected.
@@ -17,8 +18,10 @@ pub mod key_events;
 pub mod news;
 pub mod other_nodes;
 pub(super) mod publish;
+pub mod reservation;
 mod subscribe;
 pub mod subscriptions;
+pub mod transactional;
 mod unsubscribe;
 
 use super::{CommandSpec, Family};

@@ -14,8 +14,10 @@
 //! invalidate      7, client: u64, key
 //! invalidate all  8, client: u64
 //! gone            9, client: u64
+//! key events     10, events as `key_events` encodes them
 //! ```
 
+use super::exchange::KEY_EVENTS;
 use super::subscriptions::Topic;
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -43,9 +45,20 @@ pub enum News<'a> {
     Invalidate { client: u64, key: Option<&'a [u8]> },
     /// The answer to that if the client has disconnected.
     Gone { client: u64 },
+    /// Keys have changed.
+    KeyEvents(&'a [u8]),
+    /// The same for a cluster below feature level 3, where key events are a request of their own.
+    LegacyKeyEvents(&'a [u8]),
+    /// Nothing: the batch only shows whether the node answers.
+    Probe,
 }
 
 impl<'a> News<'a> {
+    /// The first byte of the request that carries it.
+    pub fn request(self) -> u8 {
+        if matches!(self, Self::LegacyKeyEvents(_)) { KEY_EVENTS } else { BATCH }
+    }
+
     /// Appends it to a batch.
     pub fn write(self, out: &mut BytesMut) {
         let put = |out: &mut BytesMut, bytes: &[u8]| {
@@ -84,6 +97,12 @@ impl<'a> News<'a> {
                 out.put_u8(9);
                 out.put_u64_le(client);
             }
+            Self::KeyEvents(events) => {
+                out.put_u8(10);
+                put(out, events);
+            }
+            Self::LegacyKeyEvents(events) => out.put_slice(events),
+            Self::Probe => {}
         }
     }
 
@@ -105,6 +124,7 @@ impl<'a> News<'a> {
             7 => Self::Invalidate { client: from.try_get_u64_le().ok()?, key: Some(take(from)?) },
             8 => Self::Invalidate { client: from.try_get_u64_le().ok()?, key: None },
             9 => Self::Gone { client: from.try_get_u64_le().ok()? },
+            10 => Self::KeyEvents(take(from)?),
             _ => return None,
         })
     }
@@ -114,7 +134,7 @@ impl<'a> News<'a> {
 mod tests {
     use super::*;
 
-    const ALL: [News<'static>; 11] = [
+    const ALL: [News<'static>; 12] = [
         News::Message { topic: Topic::ShardChannel, channel: b"news", payload: b"\r\nhello" },
         News::Message { topic: Topic::Channel, channel: b"", payload: b"" },
         News::Subscribers { topic: Topic::Pattern, name: b"n*", number: 70_000 },
@@ -126,6 +146,7 @@ mod tests {
         News::Invalidate { client: 1 << 41, key: Some(b"") },
         News::Invalidate { client: 7, key: None },
         News::Gone { client: 7 },
+        News::KeyEvents(b"events"),
     ];
 
     #[test]

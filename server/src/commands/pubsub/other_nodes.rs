@@ -10,6 +10,7 @@ use super::news::News;
 use super::subscriptions::{Message, Topic};
 use crate::commands::port::Flow;
 use crate::ids::NodeNo;
+use crate::level::Level;
 use crate::telemetry::WarningLimiter;
 use futures::FutureExt;
 use larder_protocol::ReplyBuffer;
@@ -26,6 +27,13 @@ pub struct OtherNode {
     pub(super) audience: RwLock<Audience>,
 }
 
+impl OtherNode {
+    /// Whether any client there has subscribed to anything, as far as is known.
+    pub fn has_subscribers(&self) -> bool {
+        self.audience.read().bytes > 0
+    }
+}
+
 /// All nodes that there is a link to.
 #[derive(Debug, Default)]
 pub struct OtherNodes {
@@ -40,8 +48,6 @@ pub struct OtherNodes {
 #[must_use]
 pub struct Told {
     receipts: SmallVec<[(Receipt, u64); 2]>,
-    /// The sum of these numbers, and of those of nodes that nobody waits for.
-    pub receivers: u64,
 }
 
 impl Told {
@@ -71,12 +77,9 @@ impl Told {
     }
 
     fn note(&mut self, added: Added, receivers: u64) {
-        match added {
-            Added::Awaited(receipt) => self.receipts.push((receipt, receivers)),
-            Added::Queued => {}
-            Added::Dropped => return,
+        if let Added::Awaited(receipt) = added {
+            self.receipts.push((receipt, receivers));
         }
-        self.receivers += receivers;
     }
 }
 
@@ -136,10 +139,36 @@ impl OtherNodes {
         told
     }
 
-    /// The messages of scripts that are still on their way.
-    pub fn told_by_scripts(&self) -> Told {
-        let receipts = self.all.read().values().filter_map(|peer| Some((peer.feed.of_scripts()?, 0))).collect();
-        Told { receipts, receivers: 0 }
+    /// How many clients of nodes that answer would get a message. `None` if it need not be sent to any node.
+    pub(super) fn receivers(&self, topic: Topic, channel: &[u8]) -> Option<u64> {
+        let mut sum = None;
+        for peer in self.all.read().values() {
+            let audience = peer.audience.read();
+            let receivers = audience.receivers(topic, channel);
+            if receivers > 0 || !audience.is_complete {
+                *sum.get_or_insert(0) += if peer.feed.is_silent() { 0 } else { receivers };
+            }
+        }
+        sum
+    }
+
+    /// Passes encoded key events on to the nodes that have subscribers for them, or `to_all`.
+    pub(super) fn send_key_events(&self, events: &[u8], to_all: bool, level: Level) {
+        let news = if level >= Level::TRANSACTIONAL_MESSAGES {
+            News::KeyEvents(events)
+        } else {
+            News::LegacyKeyEvents(events)
+        };
+        for (node, peer) in &*self.all.read() {
+            if to_all || peer.audience.read().wants_key_events() {
+                self.add((*node, peer), news, Sender::Floods);
+            }
+        }
+    }
+
+    /// The messages of committed transactions and scripts that are still on their way.
+    pub fn committed_messages(&self) -> Told {
+        Told { receipts: self.all.read().values().filter_map(|peer| Some((peer.feed.of_commits()?, 0))).collect() }
     }
 
     /// Tells all nodes of a change among the clients of this one. Whoever waits for that waits for earlier news, too.
@@ -163,14 +192,18 @@ impl OtherNodes {
         }
     }
 
-    /// Number of subscribers of a name.
+    /// Number of subscribers of a name at the nodes that answer.
     pub fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
-        self.all.read().values().map(|peer| peer.audience.read().subscribers(topic, name)).sum()
+        let all = self.all.read();
+        let answering = all.values().filter(|peer| !peer.feed.is_silent());
+        answering.map(|peer| peer.audience.read().subscribers(topic, name)).sum()
     }
 
-    /// Visits the names of a topic that have subscribers, once for each node.
+    /// Visits the names of a topic that have subscribers, once for each node that answers.
     pub(super) fn each_name(&self, topic: Topic, mut visit: impl FnMut(&[u8])) {
-        self.all.read().values().for_each(|peer| peer.audience.read().names(topic).for_each(&mut visit));
+        let all = self.all.read();
+        let answering = all.values().filter(|peer| !peer.feed.is_silent());
+        answering.for_each(|peer| peer.audience.read().names(topic).for_each(&mut visit));
     }
 
     /// Whether clients of any node may get key events.

@@ -50,8 +50,7 @@ fn publish(
         reply.integer(here as i64);
         return Ok(Flow::Done);
     }
-    // Clients of a Redis Cluster expect the number of receivers at this node.
-    let counts_all = context.session.port == PortKind::Client;
+    let counts_all = counts_all_nodes(topic, context.session.port);
     Ok(Flow::Wait(Box::pin(async move {
         let there = told.arrived().await;
         let mut reply = ReplyBuffer::default();
@@ -60,12 +59,18 @@ fn publish(
     })))
 }
 
+/// Whether the reply counts the receivers of all nodes. For PUBLISH, clients of Redis Cluster expect those of one node. The subscribers
+/// of a shard channel count at its master, wherever they have subscribed.
+pub(super) fn counts_all_nodes(topic: Topic, port: PortKind) -> bool {
+    port == PortKind::Client || topic == Topic::ShardChannel
+}
+
 /// Gives a message to the subscribers of this node, whose number is returned, and sends it on its way to the others.
-pub(in crate::commands) fn send(
+pub(super) fn send(
     node: &dyn NodePort,
     (topic, channel, payload): (Topic, &[u8], &[u8]),
     sender: Sender,
 ) -> (u64, Told) {
-    let message = Message { topic, channel, payload, skips_cluster_port: false, buffer: None };
+    let message = Message { topic, channel, payload, remote_partition: None, buffer: None };
     (exchange::deliver(node, message), node.clients().other_nodes.publish(message, sender))
 }

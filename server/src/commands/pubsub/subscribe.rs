@@ -4,6 +4,7 @@ use super::BASE;
 use super::other_nodes::Told;
 use super::subscriptions::Topic;
 use crate::commands::port::{ConnectionContext, Flow};
+use crate::commands::session::PortKind;
 use crate::commands::spec::Channels;
 use crate::commands::{CommandError, CommandSpec, Handler, KeyAccess};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -54,12 +55,21 @@ fn subscribe(
     let (client, clients) = (&context.session.client, context.node.clients());
     let (word, mut confirmations) = (format!("{}subscribe", prefix(topic)), ReplyBuffer::new(reply.version()));
     let mut told = Told::default();
+    if context.session.port == PortKind::Cluster && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
+        client.open_inbox().follow_led_partitions(&context.node.topology());
+    }
     for name in args.from(1).iter() {
         told = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(told);
         confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
     }
     context.session.note_subscriptions();
     Ok(told.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
+}
+
+/// The topic of a command, if it subscribes.
+pub(super) fn topic_of(spec: &CommandSpec) -> Option<Topic> {
+    let rows = [(&SUBSCRIBE, Topic::Channel), (&PSUBSCRIBE, Topic::Pattern), (&SSUBSCRIBE, Topic::ShardChannel)];
+    rows.into_iter().find(|(row, _)| std::ptr::eq(*row, spec)).map(|(_, topic)| topic)
 }
 
 /// What the names of a topic's commands begin with.

@@ -5,6 +5,7 @@ use super::news::News;
 use super::other_nodes::{OtherNodes, Told};
 use crate::commands::glob;
 use crate::commands::session::Client;
+use crate::ids::PartitionId;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use smallvec::SmallVec;
@@ -53,8 +54,9 @@ pub struct Message<'a> {
     pub topic: Topic,
     pub channel: &'a [u8],
     pub payload: &'a [u8],
-    /// Whether clients of the cluster port do not get it: they ask each node for its own events.
-    pub skips_cluster_port: bool,
+    /// The partition of its key, if it is a keyspace notification from another node. Clients of the cluster port subscribe at each
+    /// master, so only those get it that follow the partition here.
+    pub remote_partition: Option<PartitionId>,
     /// The buffer in which both lie, if a long message may keep it.
     pub buffer: Option<&'a Bytes>,
 }
@@ -93,7 +95,7 @@ impl Waiting {
 
     pub(super) fn message(&self) -> Message<'_> {
         let Self { topic, channel, payload, .. } = self;
-        Message { topic: *topic, channel, payload, skips_cluster_port: false, buffer: None }
+        Message { topic: *topic, channel, payload, remote_partition: None, buffer: None }
     }
 }
 
@@ -128,30 +130,39 @@ pub struct Delivered {
 impl Subscriptions {
     /// Subscribes a client, and tells the other nodes. `None` if it had subscribed before.
     pub(super) fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &OtherNodes) -> Option<Told> {
-        let (own, inbox) = (Bytes::copy_from_slice(name), client.open_inbox());
-        if !inbox.add(topic, &own) {
-            return None;
-        }
-        inbox.count_copies_in(&self.bytes);
-        // Another client may have opened the inbox just when this one changed its protocol.
-        inbox.set_version(client.version());
-        self.bytes.fetch_add(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
-        self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(name)), Ordering::Release);
-        let mut names = self.names.write();
-        let subscribers = names[topic as usize].entry(own).or_default();
-        subscribers.insert(client.id, Arc::clone(client));
-        // Under the lock, so that the latest number comes last.
-        Some(others.tell_all(News::Subscribers { topic, name, number: subscribers.len() as u32 }))
+        let own = Bytes::copy_from_slice(name);
+        client.open_inbox().add(topic, &own).then(|| self.attach((topic, own), client, others))
     }
 
     /// Ends a subscription, and tells the other nodes. `None` if there was none.
     pub(super) fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
         client.inbox().filter(|inbox| inbox.remove(topic, name))?;
-        self.bytes.fetch_sub(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
-        self.for_key_events.fetch_sub(usize::from(topic.may_get_key_events(name)), Ordering::Release);
+        self.detach((topic, name), client, others)
+    }
+
+    /// Has the messages of a name delivered to a client, and tells the other nodes.
+    pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &OtherNodes) -> Told {
+        let inbox = client.open_inbox();
+        inbox.count_copies_in(&self.bytes);
+        // Another client may have opened the inbox just when this one changed its protocol.
+        inbox.set_version(client.version());
+        let mut names = self.names.write();
+        let subscribers = names[topic as usize].entry(name.clone()).or_default();
+        if subscribers.insert(client.id, Arc::clone(client)).is_none() {
+            self.bytes.fetch_add(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+            self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(&name)), Ordering::Release);
+        }
+        // Under the lock, so that the latest number comes last.
+        others.tell_all(News::Subscribers { topic, name: &name, number: subscribers.len() as u32 })
+    }
+
+    /// Undoes [`Subscriptions::attach`]. `None` if the client was not attached.
+    pub(super) fn detach(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
         let names = &mut self.names.write()[topic as usize];
         let subscribers = names.get_mut(name)?;
-        subscribers.remove(&client.id);
+        subscribers.remove(&client.id)?;
+        self.bytes.fetch_sub(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+        self.for_key_events.fetch_sub(usize::from(topic.may_get_key_events(name)), Ordering::Release);
         let number = subscribers.len() as u32;
         if number == 0 {
             names.remove(name);
@@ -208,6 +219,15 @@ impl Subscriptions {
         self.names.read()[topic as usize].get(name).map_or(0, |subscribers| subscribers.len() as u64)
     }
 
+    /// How many would get a message. A client counts once for each of its subscriptions that matches.
+    pub(super) fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
+        let names = self.names.read();
+        let patterns = names[Topic::Pattern as usize].iter();
+        let matching = patterns.filter(|(pattern, _)| topic == Topic::Channel && glob::matches(pattern, channel));
+        let all = names[topic as usize].get(channel).into_iter().chain(matching.map(|(_, subscribers)| subscribers));
+        all.map(|subscribers| subscribers.len() as u64).sum()
+    }
+
     /// Puts a message into the inbox of each subscriber. One for which more than `bytes_max` bytes wait is closed (0: no limit).
     pub(super) fn deliver(&self, message: Message<'_>, bytes_max: u64) -> Delivered {
         let names = self.names.read();
@@ -221,8 +241,10 @@ impl Subscriptions {
             .iter()
             .filter(|(pattern, _)| message.topic == Topic::Channel && glob::matches(pattern, message.channel));
         let matching: SmallVec<[_; 4]> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
-        let skips = message.skips_cluster_port;
-        let gets = |client: &&Arc<Client>| !(client.is_killed() || skips && client.uses_cluster_port());
+        let gets = |client: &&Arc<Client>| {
+            let remote = message.remote_partition.filter(|_| client.uses_cluster_port());
+            !client.is_killed() && remote.is_none_or(|partition| client.open_inbox().follows(partition))
+        };
         let shared = (!message.is_short()).then(|| Waiting::new(message, &self.bytes));
         for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {
             delivered.receivers += subscribers.len() as u64;

@@ -2,6 +2,8 @@
 
 use crate::commands::CommandSpec;
 use crate::commands::block::{self, CommandOptions};
+use crate::commands::maintenance::settle::SETTLE;
+use crate::commands::pubsub::transactional::is_message;
 use bytes::{Bytes, BytesMut};
 use larder_protocol::Args;
 
@@ -22,6 +24,10 @@ pub struct Effects {
     block: BytesMut,
     /// What the next command carries besides its arguments.
     options: CommandOptions,
+    /// Whether a receipt will precede the sub-batch's commands, if there are any.
+    has_receipt: bool,
+    /// Whether the sub-batch has recorded a message.
+    has_published: bool,
 }
 
 /// Room that is kept for the next commands.
@@ -29,7 +35,14 @@ const KEPT_BYTES_MAX: usize = 16 * 1024;
 
 impl Effects {
     pub fn new(entry_seed: u64) -> Self {
-        Self { entry_seed, commands: 0, block: BytesMut::new(), options: CommandOptions::default() }
+        Self {
+            entry_seed,
+            commands: 0,
+            block: BytesMut::new(),
+            options: CommandOptions::default(),
+            has_receipt: false,
+            has_published: false,
+        }
     }
 
     /// Says what the command that runs next carries besides its arguments. What a script calls needs the same keys.
@@ -51,11 +64,31 @@ impl Effects {
 
     /// Notes the command that was [prepared](Effects::prepare).
     pub fn note_prepared(&mut self, spec: &CommandSpec, args: Args<'_>) {
-        self.note(spec, self.options, args);
+        if !is_message(spec) {
+            self.note(spec, self.options, args);
+        }
+    }
+
+    /// Notes that the sub-batch begins with a receipt. It takes a position in the entry, and so counts for the seeds.
+    pub fn note_receipt(&mut self) {
+        self.has_receipt = true;
+        self.commands += 1;
+    }
+
+    /// Notes that the sub-batch has recorded a message.
+    pub fn note_published(&mut self) {
+        self.has_published = true;
     }
 
     /// Ends the share and returns its commands.
     pub fn take(&mut self) -> Bytes {
+        // A sub-batch that leaves no trace in the log is sent again if its reply is lost, and would publish twice. Replicas skip SETTLE.
+        if std::mem::take(&mut self.has_published) && self.block.is_empty() {
+            self.note(&SETTLE, CommandOptions::default(), Args::new(b"0", &[(0, 0), (0, 1)]));
+        }
+        if std::mem::take(&mut self.has_receipt) && self.block.is_empty() {
+            self.commands -= 1;
+        }
         self.block.split().freeze()
     }
 

@@ -11,9 +11,8 @@ use crate::commands::effort::{Effort, LONG};
 use crate::commands::key_positions::key_positions;
 use crate::commands::lookup::{Entry, Lookup};
 use crate::commands::port::{ConnectionContext, Flow};
-use crate::commands::pubsub::feed::Sender;
-use crate::commands::pubsub::publish;
 use crate::commands::pubsub::subscriptions::Topic;
+use crate::commands::pubsub::transactional;
 use crate::commands::run::run_one;
 use crate::commands::session::{PortKind, Session};
 use crate::commands::spec::InScripts;
@@ -36,6 +35,10 @@ const AGAIN: &str = "AGAIN";
 const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
 const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
+/// A script may publish no more once its messages take this much memory: they wait for its end.
+const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// What a message takes beside its channel and payload.
+const MESSAGE_BYTES: usize = 96;
 
 /// What a script may do.
 #[derive(Debug, Clone, Copy)]
@@ -58,8 +61,8 @@ pub struct Runner<'c, 'k> {
     /// Number of commands called, for their seeds.
     calls: u64,
     wrote: bool,
-    /// Whether it has published anything, which it must not do a second time.
-    has_told: bool,
+    /// Memory of the messages that it has recorded. If there are any, it must not begin again.
+    published_bytes: usize,
     /// What it has cost so far. Clocks would do, but a simulation has to repeat what has happened.
     spent: Effort,
     /// The function that runs, with its command, if it is one.
@@ -102,7 +105,7 @@ impl<'c, 'k> Runner<'c, 'k> {
             database,
             calls: 0,
             wrote: false,
-            has_told: false,
+            published_bytes: 0,
             spent: 0,
             function,
             run: None,
@@ -225,7 +228,7 @@ impl<'c, 'k> Runner<'c, 'k> {
                 }
                 Err(error) => error.write(reply),
             },
-            InScripts::Publish(topic) => reply.integer(self.publish((topic, &args[1], &args[2])) as i64),
+            InScripts::Publish(topic) => self.publish((topic, &args[1], &args[2]), reply),
             InScripts::AsOnConnection if self.as_on_connection(entry, args, reply) => {}
             InScripts::AsOnConnection | InScripts::Refused => reply.error(FORBIDDEN),
         }
@@ -256,11 +259,16 @@ impl<'c, 'k> Runner<'c, 'k> {
         }
     }
 
-    /// Publishes a message, and returns how many clients get it. The script cannot wait until it has arrived at the other nodes.
-    fn publish(&mut self, message: (Topic, &[u8], &[u8])) -> u64 {
-        self.has_told = true;
-        let sent = self.scripts.node().map(|node| publish::send(&*node, message, Sender::Script));
-        sent.map_or(0, |(here, told)| here + told.receivers)
+    /// Records a message, which is sent when the script commits, and replies with the number of its receivers.
+    fn publish(&mut self, message: (Topic, &[u8], &[u8]), reply: &mut ReplyBuffer) {
+        if self.published_bytes > PUBLISHED_BYTES_MAX {
+            return reply.error("ERR the script has published more than 256 MiB");
+        }
+        let receivers = transactional::record(self.context, message);
+        if receivers.is_some() {
+            self.published_bytes += message.1.len() + message.2.len() + MESSAGE_BYTES;
+        }
+        reply.integer(receivers.map_or(0, |[here, elsewhere]| here + elsewhere) as i64);
     }
 }
 
@@ -311,7 +319,7 @@ impl Host for Runner<'_, '_> {
             return Some(KILLED);
         }
         self.spent = self.spent.saturating_add(LUA);
-        self.again |= self.context.may_begin_again && !self.wrote && !self.has_told && self.spent > LONG;
+        self.again |= self.context.may_begin_again && !self.wrote && self.published_bytes == 0 && self.spent > LONG;
         self.again.then_some(AGAIN)
     }
 }

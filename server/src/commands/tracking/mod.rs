@@ -8,6 +8,7 @@
 //! to drop everything (`vigil`). An invalidation is sent after the replies that its client waits for, so it cannot come before the
 //! value that it is about. What a client has changed itself it is told with the reply (`own`).
 
+mod broadcast;
 mod own;
 mod readers;
 pub mod redirect;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use parking_lot::Mutex;
 use readers::Readers;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -75,6 +76,8 @@ struct Table {
     clients: HashMap<u64, Tracked>,
     /// Those that are told of all keys with certain prefixes.
     with_prefixes: Vec<u64>,
+    /// Changed keys that are not broadcast yet, by the client that is changing them.
+    collected: BTreeMap<u64, Vec<Vec<u8>>>,
     /// Those to which clients of other nodes redirect.
     targets: BTreeMap<u64, redirect::Target>,
     readers: Readers,
@@ -85,7 +88,7 @@ struct Table {
 /// What has changed.
 #[derive(Debug, Clone, Copy)]
 enum What<'a> {
-    Key(&'a [u8]),
+    Keys(&'a [&'a [u8]]),
     Everything,
 }
 
@@ -97,16 +100,17 @@ impl Tracking {
     }
 
     /// Sets how a client is told of changes. New prefixes come on top of those that it has.
-    pub fn set(&self, clients: &Clients, client: &Arc<Client>, options: Options) {
+    pub fn set(&self, clients: &Clients, client: &Arc<Client>, mut options: Options) {
         client.open_inbox();
         options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_for_it());
         let mut table = self.table.lock();
-        let options = match (table.clients.get(&client.id).map(|old| &old.options.mode), options.mode) {
-            (Some(Mode::Prefixes(old)), Mode::Prefixes(new)) => {
-                Options { mode: Mode::Prefixes([&old[..], &new].concat()), ..options }
+        if let Mode::Prefixes(prefixes) = &mut options.mode {
+            if let Some(Mode::Prefixes(old)) = table.clients.get(&client.id).map(|old| &old.options.mode) {
+                prefixes.extend_from_slice(old);
             }
-            (_, mode) => Options { mode, ..options },
-        };
+            prefixes.sort_unstable();
+            prefixes.dedup();
+        }
         if matches!(options.mode, Mode::Prefixes(_)) && !table.with_prefixes.contains(&client.id) {
             table.with_prefixes.push(client.id);
         }
@@ -150,15 +154,15 @@ impl Tracking {
         self.options(client).map(|(options, _)| options.mode).filter(|mode| !matches!(mode, Mode::Prefixes(_)))
     }
 
-    /// Number of clients, of keys that they have read, of readers of keys, and of prefixes.
+    /// Number of clients, of keys that they have read, of readers of keys, and of different prefixes.
     pub fn figures(&self) -> [usize; 4] {
         let table = self.table.lock();
-        let prefixes = table.clients.values().map(|tracked| match &tracked.options.mode {
-            Mode::Prefixes(prefixes) => prefixes.len(),
-            _ => 0,
+        let prefixes = table.clients.values().flat_map(|tracked| match &tracked.options.mode {
+            Mode::Prefixes(prefixes) => &prefixes[..],
+            _ => &[],
         });
         let [keys, readers] = table.readers.counts();
-        [table.clients.len(), keys, readers, prefixes.sum()]
+        [table.clients.len(), keys, readers, prefixes.collect::<BTreeSet<_>>().len()]
     }
 
     /// Memory that the remembered keys take.
@@ -173,16 +177,22 @@ impl Tracking {
         for key in keys {
             table.readers.add(key, client, |id| table.clients.contains_key(&id));
         }
-        while let Some(oldest) = table.readers.surplus(keys_max) {
-            table.tell_readers(clients, &oldest, 0);
-        }
+        table.trim(clients, keys_max);
     }
 
-    /// Tells whoever has to know that a key has changed. `by` is the client that changed it, if it is one of this node's; else 0.
-    pub fn changed(&self, clients: &Clients, key: &[u8], by: u64) {
-        let mut table = self.table.lock();
-        table.tell_readers(clients, key, by);
-        table.tell_prefixes(clients, key, by);
+    /// Invalidates the oldest keys beyond `keys_max`, which may have been lowered since the last read.
+    pub fn trim(&self, clients: &Clients, keys_max: usize) {
+        self.table.lock().trim(clients, keys_max);
+    }
+
+    /// Sends the invalidations for keys that were committed together. Each comes with the client that changed it, if that is one of this
+    /// node's; else with 0.
+    pub fn changed(&self, clients: &Clients, changes: &[(&[u8], u64)]) {
+        if !changes.is_empty() {
+            let mut table = self.table.lock();
+            changes.iter().for_each(|(key, by)| table.tell_readers(clients, key, *by));
+            table.broadcast(clients, changes);
+        }
     }
 
     /// Tells all clients to drop everything.
@@ -206,11 +216,20 @@ impl Table {
         }
     }
 
-    /// Tells the clients that have read a key, and forgets it.
+    fn trim(&mut self, clients: &Clients, keys_max: usize) {
+        while let Some(oldest) = self.readers.surplus(keys_max) {
+            self.tell_readers(clients, &oldest, 0);
+        }
+    }
+
+    /// Tells the clients that have read a key, and forgets them.
     fn tell_readers(&mut self, clients: &Clients, key: &[u8], by: u64) {
         for id in self.readers.remove(key) {
-            if let Some(tracked) = self.clients.get_mut(&id).filter(|tracked| !(tracked.options.no_loop && id == by)) {
-                tracked.tell(clients, What::Key(key));
+            match self.clients.get_mut(&id) {
+                // It stays a reader: it may have read the key again before its own change is reported here.
+                Some(tracked) if tracked.options.no_loop && id == by => self.readers.add(key, id, |_| true),
+                Some(tracked) => tracked.tell(clients, What::Keys(&[key])),
+                None => {}
             }
         }
     }
@@ -219,20 +238,7 @@ impl Table {
     fn tell_reader(&mut self, clients: &Clients, key: &[u8], client: u64) {
         let Some(tracked) = self.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop) else { return };
         if self.readers.remove_one(key, client) {
-            tracked.tell(clients, What::Key(key));
-        }
-    }
-
-    /// Tells the clients that want to hear of all keys with certain prefixes.
-    fn tell_prefixes(&mut self, clients: &Clients, key: &[u8], by: u64) {
-        for id in &self.with_prefixes {
-            if let Some(tracked) = self.clients.get_mut(id)
-                && let Mode::Prefixes(prefixes) = &tracked.options.mode
-                && prefixes.iter().any(|prefix| key.starts_with(prefix))
-                && !(tracked.options.no_loop && *id == by)
-            {
-                tracked.tell(clients, What::Key(key));
-            }
+            tracked.tell(clients, What::Keys(&[key]));
         }
     }
 }
@@ -242,10 +248,13 @@ impl Tracked {
         let Some(number) = self.options.redirect else { return push(&self.client, what, false) };
         let is_there = match clients.node_of(number) {
             Some(node) => {
-                let key = if let What::Key(key) = what { Some(key) } else { None };
-                clients.other_nodes.tell(node, News::Invalidate { client: number, key })
+                let tell = |key| clients.other_nodes.tell(node, News::Invalidate { client: number, key });
+                match what {
+                    What::Keys(keys) => keys.iter().all(|key| tell(Some(*key))),
+                    What::Everything => tell(None),
+                }
             }
-            None => clients.numbered(number).map(|target| push(&target, what, true)).is_some(),
+            None => push_redirected(clients, number, what),
         };
         if !is_there {
             self.break_redirect(number);
@@ -263,6 +272,12 @@ impl Tracked {
             self.client.open_inbox().push_line(&out.take());
         }
     }
+}
+
+/// Sends an invalidation to the client of this node that others redirect to. False if it has gone.
+fn push_redirected(clients: &Clients, number: u64, what: What<'_>) -> bool {
+    let target = clients.numbered(number).filter(|target| !target.is_killed() && !target.open_inbox().has_quit());
+    target.map(|target| push(&target, what, true)).is_some()
 }
 
 /// Sends a client an invalidation, if its protocol has a way for that.
@@ -289,9 +304,9 @@ fn message(version: ProtocolVersion, what: What<'_>) -> Bytes {
         out.bulk(CHANNEL);
     }
     match what {
-        What::Key(key) => {
-            out.array_header(1);
-            out.bulk(key);
+        What::Keys(keys) => {
+            out.array_header(keys.len());
+            keys.iter().for_each(|key| out.bulk(key));
         }
         What::Everything => out.null(),
     }
@@ -328,7 +343,7 @@ mod tests {
         tracking.set(clients, &other.client, options(Mode::Prefixes(vec![b"x".to_vec()])));
         tracking.remember(clients, reader.client.id, [&b"k1"[..], b"y"].into_iter(), 0);
         for key in [&b"k1"[..], b"k1", b"x", b"z"] {
-            tracking.changed(clients, key, 0);
+            tracking.changed(clients, &[(key, 0)]);
         }
         assert_eq!(heard(&reader), "!*1|$2|k1|");
         assert_eq!(heard(&other), "!*1|$2|k1|!*1|$2|k1|!*1|$1|x|");
@@ -363,7 +378,7 @@ mod tests {
         tracking.set(clients, &reader.client, redirected);
         for by in [reader.client.id, 0] {
             tracking.remember(clients, reader.client.id, [&b"k"[..]].into_iter(), 0);
-            tracking.changed(clients, b"k", by);
+            tracking.changed(clients, &[(b"k", by)]);
         }
         assert_eq!(heard(&target), "*3|$7|message|$20|__redis__:invalidate|*1|$1|k|");
         clients.unregister(target.client.id);

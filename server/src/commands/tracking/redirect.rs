@@ -8,7 +8,7 @@
 //! request: 35, number of the target: u64, the reader's node: u32     reply: 1 if the target is there
 //! ```
 
-use super::{Tracking, What, push};
+use super::{Tracking, What, push, push_redirected};
 use crate::commands::port::NodePort;
 use crate::commands::session::{Client, Clients};
 use crate::ids::NodeNo;
@@ -66,8 +66,10 @@ impl Tracking {
 
     /// Tells a target on this node that a key has changed, or all have. False if it has gone.
     pub fn pass_on(&self, clients: &Clients, number: u64, key: Option<&[u8]>) -> bool {
-        let target = clients.numbered(number);
-        target.map(|target| push(&target, key.map_or(What::Everything, What::Key), true)).is_some()
+        match key {
+            Some(key) => push_redirected(clients, number, What::Keys(&[key])),
+            None => push_redirected(clients, number, What::Everything),
+        }
     }
 
     /// Tells the readers that redirect to a client of another node that it has gone.

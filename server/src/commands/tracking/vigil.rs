@@ -2,9 +2,11 @@
 //!
 //! While any client tracks, the node asks all others again and again whether they still tell it of changes. Each answers with a token
 //! that stays the same as long as nothing was lost on its side. All values are dropped if other tokens come than before, if a link was
-//! made or lost, if the question took longer than a lease, or if another copy leads a partition now.
+//! made or lost, if the question took longer than a lease, or if another copy leads a partition now. A node that
+//! has stopped answering is left out after a second, provided that it leads no partition.
 
 use crate::commands::port::NodePort;
+use crate::commands::pubsub::other_nodes::OtherNode;
 use crate::ids::NodeNo;
 use crate::planted::{Bug, planted};
 use crate::topology::NodeState;
@@ -32,8 +34,6 @@ const INTEREST: Duration = Duration::from_secs(60);
 pub struct Interest {
     /// Boot time in milliseconds until which changes are told.
     until_ms: AtomicU64,
-    /// How often changes may have been lost.
-    pub losses: AtomicU64,
 }
 
 impl Interest {
@@ -48,8 +48,8 @@ fn boot_ms(world: World) -> u64 {
     (world.boot_ns)() / 1_000_000
 }
 
-/// Answers a question with this node's token, which begins with its number. From now on it tells of changes.
-pub fn answer(node: &dyn NodePort) -> Bytes {
+/// Answers a question of `peer` with this node's token, which begins with its number. From now on it tells of changes.
+pub fn answer(node: &dyn NodePort, peer: &OtherNode) -> Bytes {
     let (interest, world) = (&node.clients().interest, node.world());
     let had = interest.holds(world);
     interest.until_ms.store(boot_ms(world) + INTEREST.as_millis() as u64, Ordering::Relaxed);
@@ -58,14 +58,19 @@ pub fn answer(node: &dyn NodePort) -> Bytes {
     }
     let mut token = BytesMut::from(&node.topology().me.0.to_le_bytes()[..]);
     token.put_slice(node.facts().run_id.as_bytes());
-    token.put_u64_le(interest.losses.load(Ordering::Relaxed) + node.unsent_requests());
+    token.put_u64_le(peer.feed.losses((world.boot_ns)()));
     token.freeze()
 }
 
 /// The tokens of the other nodes; `None` if that took too long.
 async fn ask(node: &Arc<dyn NodePort>) -> Option<BTreeSet<Bytes>> {
-    let Some(replies) = node.ask_other_nodes(Bytes::from_static(&[ASK])) else { return Some(BTreeSet::new()) };
-    node.world().timeout(LEASE, replies).await.map(|replies| replies.into_iter().collect())
+    let Some(mut replies) = node.ask_other_nodes(Bytes::from_static(&[ASK])) else { return Some(BTreeSet::new()) };
+    let tokens = node.world().timeout(LEASE, &mut replies).await;
+    if tokens.is_none() {
+        // The request has to time out for the node to count as silent, or every later round would wait for it, too.
+        (node.world().spawn)(Box::pin(async move { drop(replies.await) }));
+    }
+    tokens.map(|tokens| tokens.into_iter().collect())
 }
 
 /// To be awaited before a client may keep anything: all nodes that can be reached tell of changes then.
@@ -85,11 +90,19 @@ struct Seen {
     leaders: u64,
 }
 
-/// Asks the other nodes; `None` if that took too long.
+/// Asks the other nodes; `None` if that took too long, or if values may be read from a node that has not answered.
 async fn look(node: &Arc<dyn NodePort>) -> Option<Seen> {
     // Read first: what changes during the question is noticed in the next round.
     let (links, leaders) = (node.link_changes(), node.leadership());
-    Some(Seen { tokens: ask(node).await?, links, leaders })
+    let (tokens, topology) = (ask(node).await?, node.topology());
+    let is_linked = |leader: NodeNo| node.clients().other_nodes.get(leader).is_some();
+    let mut leading = topology.owners.iter().filter_map(|owners| owners.leader);
+    let is_complete = leading.all(|leader| !is_linked(leader) || has_answered(&tokens, leader));
+    is_complete.then_some(Seen { tokens, links, leaders })
+}
+
+fn has_answered(tokens: &BTreeSet<Bytes>, node: NodeNo) -> bool {
+    tokens.iter().any(|token| token.starts_with(&node.0.to_le_bytes()))
 }
 
 /// Whether changes may have been missed between two looks.
@@ -122,8 +135,8 @@ async fn keep_watch(node: &Weak<dyn NodePort>) {
         if is_broken && !planted(Bug::MissedChangesAreIgnored) {
             clients.tracking.forget_all(clients);
         }
-        let tokens = || seen.iter().flat_map(|seen| &seen.tokens);
-        let is_heard = |node: NodeNo| tokens().any(|token| token.starts_with(&node.0.to_le_bytes()));
+        clients.tracking.trim(clients, here.settings().live().tracked_keys_max());
+        let is_heard = |node: NodeNo| seen.as_ref().is_some_and(|seen| has_answered(&seen.tokens, node));
         let is_member = |node| here.topology().node(node).is_some_and(|node| node.state != NodeState::Left);
         clients.tracking.warn_targets(|node| is_broken || !is_heard(node) && is_member(node));
         last = Some((seen, now));

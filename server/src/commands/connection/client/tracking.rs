@@ -57,10 +57,12 @@ const BOTH: CommandError = CommandError::text("ERR You can't specify both OPTIN 
 const WITH_BCAST: CommandError = CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
 const NEEDS_BCAST: CommandError = CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
 const NO_TARGET: CommandError = CommandError::text("ERR The client ID you want redirect to does not exist");
-const SWITCHES_BCAST: CommandError =
-    CommandError::text("ERR You can't switch BCAST mode on/off before disabling tracking for this client");
-const SWITCHES_CHOICE: CommandError =
-    CommandError::text("ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client");
+const SWITCHES_BCAST: CommandError = CommandError::text(
+    "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode.",
+);
+const SWITCHES_CHOICE: CommandError = CommandError::text(
+    "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a different mode.",
+);
 
 /// Reads the options after ON or OFF.
 fn parse(context: &ConnectionContext<'_>, args: Args<'_>) -> Result<Options, CommandError> {
@@ -90,6 +92,7 @@ fn parse(context: &ConnectionContext<'_>, args: Args<'_>) -> Result<Options, Com
         }
     }
     let mode = match (broadcast, opt_in, opt_out) {
+        _ if is(&args[2], "OFF") => Mode::Read,
         (false, ..) if !prefixes.is_empty() => return Err(NEEDS_BCAST),
         (true, false, false) if prefixes.is_empty() => Mode::Prefixes(vec![Vec::new()]),
         (true, false, false) => Mode::Prefixes(prefixes),
@@ -113,6 +116,10 @@ fn check(old: Option<&Mode>, new: &Mode) -> Result<(), CommandError> {
         _ => return Ok(()),
     };
     let Mode::Prefixes(prefixes) = new else { return Ok(()) };
+    // BCAST without PREFIX goes with any other prefixes.
+    if matches!(&prefixes[..], [only] if only.is_empty()) {
+        return Ok(());
+    }
     let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
     let error = |one: &[u8], what: &[u8], other: &[u8]| {
         let end = b"'. Prefixes for a single client must not overlap.";
@@ -135,7 +142,7 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     let tracking = &context.node.clients().tracking;
     if is(&args[2], "OFF") {
         tracking.unset(&client);
-        context.session.tracked = None;
+        (context.session.tracked, context.session.caching) = (None, None);
         reply.ok();
         return Ok(Flow::Done);
     }
@@ -150,13 +157,8 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     }
     let old = tracking.options(&client);
     check(old.as_ref().map(|(old, _)| &old.mode), &options.mode)?;
-    // Without an option of its own, a client keeps the one that it had.
-    let mode = match (old.map(|(old, _)| old.mode), options.mode) {
-        (Some(old @ (Mode::OptIn | Mode::OptOut)), Mode::Read) => old,
-        (_, mode) => mode,
-    };
-    context.session.tracked = (!matches!(mode, Mode::Prefixes(_))).then(|| mode.clone());
-    let (node, options) = (Arc::clone(context.node), Options { mode, ..options });
+    context.session.tracked = (!matches!(options.mode, Mode::Prefixes(_))).then(|| options.mode.clone());
+    let node = Arc::clone(context.node);
     let elsewhere = options.redirect.filter(|number| node.clients().node_of(*number).is_some());
     if elsewhere.is_none() {
         tracking.set(node.clients(), &client, options.clone());
@@ -224,7 +226,11 @@ fn info(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
             Mode::OptOut => Some("optout"),
             Mode::Prefixes(_) => Some("bcast"),
         });
-        flags.extend(context.session.caching.map(|yes| if yes { "caching-yes" } else { "caching-no" }));
+        flags.extend(match (&options.mode, context.session.caching) {
+            (Mode::OptIn, Some(true)) => Some("caching-yes"),
+            (Mode::OptOut, Some(false)) => Some("caching-no"),
+            _ => None,
+        });
         flags.extend(options.no_loop.then_some("noloop"));
         flags.extend(is_broken.then_some("broken_redirect"));
         redirect = options.redirect.unwrap_or(0) as i64;

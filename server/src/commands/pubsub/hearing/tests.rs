@@ -55,7 +55,8 @@ impl Pair {
 
     /// Publishes at the first node, and returns how many it expects to get that.
     fn publish(&self, topic: Topic, channel: &str) -> u64 {
-        publish::send(&*self.nodes[0], (topic, channel.as_bytes(), b"hello"), Sender::GoesOn).1.receivers
+        drop(publish::send(&*self.nodes[0], (topic, channel.as_bytes(), b"hello"), Sender::GoesOn));
+        self.nodes[0].clients().other_nodes.receivers(topic, channel.as_bytes()).unwrap_or(0)
     }
 }
 
