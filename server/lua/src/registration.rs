@@ -48,7 +48,9 @@ fn read(args: &MultiValue) -> Result<(Registered, Function), &'static str> {
     let flags = ScriptFlags { declared: true, ..ScriptFlags::default() };
     match (args.len(), args.front(), args.get(1)) {
         (1, Some(Value::Table(named)), _) => read_named(named, flags),
-        (1, ..) => Err("calling redis.register_function with a single argument is only applicable to Lua table"),
+        (1, ..) => Err(
+            "calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).",
+        ),
         (2, Some(given), Some(callback)) => {
             let name = name(given).ok_or("first argument to redis.register_function must be a string")??;
             let Value::Function(callback) = callback else {
@@ -60,19 +62,25 @@ fn read(args: &MultiValue) -> Result<(Registered, Function), &'static str> {
     }
 }
 
+/// As in Lua's own functions, a number passes for a string.
+fn text(value: &Value) -> Option<Vec<u8>> {
+    match value {
+        Value::String(text) => Some(text.as_bytes().to_vec()),
+        Value::Integer(_) | Value::Number(_) => value.to_string().ok().map(String::into_bytes),
+        _ => None,
+    }
+}
+
 fn name(value: &Value) -> Option<Result<String, &'static str>> {
-    let Value::String(text) = value else { return None };
-    let text = text.as_bytes();
+    let text = text(value)?;
     Some(if is_name(&text) { Ok(String::from_utf8_lossy(&text).into_owned()) } else { Err(BAD_NAME) })
 }
 
 fn read_named(named: &Table, mut flags: ScriptFlags) -> Result<(Registered, Function), &'static str> {
     let (mut own_name, mut description, mut callback) = (None, None, None);
     for (key, value) in named.pairs::<Value, Value>().flatten() {
-        let Value::String(key) = key else {
-            return Err("named argument key given to redis.register_function is not a string");
-        };
-        match (&*key.as_bytes(), value) {
+        let key = text(&key).ok_or("named argument key given to redis.register_function is not a string")?;
+        match (&*key.to_ascii_lowercase(), value) {
             (b"function_name", value) => {
                 own_name = Some(
                     name(&value)

@@ -84,8 +84,13 @@ pub fn split_library(text: &[u8]) -> Result<(String, &[u8]), Vec<u8>> {
     let engine = words.next().unwrap_or_default();
     let mut name = None;
     for word in words {
-        let Some(given) = word.strip_prefix(b"name=") else {
+        let Some((_, given)) = word.split_at_checked(5).filter(|(key, _)| key.eq_ignore_ascii_case(b"name=")) else {
             return Err([b"ERR Invalid metadata value given: ", word].concat());
+        };
+        let given = match given {
+            [b'"', inner @ .., b'"'] | [b'\'', inner @ .., b'\''] => inner,
+            [b'"' | b'\'', ..] => return Err(b"ERR Invalid library metadata".to_vec()),
+            _ => given,
         };
         if name.replace(given).is_some() {
             return Err(b"ERR Invalid metadata value, name argument was given multiple times".to_vec());
@@ -124,6 +129,7 @@ mod tests {
     #[test]
     fn a_library_has_a_name() {
         assert_eq!(split_library(b"#!LUA name=a_1\ncode"), Ok(("a_1".to_owned(), &b"\ncode"[..])));
+        assert_eq!(split_library(b"#!lua NAME=\"a\"\n"), Ok(("a".to_owned(), &b"\n"[..])));
         for (text, error) in [
             (&b"return 1"[..], "ERR Missing library metadata"),
             (b"#!lua name=a", "ERR Invalid library metadata"),

@@ -76,13 +76,17 @@ impl Vm {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let shared = Rc::<Shared>::default();
         let own = lua.create_table()?;
-        own.set("redis", redis::table(&lua, &shared, version)?)?;
+        let redis = redis::table(&lua, &shared, version)?;
+        own.set("redis", &redis)?;
         own.set("cjson", library::cjson::table(&lua)?)?;
         own.set("cmsgpack", library::cmsgpack::table(&lua)?)?;
         own.set("struct", library::structs::table(&lua)?)?;
         own.set("bit", library::bit::table(&lua)?)?;
         let environment = Rc::new(RefCell::new(None));
         let natives = natives::table(&lua, &shared, &environment)?;
+        for name in ["REDIS_VERSION", "REDIS_VERSION_NUM"] {
+            natives.get::<Table>("registration")?.set(name, redis.get::<Value>(name)?)?;
+        }
         let sandbox = lua.load(include_str!("sandbox.lua")).set_name("=sandbox");
         let (visible, entries): (Table, Table) = sandbox.call((own, natives))?;
         environment.replace(Some(visible.clone()));

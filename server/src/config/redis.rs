@@ -84,7 +84,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored_at_start("list-max-ziplist-entries", Integer(0, LONG), "512"),
     ignored_at_start("list-max-ziplist-value", Integer(0, LONG), "64"),
     ignored_at_start("lua-replicate-commands", YesNo, "yes"),
-    fact("list-compress-depth", Integer(0, INT), "0", "nodes of lists are not compressed"),
+    ignored("list-compress-depth", Integer(0, INT), "0"),
     // Persistence.
     ignored_at_start("dbfilename", Text, "dump.rdb"),
     ignored("stop-writes-on-bgsave-error", YesNo, "yes"),

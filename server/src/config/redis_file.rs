@@ -32,7 +32,6 @@ const HARMLESS: &[&str] = &[
     "enable-protected-configs",
     "latency-tracking",
     "latency-tracking-info-percentiles",
-    "list-compress-depth",
     "log-timestamp-format",
     "logfile",
     "mptcp",
