@@ -165,8 +165,19 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     }
     let (done, text) = upgrade(&cluster, &[]);
     assert!(done && text.contains("all nodes are upgraded"), "{text}");
+    let ask = |node: usize, line: &str| cluster[node].connect().unwrap().words(line).unwrap();
+    let at_all = |name: &str| [0, 1, 2].map(|node| ask(node, &format!("CONFIG GET {name}")).elements()[1].text());
+    // Until the upgrade is finished, these settings behave as in the earlier version.
+    assert_eq!(ask(1, "CONFIG SET timeout 900 notify-keyspace-events Ex").text(), "OK");
     let (done, text) = upgrade(&cluster, &["--finish"]);
     assert!(done && text.contains("no upgrade is under way"), "{text}");
+    wait_until("the cluster has the value on which all nodes agree", LIMIT, || {
+        let status = ask(0, "LARDER STATUS JSON").text();
+        if status.contains(r#""values":{"notify-keyspace-events":"xE"}"#) { Ok(()) } else { Err(status) }
+    });
+    assert_eq!(at_all("timeout"), ["0", "900", "0"], "nodes that disagree keep their values");
+    assert_eq!(ask(2, "CONFIG SET timeout 800").text(), "OK");
+    assert_eq!(at_all("timeout"), ["800"; 3]);
     load.progress(PHASE);
     let report = load.stop();
     eprintln!("{report}");
