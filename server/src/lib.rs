@@ -31,6 +31,7 @@ pub mod rdb;
 #[cfg(test)]
 mod released;
 pub mod saves;
+pub mod shared_map;
 pub mod telemetry;
 pub mod text;
 pub mod topology;

@@ -1,10 +1,8 @@
 //! The users of a cluster, as the metadata group keeps them.
 
-mod records;
-
 use crate::ids::{NodeNo, UserNo};
+use crate::shared_map::{Changes, Footprint, SharedMap};
 use crate::text::Text;
-pub use records::Records;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -21,7 +19,7 @@ pub struct Users {
     pub version: u64,
     /// The last number given to a user.
     pub last: UserNo,
-    pub all: Records,
+    pub all: SharedMap<UserRecord>,
     /// Empty below [`Level::ACCESS_CHANGES`](crate::level::Level::ACCESS_CHANGES).
     #[serde(default, skip_serializing_if = "Password::is_empty")]
     pub password: Password,
@@ -33,6 +31,12 @@ pub struct UserRecord {
     pub no: UserNo,
     /// What ACL SETUSER would need to make it anew.
     pub rules: Text,
+}
+
+impl Footprint for UserRecord {
+    fn bytes(&self, name: &[u8]) -> usize {
+        name.len() + self.rules.0.len()
+    }
 }
 
 /// What the cluster knows of `requirepass`. Passwords are SHA-256 digests in hexadecimal.
@@ -66,7 +70,7 @@ pub struct UsersChange {
     pub version: u64,
     pub last: UserNo,
     /// The users that were changed; `None` for those that were deleted.
-    pub records: Vec<(Text, Option<UserRecord>)>,
+    pub records: Changes<UserRecord>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<Password>,
 }
@@ -120,7 +124,7 @@ impl Users {
         if change.version == self.version {
             return change.last == self.last
                 && change.password.is_none_or(|password| password == self.password)
-                && change.records.iter().all(|(name, record)| self.all.get(&name.0) == record.as_ref());
+                && self.all.has(&change.records);
         }
         if change.version != self.version + 1 {
             return false;
@@ -129,12 +133,7 @@ impl Users {
         if let Some(password) = change.password {
             self.password = password;
         }
-        for (name, record) in change.records {
-            match record {
-                Some(record) => self.all.insert(name, record),
-                None => drop(self.all.remove(&name.0)),
-            }
-        }
+        self.all.apply(change.records);
         true
     }
 }

@@ -1,16 +1,15 @@
 //! Operators' requests to a cluster: to drain or remove a node, to finish an upgrade, to bring two nodes together.
 
 use super::control::{ControlReply, ControlRequest};
-use super::directory::{Applied, Directory, DirectoryCommand, DirectoryError, Generation, Refused};
+use super::directory::{Applied, Directory, DirectoryCommand, DirectoryError, Generation};
 use super::joining::{JOIN_TIMEOUT, ask};
 use super::member_addresses::MemberAddresses;
 use super::node::ClusterNode;
 use super::picture::label;
-use crate::commands::port::{KeysUnmoved, Unset};
+use crate::commands::port::KeysUnmoved;
 use crate::ids::NodeNo;
 use crate::layout::{KeyOrder, Layout};
 use crate::level::Level;
-use crate::libraries::Libraries;
 use crate::links::{PeerIdentity, Peers};
 use crate::topology::{HostPort, NodeState};
 use futures::future::join_all;
@@ -105,23 +104,6 @@ impl ClusterNode {
             Err(error) => {
                 Err(KeysUnmoved { refused: matches!(error, DirectoryError::Refused(_)), reason: error.to_string() })
             }
-        }
-    }
-
-    /// Has the directory take these libraries of functions.
-    ///
-    /// # Errors
-    /// If others are in force than those of the version before, or the directory cannot decide.
-    pub async fn set_libraries(&self, libraries: Libraries) -> Result<(), Unset> {
-        self.set(DirectoryCommand::SetLibraries(libraries)).await
-    }
-
-    async fn set(&self, command: DirectoryCommand) -> Result<(), Unset> {
-        match self.directory.propose(command).await {
-            Ok(_) => Ok(()),
-            Err(DirectoryError::Refused(Refused::Outdated)) => Err(Unset::Outdated),
-            Err(error @ DirectoryError::Refused(_)) => Err(Unset::Refused(error.to_string())),
-            Err(error) => Err(Unset::Undecided(error.to_string())),
         }
     }
 

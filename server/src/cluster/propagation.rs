@@ -6,6 +6,7 @@ use super::node::ClusterNode;
 use crate::commands::port::Unset;
 use crate::config::{Settings, Values, default_of, was_cluster_wide_in_0_2};
 use crate::level::Level;
+use crate::libraries::Libraries;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,17 @@ impl ClusterNode {
         let others = join_all(others.map(|no| self.ask(no, &request, APPLY_TIMEOUT)));
         futures::join!(self.await_revision(revision), others);
         Ok(())
+    }
+
+    /// Has the metadata group take these libraries, if those of the version before are in force. Only the difference enters its log.
+    pub async fn set_libraries(&self, libraries: Libraries) -> Result<(), Unset> {
+        let state = self.state();
+        let command = match state.level >= Level::LIBRARY_CHANGES {
+            true if libraries.version != state.libraries.version + 1 => return Err(Unset::Outdated),
+            true => DirectoryCommand::ChangeLibraries(libraries.change_from(&state.libraries)),
+            false => DirectoryCommand::SetLibraries(libraries),
+        };
+        self.change_everywhere(command).await
     }
 
     /// Gives cluster-wide settings new values, as CONFIG SET does.

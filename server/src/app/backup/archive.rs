@@ -78,7 +78,7 @@ impl Archive {
         let only_partitions = match &content {
             Content::Backup(_) => None,
             Content::Checkpoint(file) => {
-                libraries.extend(file.metadata().libraries.texts.values().map(|code| code.0.clone()));
+                libraries.extend(file.metadata().libraries.texts.iter().map(|(_, code)| code.0.clone()));
                 coverage.only_partitions(file)
             }
         };

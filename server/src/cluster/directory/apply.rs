@@ -75,6 +75,10 @@ impl DirectoryState {
             C::RaiseLevel { to } => self.raise_level(to),
             C::Keys(order) => self.change_keys(order),
             C::SetLibraries(libraries) => self.set_libraries(libraries),
+            C::ChangeLibraries(change) => {
+                self.require(Level::LIBRARY_CHANGES)?;
+                self.libraries.apply(change).then(|| Applied::Revision(self.revision())).ok_or(Refused::Outdated)
+            }
             C::SetUsers(users) => self.set_users(users),
             C::ChangeUsers(change) => {
                 self.require(Level::ACCESS_CHANGES)?;

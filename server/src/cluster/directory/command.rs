@@ -8,7 +8,7 @@ use super::state::{ClusterId, MembershipId, Settings};
 use crate::ids::{CopyId, Incarnation, NodeName, NodeNo};
 use crate::layout::{KeyOrder, Layout};
 use crate::level::Level;
-use crate::libraries::Libraries;
+use crate::libraries::{Libraries, LibrariesChange};
 use crate::topology::{HostPort, NodeState};
 use crate::users::{Users, UsersChange};
 use serde::{Deserialize, Serialize};
@@ -123,6 +123,8 @@ pub enum DirectoryCommand {
     Keys(KeyOrder),
     /// Sets the libraries of functions. Those of the version before must be in force.
     SetLibraries(Libraries),
+    /// Changes some libraries. Those of the version before must be in force.
+    ChangeLibraries(LibrariesChange),
     /// Sets the users. Those of the version before must be in force.
     SetUsers(Users),
     /// Changes some users. Those of the version before must be in force.
@@ -280,6 +282,7 @@ impl DirectoryCommand {
             Self::ReplaceNode { .. } => Level::REPLACED_NODES,
             Self::Keys(_) => Level::JOINED_KEYS,
             Self::SetLibraries(_) => Level::LIBRARIES,
+            Self::ChangeLibraries(_) => Level::LIBRARY_CHANGES,
             Self::SetUsers(_) => Level::USERS,
             Self::ChangeUsers(_) => Level::ACCESS_CHANGES,
             Self::SetAway { .. } => Level::REPAIRS,

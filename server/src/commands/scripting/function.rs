@@ -1,16 +1,13 @@
 //! FUNCTION: <https://redis.io/docs/latest/commands/function-load/>
 
-use super::functions::{Functions, Library};
+use super::functions::Library;
+use super::library_edit::Edit;
 use super::limits::Kill;
 use super::{BASE, sharing};
-use crate::commands::agreement::agree;
-use crate::commands::port::{ConnectionContext, Flow, NodePort};
+use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::{CommandError, CommandSpec, Family, Handler, glob, tips};
-use crate::libraries::{BYTES_MAX, Libraries};
 use crate::rdb;
-use crate::text::Text;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const SINCE: CommandSpec = CommandSpec { since: "7.0.0", flags: Flags::NOSCRIPT, ..BASE };
@@ -124,68 +121,10 @@ static STATS: CommandSpec = CommandSpec {
     ..SINCE
 };
 
-/// What a change makes of the libraries; an error leaves them as they are.
-type Change = Box<dyn Fn(&Functions) -> Result<BTreeMap<String, Text>, CommandError> + Send + Sync>;
-
-/// Has the directory record a change, and tells all nodes before the client hears of it.
-fn change(node: &Arc<dyn NodePort>, change: Change, done: ReplyBuffer) -> Flow {
-    let node = Arc::clone(node);
-    Flow::Wait(Box::pin(async move {
-        let mut reply = done;
-        if let Err(error) = decide(&node, &change).await {
-            reply.truncate(0);
-            error.write(&mut reply);
-        }
-        reply.take()
-    }))
-}
-
-async fn decide(node: &Arc<dyn NodePort>, change: &Change) -> Result<(), CommandError> {
-    let scripts = &node.clients().scripts;
-    let next = || {
-        scripts.hear(&node.libraries());
-        let before = scripts.functions();
-        let libraries = Libraries { version: before.version + 1, texts: change(&before)? };
-        match libraries.bytes() > BYTES_MAX {
-            true => Err(CommandError::text("ERR the libraries would take more than 4 MiB together")),
-            false => Ok(libraries),
-        }
-    };
-    let libraries = agree("functions", &scripts.changes, next, |libraries| node.set_libraries(libraries)).await?;
-    scripts.hear(&libraries);
-    sharing::tell_libraries(node, &libraries).await;
-    Ok(())
-}
-
-fn answer(write: impl FnOnce(&mut ReplyBuffer)) -> ReplyBuffer {
-    let mut reply = ReplyBuffer::default();
-    write(&mut reply);
-    reply
-}
-
-/// Adds libraries to others. One with a name that is there already replaces that one, or is refused.
-///
-/// # Errors
-/// If two libraries have the same name, or two functions.
-fn add(
-    before: &Functions,
-    kept: bool,
-    added: &[Arc<Library>],
-    replace: bool,
-) -> Result<BTreeMap<String, Text>, CommandError> {
-    let mut all = if kept { before.libraries.clone() } else { BTreeMap::new() };
-    for library in added {
-        if all.insert(library.name.clone(), Arc::clone(library)).is_some() && !replace {
-            return Err(CommandError::Repeating(format!("ERR Library '{}' already exists", library.name).into_bytes()));
-        }
-    }
-    let mut names = std::collections::HashSet::new();
-    for function in all.values().flat_map(|library| &library.functions) {
-        if !names.insert(function.name.to_ascii_lowercase()) {
-            return Err(CommandError::Repeating(format!("ERR Function {} already exists", function.name).into_bytes()));
-        }
-    }
-    Ok(all.into_iter().map(|(name, library)| (name, library.text.clone())).collect())
+/// Redis's error for too many arguments of a subcommand.
+fn too_many(args: Args<'_>) -> CommandError {
+    let start = b"ERR unknown subcommand or wrong number of arguments for '";
+    CommandError::repeating(&[start, &args[1], b"'. Try FUNCTION HELP."])
 }
 
 fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
@@ -194,32 +133,29 @@ fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer
         return Err(CommandError::repeating(&[b"ERR Unknown option given: ", unknown]));
     }
     let replace = !options.is_empty();
-    let library = Arc::new(Library::read(&context.node.clients().scripts, &args[args.len() - 1])?);
-    let done = answer(|reply| reply.bulk(library.name.as_bytes()));
-    let added = [library];
-    Ok(change(context.node, Box::new(move |before| add(before, true, &added, replace)), done))
+    let library = Library::read(&context.node.clients().scripts, &args[args.len() - 1])?;
+    let name = library.name.clone();
+    Ok(Edit::Add { libraries: vec![library], replace }.run(context, |reply| reply.bulk(name.as_bytes())))
 }
 
 fn delete(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let name = String::from_utf8_lossy(&args[2]).into_owned();
-    let without = move |before: &Functions| {
-        let mut texts = before.texts();
-        texts.remove(&name).map(|_| texts).ok_or(CommandError::text("ERR Library not found"))
-    };
-    Ok(change(context.node, Box::new(without), answer(ReplyBuffer::ok)))
+    Ok(Edit::Delete(args[2].to_vec()).run(context, ReplyBuffer::ok))
 }
 
 fn flush(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let known = |word: &[u8]| word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync");
-    if args.len() > 3 || args.get(2).is_some_and(|word| !known(word)) {
+    if args.len() > 3 {
+        return Err(too_many(args));
+    }
+    if args.get(2).is_some_and(|word| !known(word)) {
         return Err(CommandError::text("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     }
-    Ok(change(context.node, Box::new(|_| Ok(BTreeMap::new())), answer(ReplyBuffer::ok)))
+    Ok(Edit::Reset(Vec::new()).run(context, ReplyBuffer::ok))
 }
 
 fn dump(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let mut payload = rdb::Writer::empty();
-    for library in context.node.clients().scripts.functions().libraries.values() {
+    for library in context.node.clients().scripts.functions().sorted() {
         payload.raw(&[RDB_FUNCTION]);
         payload.string(&library.text.0);
     }
@@ -232,7 +168,7 @@ fn restore(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuf
         CommandError::text("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.");
     const TYPE: CommandError = CommandError::text("ERR given type is not a function");
     let (keep, replace) = match args.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
-        _ if args.len() > 4 => return Err(CommandError::Syntax),
+        _ if args.len() > 4 => return Err(too_many(args)),
         None | Some(b"append") => (true, false),
         Some(b"flush") => (false, false),
         Some(b"replace") => (true, true),
@@ -241,16 +177,16 @@ fn restore(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuf
     let opened = rdb::open(&args[2], rdb::Accepted::AnyVersion)
         .ok_or(CommandError::text("ERR DUMP payload version or checksum are wrong"))?;
     let mut reader = rdb::Reader::new(opened.body);
-    let mut added = Vec::new();
+    let mut libraries = Vec::new();
     while !reader.rest().is_empty() {
         if reader.byte() != Ok(RDB_FUNCTION) {
             return Err(TYPE);
         }
         let text = reader.string().map_err(|_| TYPE)?;
-        added.push(Arc::new(Library::read(&context.node.clients().scripts, &text)?));
+        libraries.push(Library::read(&context.node.clients().scripts, &text)?);
     }
-    let change_to = move |before: &Functions| add(before, keep, &added, replace);
-    Ok(change(context.node, Box::new(change_to), answer(ReplyBuffer::ok)))
+    let edit = if keep { Edit::Add { libraries, replace } } else { Edit::Reset(libraries) };
+    Ok(edit.run(context, ReplyBuffer::ok))
 }
 
 fn list(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
@@ -269,7 +205,7 @@ fn list(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     let matches = |name: &str| {
         pattern.is_none_or(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.to_ascii_lowercase().as_bytes()))
     };
-    let libraries: Vec<&Arc<Library>> = functions.libraries.values().filter(|one| matches(&one.name)).collect();
+    let libraries: Vec<&Arc<Library>> = functions.sorted().into_iter().filter(|one| matches(&one.name)).collect();
     reply.array_header(libraries.len());
     for library in libraries {
         reply.map_header(if with_code { 4 } else { 3 });

@@ -1,13 +1,15 @@
-//! The functions that a node knows. The directory keeps their libraries; every node loads them when it hears of a change.
+//! The functions that a node knows. The metadata group keeps their libraries; every node loads them when it hears of a change.
 
 use super::eval::with_vm;
+use super::repeats::Repeats;
 use super::scripts::Scripts;
 use crate::commands::CommandError;
 use crate::libraries::Libraries;
+use crate::shared_map::{Footprint, SharedMap};
 use crate::text::Text;
 use larder_lua::{Host, LogLevel, Registered, shebang};
 use larder_protocol::{Args, ReplyBuffer};
-use std::collections::{BTreeMap, HashMap};
+use parking_lot::RwLockUpgradableReadGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ use std::time::{Duration, Instant};
 const LOAD_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// A library.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Library {
     /// Different for every library of this process, and for every version of it.
     pub number: u64,
@@ -71,45 +73,70 @@ impl Host for Loader {
     }
 }
 
+impl Footprint for Arc<Library> {
+    fn bytes(&self, _name: &[u8]) -> usize {
+        self.text.0.len() + size_of::<Library>()
+    }
+}
+
+/// A function: its library, and its place there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Member(Arc<Library>, usize);
+
+impl Footprint for Member {
+    fn bytes(&self, name: &[u8]) -> usize {
+        name.len() + size_of::<Self>()
+    }
+}
+
 /// All libraries, and their functions by name.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Functions {
-    pub version: u64,
-    pub libraries: BTreeMap<String, Arc<Library>>,
+    /// What they were loaded from.
+    pub(super) source: Libraries,
+    pub libraries: SharedMap<Arc<Library>>,
     /// In lower case, since their names have no case.
-    by_name: HashMap<String, (Arc<Library>, usize)>,
+    by_name: SharedMap<Member>,
+    /// Shared by all versions.
+    pub(super) repeats: Arc<Repeats>,
 }
 
 impl Functions {
-    fn new(version: u64, libraries: BTreeMap<String, Arc<Library>>) -> Self {
-        let mut by_name = HashMap::new();
-        for library in libraries.values() {
-            for (at, function) in library.functions.iter().enumerate() {
-                by_name.insert(function.name.to_ascii_lowercase(), (Arc::clone(library), at));
-            }
-        }
-        Self { version, libraries, by_name }
-    }
-
     /// A function and its library.
     pub fn find(&self, name: &[u8]) -> Option<(&Arc<Library>, &Registered)> {
-        let name = std::str::from_utf8(name).ok()?;
-        let found = self.by_name.get(name).or_else(|| self.by_name.get(&name.to_ascii_lowercase()));
-        found.map(|(library, at)| (library, &library.functions[*at]))
+        let found = match name.iter().any(u8::is_ascii_uppercase) {
+            true => self.by_name.get(&name.to_ascii_lowercase()),
+            false => self.by_name.get(name),
+        };
+        found.map(|Member(library, at)| (library, &library.functions[*at]))
     }
 
     pub fn count(&self) -> usize {
         self.by_name.len()
     }
 
-    /// Bytes of all texts.
     pub fn bytes(&self) -> usize {
-        self.libraries.values().map(|library| library.text.0.len() + size_of::<Library>()).sum()
+        self.libraries.bytes() + self.by_name.bytes()
     }
 
-    /// The libraries as the directory keeps them.
-    pub fn texts(&self) -> BTreeMap<String, Text> {
-        self.libraries.iter().map(|(name, library)| (name.clone(), library.text.clone())).collect()
+    /// The libraries in the order of their names.
+    pub(super) fn sorted(&self) -> Vec<&Arc<Library>> {
+        let mut all: Vec<_> = self.libraries.iter().map(|(_, library)| library).collect();
+        all.sort_unstable_by_key(|library| &library.name);
+        all
+    }
+
+    fn remove(&mut self, library: &[u8]) {
+        for function in self.libraries.remove(library).iter().flat_map(|library| &library.functions) {
+            self.by_name.remove(function.name.to_ascii_lowercase().as_bytes());
+        }
+    }
+
+    fn insert(&mut self, library: Arc<Library>) {
+        for (at, function) in library.functions.iter().enumerate() {
+            self.by_name.insert(Text(function.name.to_ascii_lowercase().into()), Member(Arc::clone(&library), at));
+        }
+        self.libraries.insert(Text(library.name.clone().into()), library);
     }
 }
 
@@ -119,24 +146,31 @@ impl Scripts {
         Arc::clone(&self.functions.read())
     }
 
-    /// Takes over the cluster's libraries, if they are newer than those that this node knows.
+    /// Loads the libraries that have changed, if `heard` is newer than what this node knows.
     pub fn hear(&self, heard: &Libraries) {
-        let before = self.functions();
-        if heard.version <= before.version {
+        if heard.version <= self.functions().source.version {
             return;
         }
-        let mut libraries = BTreeMap::new();
-        for (name, text) in &heard.texts {
-            let known = before.libraries.get(name).filter(|library| library.text == *text).cloned();
-            match known.map_or_else(|| Library::read(self, &text.0).map(Arc::new), Ok) {
-                Ok(library) => drop(libraries.insert(name.clone(), library)),
-                Err(error) => tracing::warn!(library = name, %error, "a library of functions does not load here"),
+        let current = self.functions.upgradable_read();
+        if heard.version <= current.source.version {
+            return;
+        }
+        let changes = heard.change_from(&current.source).texts;
+        let mut next = Functions { source: heard.clone(), ..Functions::clone(&current) };
+        // All removals come first, since a function may have moved to another library.
+        for (name, _) in &changes {
+            next.remove(&name.0);
+            next.repeats.changed(&name.0);
+        }
+        for (name, text) in changes.iter().filter_map(|(name, text)| Some((name, text.as_ref()?))) {
+            match Library::read(self, &text.0) {
+                Ok(library) => next.insert(Arc::new(library)),
+                Err(error) => {
+                    tracing::warn!(library = %name.0.escape_ascii(), %error, "a function library does not load here");
+                }
             }
         }
-        let mut functions = self.functions.write();
-        if heard.version > functions.version {
-            *functions = Arc::new(Functions::new(heard.version, libraries));
-        }
+        *RwLockUpgradableReadGuard::upgrade(current) = Arc::new(next);
     }
 }
 
@@ -145,9 +179,11 @@ mod tests {
     use super::*;
 
     fn libraries(version: u64, texts: &[(&str, &str)]) -> Libraries {
-        let text =
-            |(name, code): &(&str, &str)| ((*name).to_owned(), Text(format!("#!lua name={name}\n{code}").into_bytes()));
-        Libraries { version, texts: texts.iter().map(text).collect() }
+        let mut libraries = Libraries { version, ..Libraries::default() };
+        for (name, code) in texts {
+            libraries.texts.insert(Text((*name).into()), Text(format!("#!lua name={name}\n{code}").into()));
+        }
+        libraries
     }
 
     #[test]
@@ -161,7 +197,18 @@ mod tests {
         scripts.hear(&old);
         let functions = scripts.functions();
         assert!(functions.find(b"one").is_none() && functions.find(b"TWO").is_some());
-        assert_eq!((functions.version, functions.count(), functions.texts()), (2, 1, new.texts));
+        assert_eq!((functions.count(), &functions.source), (1, &new));
+    }
+
+    #[test]
+    fn only_changed_libraries_are_loaded_and_functions_may_move() {
+        let scripts = Scripts::default();
+        let [f, g, h] = ["f", "g", "h"].map(|name| format!("redis.register_function('{name}', function() end)"));
+        scripts.hear(&libraries(1, &[("a", &f), ("b", &g), ("c", &h)]));
+        let library = |function: &[u8]| Arc::clone(scripts.functions().find(function).unwrap().0);
+        let unchanged = library(b"h").number;
+        scripts.hear(&libraries(3, &[("a", &g), ("b", &f), ("c", &h)]));
+        assert_eq!((&*library(b"f").name, &*library(b"g").name, library(b"h").number), ("b", "a", unchanged));
     }
 
     #[test]
