@@ -5,6 +5,7 @@
 //! entries.
 
 use super::memory::{give_back_freed, release_unused};
+use crate::telemetry::LAZYFREED_OBJECTS;
 use std::any::Any;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,19 +21,32 @@ static QUEUE: LazyLock<Option<Sender<Garbage>>> = LazyLock::new(|| {
     Some(queue)
 });
 
-/// How much was handed to the thread, and how much of that is dropped, each counted in calls of [`later`].
-static SENT: AtomicU64 = AtomicU64::new(0);
-static DROPPED: AtomicU64 = AtomicU64::new(0);
+/// Values that wait to be dropped.
+static PENDING: AtomicU64 = AtomicU64::new(0);
 
-/// How many pieces of data wait to be dropped, and how many were dropped since the start.
+/// How many values wait to be dropped, and how many were dropped since the start or CONFIG RESETSTAT.
 pub fn figures() -> (u64, u64) {
-    let dropped = DROPPED.load(Ordering::Relaxed);
-    (SENT.load(Ordering::Relaxed).saturating_sub(dropped), dropped)
+    (PENDING.load(Ordering::Acquire), LAZYFREED_OBJECTS.load(Ordering::Relaxed))
+}
+
+/// Counts values as pending until it is dropped, and as freed from then on.
+struct Values(u64);
+
+impl Drop for Values {
+    fn drop(&mut self) {
+        LAZYFREED_OBJECTS.fetch_add(self.0, Ordering::Relaxed);
+        PENDING.fetch_sub(self.0, Ordering::Release);
+    }
+}
+
+/// [`later`] for the values of `count` keys. Only these show in INFO.
+pub fn values_later(garbage: impl Send + 'static, count: usize) {
+    PENDING.fetch_add(count as u64, Ordering::Relaxed);
+    later((garbage, Values(count as u64)));
 }
 
 fn dispose((garbage, told): Garbage) {
     drop(garbage);
-    DROPPED.fetch_add(1, Ordering::Relaxed);
     give_back_freed();
     drop(told);
 }
@@ -45,7 +59,6 @@ pub fn later(garbage: impl Send + 'static) {
 /// Like [`later`], and drops `told` when the system has the memory back.
 pub fn later_telling(garbage: impl Send + 'static, told: impl Send + 'static) {
     if let Some(queue) = &*QUEUE {
-        SENT.fetch_add(1, Ordering::Relaxed);
         // If sending fails, the error contains the garbage, which is then dropped here.
         drop(queue.send((Box::new(garbage), Box::new(told))));
     }

@@ -14,6 +14,6 @@ pub use http::{Probe, serve_http};
 pub use keys::{BigKey, BigSlot, HotKey, Item, KeyName, KeyReport, KeyUse, PrefixFigures, Sampling, Sizes};
 pub use logs::{init_logs, set_level};
 pub use several_slots::{Example, SeveralSlots, SeveralSlotsReport};
-pub use stats::{CommandCounters, Rates, Stats};
+pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats};
 pub use timing::{Histogram, Spikes, Timing};
 pub use warning_limiter::WarningLimiter;

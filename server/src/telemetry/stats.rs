@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// Values that were freed in the background. One thread does that for the whole process.
+pub static LAZYFREED_OBJECTS: AtomicU64 = AtomicU64::new(0);
+
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
         /// A node's counters.
@@ -52,6 +55,7 @@ macro_rules! counters {
             /// CONFIG RESETSTAT.
             pub fn reset(&self) {
                 $(self.$name.store(0, Ordering::Relaxed);)*
+                LAZYFREED_OBJECTS.store(0, Ordering::Relaxed);
                 *self.sampled.lock() = Sample::default();
                 self.commands.iter().for_each(CommandCounters::reset);
                 self.reported.forget();

@@ -66,7 +66,8 @@ fn check_mode(args: Args<'_>) -> Result<(), CommandError> {
 
 fn flush_all(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     check_mode(args)?;
-    reclaim::later(context.keyspace.clear_all());
+    let keys = context.keyspace.total_len();
+    reclaim::values_later(context.keyspace.clear_all(), keys);
     FLUSHES.fetch_add(1, Ordering::Release);
     FLUSHED.notify_one();
     reply.ok();
@@ -75,7 +76,8 @@ fn flush_all(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer)
 
 fn flush_selected(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     check_mode(args)?;
-    reclaim::later(context.keyspace.clear());
+    let keys = context.keyspace.len();
+    reclaim::values_later(context.keyspace.clear(), keys);
     reply.ok();
     Ok(())
 }

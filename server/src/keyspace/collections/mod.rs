@@ -150,7 +150,7 @@ impl Large {
     pub(in crate::keyspace) fn drop_lazily(self: Box<Self>) {
         let elements = if let Self::Stream(stream) = &*self { stream.weight() } else { self.len() };
         if elements > LAZY_ELEMENTS_MIN {
-            super::reclaim::later(self);
+            super::reclaim::values_later(self, 1);
         }
     }
 }
