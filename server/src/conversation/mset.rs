@@ -27,6 +27,7 @@ impl Conversation {
         if args.len().is_multiple_of(2) || args.len() > 1 + 2 * PAIRS_MAX {
             return false;
         }
+        let begun = self.dispatcher.stats.timing.begin(false);
         let (seed, options) = (self.dice.roll(), self.options());
         let dispatcher = Arc::clone(&self.dispatcher);
         let partitions = dispatcher.routes.partitions();
@@ -44,8 +45,8 @@ impl Conversation {
         for run in pairs.chunk_by(|one, other| one.0 == other.0) {
             let partition: &Partition = &partitions[run[0].0.index()];
             let Some(guard) = partition.enter() else { return false };
-            // Where its changes are to be known, MSET has to run as a command, which notes them.
-            let is_noted = guard.tells_events() || guard.logs_alone();
+            // Where its changes or its cost are to be known, MSET has to run as a command, which notes them.
+            let is_noted = guard.tells_events() || guard.logs_alone() || guard.observers.hot_keys.is_some();
             if !answers_alone(&guard, partition, (Scope::OwnOnly, true), self.seen.moment) || is_noted {
                 return false;
             }
@@ -70,6 +71,7 @@ impl Conversation {
         drop(guards);
         self.seen.moment.pass(args.len());
         out.ok();
+        self.look_back(begun, candidate.entry, args, 0);
         true
     }
 }

@@ -135,7 +135,7 @@ impl Conversation {
 
     fn remember_for(&self, reason: Reason, entry: &Entry, args: Args<'_>, amount: u64) {
         let node = &self.dispatcher.node;
-        node.clients().command_logs.add(reason, node.settings(), &self.session.client, (entry, args), amount);
+        node.clients().command_logs.add(reason, &**node, &self.session.client, (entry, args), amount);
     }
 
     /// Notes a command that was not carried out by this connection's own task, whose time was not counted yet.

@@ -1,6 +1,8 @@
 //! Commands that took long or moved much data, as SLOWLOG and COMMANDLOG show them.
 //!
 //! A command enters the logs of the node that its client is connected to. On the client port the logs of all nodes are one.
+//! A single node numbers its entries from 0. In a cluster the id of an entry is its time in microseconds, so that ids rise over all
+//! nodes and are the same whichever node is asked.
 
 use crate::commands::lookup::Entry;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
@@ -106,7 +108,7 @@ impl CommandLogs {
     pub fn add(
         &self,
         reason: Reason,
-        settings: &Settings,
+        node: &dyn NodePort,
         client: &Client,
         (entry, args): (&Entry, Args<'_>),
         amount: u64,
@@ -118,12 +120,14 @@ impl CommandLogs {
         if args.len() > ARGS_MAX {
             shown[ARGS_MAX - 1] = format!("... ({} more arguments)", args.len() - ARGS_MAX + 1).into_bytes();
         }
-        let unix_seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let is_alone = node.topology().nodes.len() <= 1;
         let (client, name) = (client.address.to_string(), client.labels.lock().name.clone());
-        let length_max = settings.number(reason.length()) as usize;
+        let length_max = length_max(node, reason);
         let (next, commands) = &mut *self.logs[reason as usize].lock();
-        commands.push_back(Remembered { id: *next, unix_seconds, amount, args: shown, client, name });
-        *next += 1;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let id = if is_alone { *next } else { (now.as_micros() as u64).max(*next) };
+        commands.push_back(Remembered { id, unix_seconds: now.as_secs(), amount, args: shown, client, name });
+        *next = id + 1;
         let surplus = commands.len().saturating_sub(length_max);
         commands.drain(..surplus);
     }
@@ -164,17 +168,23 @@ fn request(kind: u8, reason: Reason) -> Bytes {
     }
 }
 
-fn merge(replies: &[Bytes]) -> Vec<Remembered> {
-    let several = replies.len() > 1;
-    let mut all = Vec::new();
-    for (node, reply) in replies.iter().enumerate() {
-        let commands: Vec<Remembered> = serde_json::from_slice(reply).unwrap_or_default();
-        // Each node numbers its own.
-        let id = |id: u64| if several { id * replies.len() as u64 + node as u64 } else { id };
-        all.extend(commands.into_iter().map(|command| Remembered { id: id(command.id), ..command }));
+/// The latest `length_max` entries of several logs, the latest last.
+fn merge(replies: &[Bytes], length_max: usize) -> Vec<Remembered> {
+    let entries = |reply: &Bytes| serde_json::from_slice::<Vec<Remembered>>(reply).unwrap_or_default();
+    let mut all: Vec<Remembered> = replies.iter().flat_map(entries).collect();
+    all.sort_by(|one, other| (one.id, &one.client).cmp(&(other.id, &other.client)));
+    // Two nodes may have used the same id.
+    let mut next = 0;
+    for command in &mut all {
+        command.id = command.id.max(next);
+        next = command.id.saturating_add(1);
     }
-    all.sort_by_key(|command| (command.unix_seconds, command.id));
+    all.drain(..all.len().saturating_sub(length_max));
     all
+}
+
+fn length_max(node: &dyn NodePort, reason: Reason) -> usize {
+    node.settings().number(reason.length()) as usize
 }
 
 /// The slow commands of all nodes that answer, the latest last.
@@ -184,14 +194,14 @@ pub(super) async fn of_all_nodes(node: &dyn NodePort) -> Vec<Remembered> {
     if let Some(others) = node.ask_other_nodes(request) {
         replies.extend(others.await);
     }
-    merge(&replies)
+    merge(&replies, length_max(node, Reason::Slow))
 }
 
 /// Replies with the latest entries of a log.
 pub(super) fn get(context: &ConnectionContext<'_>, reason: Reason, count: usize, reply: &mut ReplyBuffer) -> Flow {
-    let replies = ask(context, request(GET_REQUEST, reason));
+    let (replies, length_max) = (ask(context, request(GET_REQUEST, reason)), length_max(&**context.node, reason));
     answer_with(replies, reply, move |replies, out| {
-        let commands = merge(&replies);
+        let commands = merge(&replies, length_max);
         let count = count.min(commands.len());
         out.array_header(count);
         for command in commands.into_iter().rev().take(count) {
@@ -209,8 +219,8 @@ pub(super) fn get(context: &ConnectionContext<'_>, reason: Reason, count: usize,
 
 /// Replies with the number of entries of a log.
 pub(super) fn len(context: &ConnectionContext<'_>, reason: Reason, reply: &mut ReplyBuffer) -> Flow {
-    let replies = ask(context, request(GET_REQUEST, reason));
-    answer_with(replies, reply, |replies, out| out.integer(merge(&replies).len() as i64))
+    let (replies, length_max) = (ask(context, request(GET_REQUEST, reason)), length_max(&**context.node, reason));
+    answer_with(replies, reply, move |replies, out| out.integer(merge(&replies, length_max).len() as i64))
 }
 
 /// Forgets the entries of a log.
@@ -241,18 +251,18 @@ mod tests {
         let args = Args::new(&buffer, &ranges);
         let entry = Lookup::global().find(args).unwrap();
         let logs = &node.clients().command_logs;
-        (0..5).for_each(|us| logs.add(Reason::Slow, &node.settings, &session.client, (entry, args), us));
-        let all = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()]);
-        assert_eq!(
-            all.iter().map(|command| (command.id, command.amount)).collect::<Vec<_>>(),
-            [(2, 2), (3, 3), (4, 4)]
-        );
+        (0..5).for_each(|us| logs.add(Reason::Slow, &*node, &session.client, (entry, args), us));
+        let all = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9);
+        assert_eq!(all.iter().map(|command| command.amount).collect::<Vec<_>>(), [2, 3, 4]);
+        let log = answer(&*node, &[GET_REQUEST]).unwrap();
+        let twice = merge(&[log.clone(), log], 4);
+        assert!(twice.len() == 4 && twice.is_sorted_by(|one, next| one.id < next.id), "{twice:?}");
         let args: Vec<&str> = all[0].args.iter().map(|arg| std::str::from_utf8(arg).unwrap()).collect();
         assert_eq!((args.len(), args[31]), (32, "... (9 more arguments)"));
         assert!(args[12].len() == 120 && args[13].ends_with("x... (2 more bytes)"), "{}", args[13]);
-        assert_eq!(merge(&[answer(&*node, &[GET_REQUEST, 2]).unwrap()]), []);
+        assert_eq!(merge(&[answer(&*node, &[GET_REQUEST, 2]).unwrap()], 9), []);
         answer(&*node, &[RESET_REQUEST]);
-        assert_eq!(merge(&[answer(&*node, &[GET_REQUEST]).unwrap()]), []);
+        assert_eq!(merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9), []);
         assert_eq!(answer(&*node, &[GET_REQUEST, 3]), None);
     }
 
