@@ -66,6 +66,10 @@ impl Level {
     pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
     /// From here on CLIENT PAUSE holds all nodes.
     pub const CLUSTER_PAUSE: Self = Self(3);
+    /// From here on nodes tell each other of scripts that are busy.
+    pub const BUSY_SCRIPTS: Self = Self(3);
+    /// From here on the replies to forwarded commands carry their hits and misses, and the calls of scripts for MONITOR.
+    pub const FORWARDED_STATS: Self = Self(3);
     /// From here on a command that would pass a memory limit is refused before it takes the memory.
     pub const EARLY_LIMITS: Self = Self(3);
     /// The highest one that this program knows.

@@ -35,6 +35,7 @@ use crate::commands::server::acl;
 use crate::commands::session::{Clients, PortKind};
 use crate::commands::table;
 use crate::commands::tracking::vigil;
+use crate::commands::{busy, pause};
 use crate::config::{SettingName, Settings, explicit, parse_host_port};
 use crate::dispatch::Dispatcher;
 use crate::ids::NodeNo;
@@ -248,8 +249,11 @@ async fn serve(
     node.apply_timing();
     saving::apply(&node);
     node.apply_key_use();
+    upkeep.obey(&node.clients.pause);
     core.spawn(Arc::clone(&upkeep).run());
     let port = Arc::clone(&node) as Arc<dyn NodePort>;
+    core.spawn(pause::follow(Arc::downgrade(&port)));
+    core.spawn(busy::announce(Arc::downgrade(&port)));
     core.spawn(sharing::relay(Arc::downgrade(&port)));
     core.spawn(sharing::learn(Arc::downgrade(&port)));
     core.spawn(vigil::run(Arc::downgrade(&port)));
@@ -273,6 +277,8 @@ async fn serve(
     let routes = Arc::clone(cluster.routes());
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
     core.spawn(cluster.member().messages.serve(&port));
+    // The cluster may be paused.
+    pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher), Arc::clone(&node))));
     let (rejoin, rejoined) = watch::channel(None);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));

@@ -4,6 +4,7 @@ use super::access::Access;
 use super::client::Client;
 use super::client_memory::{ClientMemory, RunningCommandMemory, UnauthenticatedInputs, WaitingReplies};
 use super::key_costs::HotKeys;
+use super::pause::Pause;
 use super::pubsub::other_nodes::{OtherNodes, Told};
 use super::pubsub::subscriptions::Subscriptions;
 use super::scripting::scripts::Scripts;
@@ -16,9 +17,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Instant;
-use tokio::sync::Notify;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// All connections of a node, by id, and the state of CLIENT PAUSE.
 #[derive(Debug, Default)]
@@ -27,10 +26,8 @@ pub struct Clients {
     /// What comes before the id of a client in its [number](Clients::number_of).
     first_number: u64,
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
-    pause: Mutex<Pause>,
-    /// Whether a pause may be in force. Without one, this load is all that the check costs a connection for each batch.
-    pausing: AtomicBool,
-    unpaused: Notify,
+    /// Which commands CLIENT PAUSE holds.
+    pub pause: Arc<Pause>,
     /// See [`ClientMemory`].
     much: Arc<AtomicUsize>,
     /// See [`RunningCommandMemory`].
@@ -61,22 +58,6 @@ pub struct Clients {
 
 /// Each node can number so many connections, and JavaScript can count 8,000 nodes.
 const NUMBER_BITS: u32 = 40;
-
-/// Instants until which commands are held.
-#[derive(Debug, Default)]
-struct Pause {
-    all: Option<Instant>,
-    writes: Option<Instant>,
-}
-
-/// Which commands CLIENT PAUSE holds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PauseKind {
-    /// All of them.
-    All,
-    /// Those that may change data.
-    Writes,
-}
 
 impl Clients {
     /// Registers a connection.
@@ -167,77 +148,5 @@ impl Clients {
     /// The connection with this id.
     pub fn find(&self, id: u64) -> Option<Arc<Client>> {
         self.open.lock().get(&id).cloned()
-    }
-
-    /// CLIENT PAUSE: holds commands until `until`. A longer pause of the same kind that is in force stays.
-    pub fn pause(&self, kind: PauseKind, until: Instant) {
-        let mut pause = self.pause.lock();
-        let end = match kind {
-            PauseKind::All => &mut pause.all,
-            PauseKind::Writes => &mut pause.writes,
-        };
-        *end = Some(end.map_or(until, |old| old.max(until)));
-        self.pausing.store(true, Ordering::Release);
-    }
-
-    /// CLIENT UNPAUSE: lets everything go on.
-    pub fn unpause(&self) {
-        *self.pause.lock() = Pause::default();
-        self.pausing.store(false, Ordering::Release);
-        self.unpaused.notify_waiters();
-    }
-
-    /// Until when a command that writes, or one that does not, is held; `None` where it may run.
-    pub fn paused(&self, is_write: bool) -> Option<Instant> {
-        if !self.pausing.load(Ordering::Acquire) {
-            return None;
-        }
-        let mut pause = self.pause.lock();
-        let now = Instant::now();
-        pause.all = pause.all.filter(|end| *end > now);
-        pause.writes = pause.writes.filter(|end| *end > now);
-        if pause.all.is_none() && pause.writes.is_none() {
-            self.pausing.store(false, Ordering::Release);
-        }
-        if is_write { pause.all.max(pause.writes) } else { pause.all }
-    }
-
-    /// Waits until a command that writes, or one that does not, may run. Every command but those of CLIENT waits here
-    /// before it starts, since CLIENT UNPAUSE must get through.
-    pub async fn until_unpaused(&self, is_write: bool) {
-        loop {
-            // Registered before the check, so that an UNPAUSE in between is not missed.
-            let mut unpaused = std::pin::pin!(self.unpaused.notified());
-            unpaused.as_mut().enable();
-            let Some(end) = self.paused(is_write) else { return };
-            let _ = tokio::time::timeout_at(end.into(), unpaused).await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::time::Duration;
-
-    #[tokio::test]
-    async fn a_pause_holds_what_it_names_and_ends() {
-        let clients = Arc::new(Clients::default());
-        assert_eq!(clients.paused(true), None);
-        let end = Instant::now() + Duration::from_secs(600);
-        clients.pause(PauseKind::Writes, end);
-        clients.pause(PauseKind::Writes, Instant::now());
-        assert_eq!((clients.paused(true), clients.paused(false)), (Some(end), None), "the longer one stays");
-        clients.until_unpaused(false).await;
-        let held = tokio::spawn({
-            let clients = Arc::clone(&clients);
-            async move { clients.until_unpaused(true).await }
-        });
-        tokio::task::yield_now().await;
-        assert!(!held.is_finished());
-        clients.unpause();
-        held.await.unwrap();
-        clients.pause(PauseKind::All, Instant::now());
-        assert_eq!(clients.paused(false), None, "over already");
     }
 }

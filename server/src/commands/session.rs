@@ -1,7 +1,7 @@
 //! The state of a connection, as far as commands are concerned.
 
 pub use super::client::{Activity, Client, Farewell, Labels, Unblock};
-pub use super::clients::{Clients, PauseKind};
+pub use super::clients::Clients;
 pub use super::reply_mode::ReplyMode;
 
 use super::access::User;
@@ -59,6 +59,8 @@ pub struct Session {
     pub caching: Option<bool>,
     /// Whether EXEC carries out its command, so that its reply is an element of an array.
     pub in_exec: bool,
+    /// Set by CLIENT PAUSE in a transaction: EXEC then waits for the writes of other clients that are in flight.
+    pub paused_in_exec: bool,
     /// There if it is no connection, but stands for a script that calls a command.
     pub in_script: Option<Box<Figures>>,
     /// Whether the reply of the last command is sent whatever CLIENT REPLY says.
@@ -97,6 +99,7 @@ impl Session {
             tracked: None,
             caching: None,
             in_exec: false,
+            paused_in_exec: false,
             in_script: None,
             pushes: false,
             wanted_file: WantedFile::default(),

@@ -3,14 +3,18 @@
 use super::Conversation;
 use super::gates::{Candidate, Keys};
 use crate::commands::generic::flush::is_flushall;
+use crate::commands::pause;
 use crate::commands::port::Flow;
 use crate::commands::{Control, Handler};
 use crate::dispatch::rejection::Rejection;
 use larder_protocol::{Flags, KeySpec, ReplyBuffer};
+use std::sync::Arc;
 
 impl Conversation {
     /// Runs a command that needs everything before it to be answered, and that may have to wait itself.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
+        let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
+        let in_flight = writer.as_ref().map(|dispatcher| dispatcher.node.clients().pause.in_flight());
         let together = self.seen.together;
         self.flush(out).await;
         self.seen.together = together;
@@ -24,6 +28,11 @@ impl Conversation {
         let begun = self.dispatcher.stats.timing.begin(true).filter(|_| is_work);
         let result = self.carry_out(&candidate, out).await;
         self.look_back_late(begun, candidate.entry, candidate.args, out.len() - mark);
+        drop(in_flight);
+        if std::mem::take(&mut self.session.paused_in_exec) {
+            // The reply is written, and the pause is in force whatever becomes of the others' writes.
+            pause::drain(&*self.dispatcher.node, self.session.port).await;
+        }
         // EXEC applies CLIENT REPLY to its own reply, since that may be one of its commands.
         let tidied = result.is_ok() && candidate.entry.controls(Control::Exec);
         match result {

@@ -17,6 +17,7 @@ mod ahead;
 mod allowance;
 mod barrier;
 mod blocking;
+mod busy;
 mod connection;
 mod everywhere;
 mod fanout;
@@ -110,6 +111,8 @@ struct Seen {
     together: bool,
     /// Whether what writes do is stored in a stream, for which keys have to be together. Known as of the batch's beginning.
     keeps_events: bool,
+    /// Whether a script may be busy.
+    scripts_run: bool,
 }
 
 /// What was done for commands of the batch, by position, so that they could be tried again.
@@ -119,6 +122,8 @@ struct Tried {
     unjoinable: Option<(usize, Rejection)>,
     /// The one whose script the other nodes were asked for.
     sought: Option<usize>,
+    /// The one for which it was found out whether a script is busy, and the answer.
+    busy: Option<(usize, bool)>,
 }
 
 /// The connection's random numbers.
@@ -144,6 +149,8 @@ enum Next<'a> {
     Joined,
     /// With the same command, once the other nodes were asked for the script that it names.
     Sought,
+    /// With the same command, once it is known whether a script is busy.
+    BusyChecked,
     /// With the same command, once CLIENT PAUSE is over for writes, or for all commands.
     Paused { writes: bool },
 }
@@ -153,7 +160,7 @@ impl Conversation {
         let dice = Dice(dispatcher.next_seed());
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.world.boot_ns);
         let databases = dispatcher.node.settings().live().databases();
-        let seen = Seen { moment: dispatcher.moment(), together: false, keeps_events: false };
+        let seen = Seen { moment: dispatcher.moment(), together: false, keeps_events: false, scripts_run: false };
         let by = u64::from(dispatcher.routes.topology().me.0) << 40 | session.client.id;
         Self {
             dispatcher,
@@ -216,6 +223,7 @@ impl Conversation {
         self.seen.keeps_events = self.dispatcher.keeps_key_events(self.seen.moment);
         self.tried = Tried::default();
         let clients = self.dispatcher.node.clients();
+        self.seen.scripts_run = clients.scripts.running.may_be_busy();
         self.logging = Logging::wanted(clients, input.len());
         if clients.access.version() != self.session.users_version {
             self.renew_user();
@@ -261,6 +269,12 @@ impl Conversation {
                     let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
                     Box::pin(sharing::find(&self.dispatcher.node, digest)).await;
                     self.tried.sought = Some(rest.at);
+                    self.resume();
+                }
+                Next::BusyChecked => {
+                    rest.at -= 1;
+                    Box::pin(self.flush(out)).await;
+                    self.tried.busy = Some((rest.at, Box::pin(self.is_script_busy()).await));
                     self.resume();
                 }
                 Next::Paused { writes } => {
@@ -331,7 +345,15 @@ impl Conversation {
         };
         let unjoinable = self.tried.unjoinable.take_if(|(at, _)| *at == rest.at - 1).map(|(_, rejection)| rejection);
         let may_join = self.session.port == PortKind::Client && !self.seen.together && unjoinable.is_none();
-        if let Err(mut rejection) = gates::admit(&self.gate_state(may_join), &mut candidate) {
+        let mut admitted = gates::admit(&self.gate_state(may_join), &mut candidate);
+        if self.seen.scripts_run && admitted.is_ok() && self.yields_to_scripts(&candidate) {
+            match self.tried.busy.filter(|(at, _)| *at == rest.at - 1) {
+                None => return Next::BusyChecked,
+                Some((_, true)) => admitted = Err(Rejection::Busy),
+                Some((_, false)) => {}
+            }
+        }
+        if let Err(mut rejection) = admitted {
             if rejection == Rejection::CrossSlot {
                 if may_join {
                     return Next::Joined;
@@ -360,8 +382,8 @@ impl Conversation {
                 return Next::Sought;
             }
         }
-        if self.is_paused(entry) {
-            return Next::Paused { writes: self.writes(entry) };
+        if self.is_paused(entry, args) {
+            return Next::Paused { writes: self.writes(entry, args) };
         }
         self.note(entry);
         if self.logging.each {

@@ -93,6 +93,8 @@ impl Conversation {
                 RoutedBlock { partition, block, port, whole: !pieces.is_empty() }
             })
             .collect();
+        let writes = routed_blocks.iter().any(|routed| routed.block.writes);
+        let _in_flight = writes.then(|| dispatcher.node.clients().pause.in_flight());
         let mut settled = dispatcher.deliver_independent(&routed_blocks, self.seen.moment).await;
         for (share, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
             if is_divisible(&settled[share]) {

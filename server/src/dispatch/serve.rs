@@ -10,6 +10,7 @@ use crate::commands::block::BlockReader;
 use crate::commands::pubsub::transactional::has_message;
 use crate::commands::scripting::eval::unknown_digest;
 use crate::commands::scripting::sharing;
+use crate::commands::{maintenance, read_only_scripts};
 use crate::ids::NodeNo;
 use crate::keyspace::Keyspace;
 use crate::limits;
@@ -100,6 +101,10 @@ impl Dispatcher {
         from: NodeNo,
         moment: Moment,
     ) -> ShareOutcome {
+        if matches!(kind, ForwardKind::Run | ForwardKind::Exec { .. }) && self.is_paused(&block) {
+            // The other node has missed the pause, or is ahead with its end. It tries again.
+            return ShareOutcome::Refused(Refusal::NotLeader(None));
+        }
         let outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &block, None, moment).await,
             ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &block).await,
@@ -127,6 +132,25 @@ impl Dispatcher {
             self.node.clients().other_nodes.committed_messages().arrived().await;
         }
         outcome
+    }
+
+    /// Whether CLIENT PAUSE keeps a forwarded block from running.
+    fn is_paused(&self, block: &Block) -> bool {
+        let clients = self.node.clients();
+        if !block.writes || !clients.pause.refuses_forwarded() {
+            return false;
+        }
+        let mut reader = BlockReader::new(&block.bytes);
+        while let Ok(Some(command)) = reader.next_command() {
+            let writes = command.spec.handler.data().is_some_and(|(_, writes)| writes);
+            if writes
+                && command.spec.id < maintenance::FIRST_ID
+                && !read_only_scripts::is_declared(&clients.scripts, command.spec, command.args)
+            {
+                return true;
+            }
+        }
+        false
     }
 
     async fn admit_and_run(

@@ -20,6 +20,7 @@ pub static PFCOUNT: CommandSpec = CommandSpec {
     complexity: "O(N), N keys",
     differs: "Does not write the cardinality into the value, since reads change nothing. A cached one that came from Redis is used.",
     work: Work::Elements(80),
+    paused_as_write: true,
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

@@ -9,7 +9,7 @@
 //! vigil      10                                                                -> a token, see `tracking::vigil`
 //! 8 and 9 are about the logs of commands, 11 about hot keys, 12 is a batch of `news`, 13 to 15 about users, 16 to 21 about scripts, 32 about the keys that
 //! matter (`larder::top`), 33 about commands on several slots (`larder::several_slots`), 34 about clients (`client::elsewhere`),
-//! 35 about redirected invalidations (`tracking::redirect`), 100 about REPLICAOF
+//! 35 about redirected invalidations (`tracking::redirect`), 60 about CLIENT PAUSE, 61 about busy scripts, 100 about REPLICAOF
 //! ```
 
 use super::key_events;
@@ -21,6 +21,7 @@ use crate::commands::scripting;
 use crate::commands::server::{acl, hotkeys, logged_commands, replicaof};
 use crate::commands::session::PortKind;
 use crate::commands::tracking::redirect;
+use crate::commands::{busy, pause};
 use crate::telemetry::WarningLimiter;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, ready};
@@ -102,6 +103,8 @@ pub fn answer(node: &dyn NodePort, request: Bytes) -> Bytes {
         _ => {
             let others = logged_commands::answer(node, &request)
                 .or_else(|| client::answer(node, &request))
+                .or_else(|| pause::answer(node, &request))
+                .or_else(|| busy::answer(node, &request))
                 .or_else(|| hotkeys::answer(node, &request))
                 .or_else(|| acl::answer(node, &request))
                 .or_else(|| replicaof::answer(node, &request))

@@ -3,9 +3,10 @@
 use parking_lot::Mutex;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// A script that has been running for a while.
 #[derive(Debug)]
@@ -30,11 +31,18 @@ impl Run {
 
 /// The scripts of this node that have been running for a while. Quick ones never come here.
 #[derive(Default)]
-pub struct Running(Mutex<Vec<Arc<Run>>>);
+pub struct Running {
+    runs: Mutex<Vec<Arc<Run>>>,
+    /// The length of `runs`.
+    count: AtomicUsize,
+    begun: Notify,
+    /// Whether another node may have a script that is [busy](crate::commands::busy).
+    pub elsewhere: AtomicBool,
+}
 
 impl fmt::Debug for Running {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.lock().fmt(f)
+        self.runs.lock().fmt(f)
     }
 }
 
@@ -62,18 +70,34 @@ impl Running {
     pub fn add(&self, since: Instant, wrote: bool, function: Option<Function>) -> Arc<Run> {
         let (wrote, killed) = (AtomicBool::new(wrote), AtomicBool::new(false));
         let run = Arc::new(Run { since, thread: thread::current().id(), wrote, killed, function });
-        self.0.lock().push(Arc::clone(&run));
+        self.runs.lock().push(Arc::clone(&run));
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.begun.notify_one();
         run
     }
 
     pub fn remove(&self, run: &Arc<Run>) {
-        self.0.lock().retain(|other| !Arc::ptr_eq(other, run));
+        let removed = self.runs.lock().extract_if(.., |other| Arc::ptr_eq(other, run)).count();
+        self.count.fetch_sub(removed, Ordering::Relaxed);
+    }
+
+    /// Whether a script may be busy, here or on another node.
+    #[inline]
+    pub fn may_be_busy(&self) -> bool {
+        self.count.load(Ordering::Relaxed) > 0 || self.elsewhere.load(Ordering::Relaxed)
+    }
+
+    /// Resolves when there is any. For one task.
+    pub async fn until_any(&self) {
+        while self.count.load(Ordering::Relaxed) == 0 {
+            self.begun.notified().await;
+        }
     }
 
     /// Stops what may be stopped of the functions, or of the other scripts.
     pub fn kill(&self, functions: bool) -> Kill {
         let mut result = Kill::Nothing;
-        for run in &*self.0.lock() {
+        for run in &*self.runs.lock() {
             if run.function.is_some() != functions {
                 result = result.max(Kill::OtherKind);
             } else if run.wrote.load(Ordering::Relaxed) {
@@ -88,7 +112,7 @@ impl Running {
 
     /// The function that has been running for longest, and for how many milliseconds.
     pub fn function(&self) -> Option<(String, Vec<Vec<u8>>, u64)> {
-        let running = self.0.lock();
+        let running = self.runs.lock();
         let run = running.iter().filter(|run| run.function.is_some()).min_by_key(|run| run.since)?;
         let (name, command) = run.function.clone()?;
         Some((name, command, run.since.elapsed().as_millis() as u64))
@@ -96,12 +120,12 @@ impl Running {
 
     /// For how long a script has been running on this thread.
     pub fn on(&self, thread: ThreadId) -> Option<Duration> {
-        self.0.lock().iter().find(|run| run.thread == thread).map(|run| run.since.elapsed())
+        self.runs.lock().iter().find(|run| run.thread == thread).map(|run| run.since.elapsed())
     }
 
     /// Whether a script has been running for longer than this.
     pub fn any_exceeds(&self, time: Duration) -> bool {
-        self.0.lock().iter().any(|run| run.since.elapsed() > time)
+        self.runs.lock().iter().any(|run| run.since.elapsed() > time)
     }
 }
 

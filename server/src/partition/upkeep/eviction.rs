@@ -73,6 +73,7 @@ impl Upkeep {
     pub(super) fn evict_from_lot(&self, lot: Lot, policy: EvictionPolicy, short: Short<'_>) -> Progress {
         match policy.order() {
             None => Progress::Nothing,
+            Some(_) if self.is_eviction_paused() => Progress::Pending,
             Some(EvictionOrder::Recency | EvictionOrder::Deadline) => self.evict_in_order((lot, policy), short),
             Some(_) => self.evict_samples((lot, policy), short),
         }

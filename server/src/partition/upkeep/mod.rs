@@ -10,6 +10,7 @@ mod tests;
 
 use crate::commands::block;
 use crate::commands::maintenance;
+use crate::commands::pause::Pause;
 use crate::commands::spec::CommandSpec;
 use crate::ids::DatabaseNo;
 use crate::keyspace::{EvictionOrder, EvictionPolicy, LfuParameters, Lot, Policies, Reaped};
@@ -25,7 +26,7 @@ use eviction::{Progress, Short};
 use parking_lot::{Mutex, RwLock};
 use rank::{InFlight, Rank};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -55,6 +56,7 @@ pub struct Upkeep {
     prompt: AtomicBool,
     /// Seed for the choice of partitions to sample.
     dice: AtomicU64,
+    pause: OnceLock<Arc<Pause>>,
     room: Arc<Room>,
     stats: Arc<Stats>,
     world: World,
@@ -88,11 +90,26 @@ impl Upkeep {
             kept: Mutex::default(),
             prompt: AtomicBool::new(false),
             dice: AtomicU64::new(0),
+            pause: OnceLock::new(),
             room,
             stats,
             world,
             this: Weak::clone(this),
         })
+    }
+
+    /// From now on nothing is expired or evicted while CLIENT PAUSE holds writes.
+    pub fn obey(&self, pause: &Arc<Pause>) {
+        let _ = self.pause.set(Arc::clone(pause));
+    }
+
+    fn is_paused(&self) -> bool {
+        self.pause.get().is_some_and(|pause| pause.holds(true))
+    }
+
+    /// Whether CLIENT PAUSE keeps keys from being evicted. A write from before the pause still gets the memory that it waits for.
+    fn is_eviction_paused(&self) -> bool {
+        self.is_paused() && !self.room.is_waited_for((self.world.boot_ns)())
     }
 
     /// Sets what single databases may use, and their policies. To be followed by [`Upkeep::configure`].
@@ -380,7 +397,10 @@ impl Upkeep {
 
     /// Reaps and evicts once; true where there is more to do.
     pub fn look(&self) -> bool {
-        let mut more = self.reap();
+        if self.is_eviction_paused() {
+            return false;
+        }
+        let mut more = !self.is_paused() && self.reap();
         more |= self.look_at_databases();
         let now_ns = (self.world.boot_ns)();
         if self.limit_bytes() > 0 {

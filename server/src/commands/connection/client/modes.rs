@@ -2,12 +2,16 @@
 
 use super::super::arguments::{integer, is, on_or_off};
 use super::{ADMIN, CLIENT_ROW, COMMON};
+use crate::commands::pause::{self, PauseKind};
 use crate::commands::port::{ConnectionContext, Flow};
-use crate::commands::session::PauseKind;
 use crate::commands::{CommandError, CommandSpec, Handler};
+use bytes::Bytes;
 use larder_protocol::{Args, Arity, ReplyBuffer};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+
+const OK: &[u8] = b"+OK\r\n";
+const UNDRAINED: &[u8] = b"-UNCERTAIN clients are paused, but writes from before the pause are still in flight\r\n";
 
 pub(super) static REPLY: CommandSpec = CommandSpec {
     name: "reply",
@@ -49,7 +53,8 @@ pub(super) static PAUSE: CommandSpec = CommandSpec {
     flags: ADMIN,
     since: "3.0.0",
     usage: "timeout [WRITE | ALL]",
-    summary: "Suspend this node's clients, or only their writes, for the given number of milliseconds.",
+    summary: "Suspend clients, or only their writes, for the given number of milliseconds.",
+    differs: "On the client port, covers all nodes. Subcommands of CLIENT are never suspended.",
     handler: Handler::Connection(pause),
     ..CLIENT_ROW
 };
@@ -103,7 +108,7 @@ fn no_touch(
     Ok(Flow::Done)
 }
 
-fn pause(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+fn pause(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let kind = match (args.len(), args.get(3)) {
         (3, _) => PauseKind::All,
         (4, Some(word)) if is(word, "ALL") => PauseKind::All,
@@ -112,17 +117,21 @@ fn pause(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     };
     let timeout = integer(&args[2]).map_err(|_| CommandError::text("ERR timeout is not an integer or out of range"))?;
     let timeout = u64::try_from(timeout).map_err(|_| CommandError::text("ERR timeout is negative"))?;
-    let until = Instant::now().checked_add(Duration::from_millis(timeout));
-    let until = until.ok_or(CommandError::text("ERR timeout is out of range"))?;
-    context.node.clients().pause(kind, until);
-    reply.ok();
-    Ok(Flow::Done)
+    let (node, port, in_exec) = (Arc::clone(context.node), context.session.port, context.session.in_exec);
+    // A transaction may be a write in flight itself.
+    context.session.paused_in_exec = in_exec;
+    Ok(Flow::Wait(Box::pin(async move {
+        pause::begin(&*node, port, kind, timeout).await;
+        Bytes::from_static(if in_exec || pause::drain(&*node, port).await { OK } else { UNDRAINED })
+    })))
 }
 
-fn unpause(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    context.node.clients().unpause();
-    reply.ok();
-    Ok(Flow::Done)
+fn unpause(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let node = Arc::clone(context.node);
+    Ok(Flow::Wait(Box::pin(async move {
+        pause::end(&*node).await;
+        Bytes::from_static(OK)
+    })))
 }
 
 #[cfg(test)]
@@ -149,9 +158,9 @@ mod tests {
         assert_eq!(node.run(&mut session, "CLIENT NO-EVICT x"), "-ERR syntax error\r\n");
         assert!(node.run(&mut session, "CLIENT INFO").contains(" flags=T "));
         assert_eq!(node.run(&mut session, "CLIENT PAUSE 100000 WRITE"), "+OK\r\n");
-        assert!(node.clients.paused(true).is_some() && node.clients.paused(false).is_none());
+        assert!(node.clients.pause.holds(true) && !node.clients.pause.holds(false));
         assert_eq!(node.run(&mut session, "CLIENT UNPAUSE"), "+OK\r\n");
-        assert!(node.clients.paused(true).is_none());
+        assert!(!node.clients.pause.holds(true));
         assert_eq!(node.run(&mut session, "CLIENT PAUSE -1"), "-ERR timeout is negative\r\n");
         assert_eq!(node.run(&mut session, "CLIENT PAUSE 1 x"), "-ERR CLIENT PAUSE mode must be WRITE or ALL\r\n");
         assert!(node.run(&mut session, "CLIENT PAUSE 9223372036854775807").starts_with(['+', '-']));

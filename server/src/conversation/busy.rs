@@ -1,0 +1,33 @@
+//! BUSY for commands that do not wait for a partition themselves, such as PING and those that are being queued.
+
+use super::Conversation;
+use super::gates::{Candidate, Keys};
+use crate::commands::busy;
+use crate::commands::session::PortKind;
+use crate::commands::{Control, Family};
+use larder_protocol::Flags;
+
+impl Conversation {
+    /// Whether a command is refused while a script is busy.
+    pub(super) fn yields_to_scripts(&self, candidate: &Candidate<'_>) -> bool {
+        let (entry, spec) = (candidate.entry, candidate.entry.spec);
+        // Operators have to find the script's node, and cluster clients the other nodes.
+        let is_exempt = entry.has(Flags::ALLOW_BUSY)
+            || spec.beyond_maxclients
+            || spec.passes_pause
+            || spec.family == Family::Cluster;
+        if is_exempt {
+            return false;
+        }
+        if candidate.keys == Keys::None && !entry.controls(Control::Exec) {
+            return true;
+        }
+        // While keys are spread, the script may hold another partition than the one of the transaction.
+        self.transaction.is_some() && self.seen.together
+    }
+
+    /// Whether a script is busy on this node, or with all keys that the connection can reach.
+    pub(super) async fn is_script_busy(&self) -> bool {
+        busy::is_busy(&*self.dispatcher.node, self.seen.together && self.session.port == PortKind::Client).await
+    }
+}
