@@ -1,13 +1,16 @@
 //! Compares the replies to commands with those of a real redis-server, byte for byte.
 //!
 //! Random sequences of commands run on both sides: on a redis-server that the test starts on a socket of its own, and on the
-//! handlers in this process. If no redis-server is installed, the tests say so and pass. A failure prints its seed;
+//! handlers in this process. A part of the seeds also runs at a follower in a cluster of three nodes, and so do the scenarios of
+//! [`server`], which need several connections. If no redis-server is installed, the tests say so and pass. A failure prints its seed;
 //! `GOLDEN_SEED=n` runs only that one, `GOLDEN_ROUNDS=n` runs more.
 
 #[path = "golden/bits.rs"]
 mod bits;
 #[path = "golden/compare.rs"]
 mod compare;
+#[path = "golden/connection.rs"]
+mod connection;
 #[path = "golden/databases.rs"]
 mod databases;
 #[path = "golden/generate.rs"]
@@ -16,24 +19,35 @@ mod generate;
 mod left_out;
 #[path = "golden/local.rs"]
 mod local;
+#[path = "golden/nodes.rs"]
+mod nodes;
+#[expect(dead_code, reason = "shared with the tests of clusters")]
+#[path = "../../cluster-tests/src/process/ports.rs"]
+mod ports;
 #[path = "golden/redis.rs"]
 mod redis;
 #[path = "golden/reply.rs"]
 mod reply;
 #[path = "golden/scripts.rs"]
 mod scripts;
+#[path = "golden/server.rs"]
+mod server;
 #[path = "golden/shapes.rs"]
 mod shapes;
 #[path = "golden/sort.rs"]
 mod sort;
 #[path = "golden/streams.rs"]
 mod streams;
+#[path = "golden/subject.rs"]
+mod subject;
 
 use compare::{Mask, check};
 use generate::Generator;
 use larder_protocol::ProtocolVersion;
-use local::Local;
+use nodes::Nodes;
 use redis::RedisServer;
+use std::cell::Cell;
+use subject::Subject;
 
 type Command = Vec<Vec<u8>>;
 
@@ -41,12 +55,47 @@ fn words(line: &str) -> Command {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
+thread_local! {
+    /// The client port of the node that this thread's comparisons go to. Without one they go to the handlers.
+    static NODE: Cell<Option<u16>> = const { Cell::new(None) };
+}
+
+/// One seed in so many runs at a node, where each command takes a round trip through the cluster.
+const NODE_SEEDS_RATIO: u64 = 25;
+
+#[test]
+fn a_follower_of_three_nodes_answers_alike() {
+    let nodes = Nodes::start(3);
+    NODE.set(Some(nodes.follower()));
+    random_sequences_are_answered_alike();
+    scripts_are_answered_alike();
+    hashes_are_answered_alike();
+    sets_are_answered_alike();
+    lists_are_answered_alike();
+    sorted_sets_are_answered_alike();
+    blocking_commands_are_answered_alike_where_they_cannot_wait();
+    places_are_answered_alike();
+    sorting_is_answered_alike();
+    databases_are_answered_alike();
+    floats_are_read_and_printed_alike();
+    patterns_match_alike();
+    the_limit_of_a_string_is_the_same();
+    bits::bitmaps_are_answered_alike();
+    bits::hyperloglogs_are_the_same();
+    bits::hyperloglogs_copy_across();
+    bits::payloads_go_both_ways();
+    // These leave other thresholds behind.
+    collections_are_answered_alike_under_other_thresholds();
+    streams_are_answered_alike();
+}
+
 /// Runs `round` for every seed with empty keyspaces; the seeds use RESP2 and RESP3 in turn.
-fn rounds(count: u64, mut round: impl FnMut(&mut RedisServer, &mut Local, u64)) {
+fn rounds(count: u64, mut round: impl FnMut(&mut RedisServer, &mut Subject, u64)) {
     let Some(mut server) = RedisServer::start() else {
         return left_out::miss("redis-server");
     };
     let variable = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let count = if NODE.get().is_some() { (count / NODE_SEEDS_RATIO).max(2) } else { count };
     let count = variable("GOLDEN_ROUNDS").unwrap_or(count);
     let seeds = match variable("GOLDEN_SEED") {
         Some(seed) => seed..seed + 1,
@@ -62,7 +111,7 @@ fn rounds(count: u64, mut round: impl FnMut(&mut RedisServer, &mut Local, u64)) 
         };
         server.call(&words(hello));
         server.call(&words("FLUSHALL"));
-        let one = std::panic::AssertUnwindSafe(|| round(&mut server, &mut Local::new(version), seed));
+        let one = std::panic::AssertUnwindSafe(|| round(&mut server, &mut Subject::new(NODE.get(), version), seed));
         if std::panic::catch_unwind(one).is_err() {
             failed += 1;
             eprintln!("GOLDEN_SEED={seed} failed");
@@ -215,7 +264,7 @@ fn collections_are_answered_alike_under_other_thresholds() {
     });
 }
 
-fn set_thresholds(server: &mut RedisServer, local: &mut Local, number: usize) {
+fn set_thresholds(server: &mut RedisServer, local: &mut Subject, number: usize) {
     let pairs = THRESHOLDS[number % THRESHOLDS.len()];
     let line: Vec<String> = pairs.iter().map(|(name, value)| format!("{name} {value}")).collect();
     assert_eq!(server.call(&words(&format!("CONFIG SET {}", line.join(" ")))), b"+OK\r\n");
@@ -235,7 +284,7 @@ fn streams_are_answered_alike() {
         let shown = |upto: usize| history[..=upto].iter().map(|command| show(command).join(" ")).collect::<Vec<_>>();
         for (number, command) in history.iter().enumerate() {
             let theirs = if streams::may_wait(command) { server.call_at_once(command) } else { server.call(command) };
-            let ours = local.call(command);
+            let ours = if streams::may_wait(command) { local.call_at_once(command) } else { local.call(command) };
             if streams::is_newer(&ours) || streams::is_by_clock(command, &theirs, &ours) {
                 return;
             }
@@ -311,7 +360,7 @@ fn blocking_commands_are_answered_alike_where_they_cannot_wait() {
             let queued = server.call(&command);
             assert_eq!(queued, b"+QUEUED\r\n", "{line}");
             let theirs = server.call(&words("EXEC"));
-            let ours = [b"*1\r\n".to_vec(), local.call(&command)].concat();
+            let ours = [b"*1\r\n".to_vec(), local.call_at_once(&command)].concat();
             check(&command, Mask::Exact, &theirs, &ours, seed, &[]);
         }
     });

@@ -2,8 +2,8 @@
 
 use crate::compare::{Mask, check};
 use crate::generate::Generator;
-use crate::local::Local;
 use crate::redis::RedisServer;
+use crate::subject::Subject;
 use crate::{Command, reply, rounds, words};
 
 const KEYS: &[&[u8]] = &[b"a", b"b", b"c", b"d"];
@@ -138,7 +138,7 @@ fn only_newer_refuse(command: &Command, theirs: &[u8], ours: &[u8]) -> bool {
 }
 
 #[test]
-fn bitmaps_are_answered_alike() {
+pub fn bitmaps_are_answered_alike() {
     rounds(60, |server, local, seed| {
         let mut generator = Generator::new(seed);
         let mut history = Vec::new();
@@ -169,13 +169,13 @@ fn the_last_bit_is_the_same() {
     });
 }
 
-fn same(server: &mut RedisServer, local: &mut Local, seed: u64, history: &[Command], command: &[&[u8]]) {
+fn same(server: &mut RedisServer, local: &mut Subject, seed: u64, history: &[Command], command: &[&[u8]]) {
     let command: Command = command.iter().map(|word| word.to_vec()).collect();
     let (theirs, ours) = (server.call(&command), local.call(&command));
     check(&command, Mask::Exact, &theirs, &ours, seed, history);
 }
 
-fn same_line(server: &mut RedisServer, local: &mut Local, seed: u64, line: &str) {
+fn same_line(server: &mut RedisServer, local: &mut Subject, seed: u64, line: &str) {
     let command = words(line);
     let (theirs, ours) = (server.call(&command), local.call(&command));
     check(&command, Mask::Exact, &theirs, &ours, seed, &[]);
@@ -217,7 +217,7 @@ fn pf_command(generator: &mut Generator, elements: usize) -> Command {
 }
 
 /// Compares the raw values, except for the cached cardinality, which Redis's PFCOUNT writes.
-fn check_values(server: &mut RedisServer, local: &mut Local, seed: u64, history: &[Command]) {
+fn check_values(server: &mut RedisServer, local: &mut Subject, seed: u64, history: &[Command]) {
     for key in ABSENT {
         let command = vec![text("GET"), key.to_vec()];
         let masked = |reply: Vec<u8>| {
@@ -238,7 +238,7 @@ fn check_values(server: &mut RedisServer, local: &mut Local, seed: u64, history:
 }
 
 #[test]
-fn hyperloglogs_are_the_same() {
+pub fn hyperloglogs_are_the_same() {
     rounds(40, |server, local, seed| {
         let mut generator = Generator::new(seed);
         let mut history = Vec::new();
@@ -335,7 +335,7 @@ fn ends_within_run(mut runs: &[u8]) -> bool {
 
 /// Redis can continue with a value that was made here, and the other way round.
 #[test]
-fn hyperloglogs_copy_across() {
+pub fn hyperloglogs_copy_across() {
     rounds(6, |server, local, seed| {
         let mut generator = Generator::new(seed);
         for elements in [5, 100, 5000] {
@@ -372,7 +372,7 @@ fn dumpable(generator: &mut Generator) -> Vec<u8> {
 
 /// Both sides return the same DUMP and can RESTORE it.
 #[test]
-fn payloads_go_both_ways() {
+pub fn payloads_go_both_ways() {
     rounds(20, |server, local, seed| {
         let mut generator = Generator::new(seed);
         for _ in 0..50 {

@@ -1,7 +1,7 @@
 //! A redis-server for the tests.
 
-use crate::reply;
-use std::io::{Read, Write};
+use crate::connection::{Connection, TIMEOUT};
+use std::ops::{Deref, DerefMut};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -10,9 +10,8 @@ use std::time::Duration;
 /// cannot collide.
 pub struct RedisServer {
     process: Child,
-    stream: UnixStream,
-    input: Vec<u8>,
-    _directory: tempfile::TempDir,
+    connection: Connection,
+    directory: tempfile::TempDir,
 }
 
 impl RedisServer {
@@ -37,39 +36,28 @@ impl RedisServer {
             assert!(exited.is_none(), "redis-server does not start: {exited:?}");
             std::thread::sleep(Duration::from_millis(5));
         };
-        Some(Self { process, stream, input: Vec::new(), _directory: directory })
+        Some(Self { process, connection: Connection::new(stream), directory })
     }
 
-    /// Runs a command in a transaction, so that it cannot block, and returns its reply.
-    pub fn call_at_once(&mut self, command: &[Vec<u8>]) -> Vec<u8> {
-        self.call(&crate::words("MULTI"));
-        let queued = self.call(command);
-        if queued != b"+QUEUED\r\n" {
-            self.call(&crate::words("DISCARD"));
-            return queued;
-        }
-        let replies = self.call(&crate::words("EXEC"));
-        replies.strip_prefix(b"*1\r\n").expect("one reply").to_vec()
+    /// Opens one more connection.
+    pub fn connect(&self) -> Connection {
+        let stream = UnixStream::connect(self.directory.path().join("redis.sock")).expect("a connection");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+        Connection::new(stream)
     }
+}
 
-    /// Sends one command and returns its reply unchanged.
-    pub fn call(&mut self, command: &[Vec<u8>]) -> Vec<u8> {
-        let mut request = format!("*{}\r\n", command.len()).into_bytes();
-        for word in command {
-            request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            request.extend_from_slice(word);
-            request.extend_from_slice(b"\r\n");
-        }
-        self.stream.write_all(&request).expect("a request is taken");
-        loop {
-            if let Some(length) = reply::length(&self.input) {
-                return self.input.drain(..length).collect();
-            }
-            let mut chunk = [0; 65_536];
-            let read = self.stream.read(&mut chunk).expect("a reply comes");
-            assert_ne!(read, 0, "redis-server closed the connection");
-            self.input.extend_from_slice(&chunk[..read]);
-        }
+impl Deref for RedisServer {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.connection
+    }
+}
+
+impl DerefMut for RedisServer {
+    fn deref_mut(&mut self) -> &mut Connection {
+        &mut self.connection
     }
 }
 
