@@ -12,7 +12,7 @@ use crate::level::Level;
 use crate::libraries::Libraries;
 use crate::saves::Loading;
 use crate::telemetry::Stats;
-use crate::topology::{HostPort, NodeState, Topology};
+use crate::topology::{HostPort, NoSuchNode, NodeState, Topology, find_node};
 use crate::users::Users;
 use crate::world::World;
 use bytes::Bytes;
@@ -532,7 +532,7 @@ pub trait NodePort: Send + Sync + 'static {
         Ok(Plan::default())
     }
 
-    /// Starts to drain a node, which is given by a unique prefix of its name or by its client address. LARDER STATUS shows the
+    /// Starts to drain a node, which is given by its number, by a unique prefix of its name or by its client address. LARDER STATUS shows the
     /// progress. With `cancel`, the node stays after all, if it has not left yet.
     fn drain(&self, node: String, cancel: bool) -> BoxFuture<'static, Result<(), String>>;
 
@@ -647,12 +647,13 @@ pub fn resolve_node(topology: &Topology, name: &str) -> Result<NodeName, String>
     if let Some(node) = by_address {
         return Ok(node.name);
     }
-    let lower = name.to_ascii_lowercase();
-    let mut found = topology.nodes.iter().filter(|node| !lower.is_empty() && node.name.to_string().starts_with(&lower));
-    match (found.next(), found.next()) {
-        (Some(node), None) => Ok(node.name),
-        (Some(_), Some(_)) => Err(format!("ERR More than one node's id begins with {name}")),
-        (None, _) => Err(format!("ERR Unknown node {name}")),
+    match find_node(&topology.nodes, name, |node| (node.no.0, node.name.to_string())) {
+        Ok(node) => Ok(node.name),
+        Err(NoSuchNode::SeveralIds(_)) => Err(format!("ERR More than one node's id begins with {name}")),
+        Err(NoSuchNode::NumberAndId) => {
+            Err(format!("ERR {name} is the number of one node and begins the id of another"))
+        }
+        Err(NoSuchNode::Unknown) => Err(format!("ERR Unknown node {name}")),
     }
 }
 

@@ -1,5 +1,6 @@
 //! LARDER: the command behind `larder status`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis does not have it.
 
+mod advice;
 mod plan;
 mod settings;
 pub mod several_slots;
@@ -45,7 +46,7 @@ static DRAIN: CommandSpec = CommandSpec {
     name: "drain",
     arity: Arity::AtLeast(3),
     usage: "node [CANCEL]",
-    summary: "Start to move all data off a node, which then leaves the cluster; CANCEL calls that off. The node is given by id, unique prefix or HOST:PORT; STATUS shows the progress.",
+    summary: "Start to move all data off a node, which then leaves the cluster; CANCEL calls that off. The node is given by its number, id, unique prefix or HOST:PORT; STATUS shows the progress.",
     handler: Handler::Connection(drain),
     ..LARDER_ROW
 };

@@ -9,7 +9,7 @@ use crate::commands::port::{
 use crate::ids::PartitionId;
 use crate::level::Level;
 use crate::telemetry::{Example, KeyName, SeveralSlotsReport};
-use crate::topology::Topology;
+use crate::topology::{NoSuchNode, Topology, find_node};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::fmt;
@@ -204,24 +204,27 @@ impl Status {
         }
     }
 
-    /// Finds a node by its id, a unique prefix of that, or any of its addresses that status shows.
+    /// Finds a node by its number, its id, a unique prefix of that, or any of its addresses that status shows.
     ///
     /// # Errors
     /// If no node or more than one matches.
     pub fn find(&self, name: &str) -> Result<&NodeStatus, String> {
         if name.is_empty() {
-            return Err("no node is named: give an id, a beginning of one, or an address; see larder status".into());
+            return Err(
+                "no node is named: give a number, an id, a beginning of one, or an address; see larder status".into()
+            );
         }
         let name = name.to_ascii_lowercase();
         if let Some(node) = self.nodes.iter().find(|node| [&node.client, &node.cluster, &node.peer].contains(&&name)) {
             return Ok(node);
         }
-        let found: Vec<&NodeStatus> = self.nodes.iter().filter(|node| node.id.starts_with(&name)).collect();
-        match found[..] {
-            [node] => Ok(node),
-            [] => Err(format!("{name} is no node of this cluster; see larder status")),
-            _ => Err(format!("{name} begins the ids of {} nodes: give more of it", found.len())),
-        }
+        find_node(&self.nodes, &name, |node| (node.no, node.id.clone())).map_err(|reason| match reason {
+            NoSuchNode::Unknown => format!("{name} is no node of this cluster; see larder status"),
+            NoSuchNode::SeveralIds(count) => format!("{name} begins the ids of {count} nodes: give more of it"),
+            NoSuchNode::NumberAndId => {
+                format!("{name} is the number of one node and begins the id of another: give an id or an address")
+            }
+        })
     }
 
     /// Describes the progress of an upgrade, if one is under way.
@@ -235,9 +238,9 @@ impl Status {
             return None;
         }
         Some(match old.is_empty() {
-            true => "all nodes are upgraded, and the version before may still come back: larder upgrade --finish ends that, \
-                     as an hour does"
-                .to_owned(),
+            true => {
+                format!("all nodes are upgraded, and the version before may still come back{}", self.finishing_advice())
+            }
             false => format!("an upgrade is under way: older versions run at {}", old.join(", ")),
         })
     }
@@ -290,7 +293,8 @@ impl Status {
             }
             let repair = match node.repair {
                 _ if node.awaited => format!(
-                    ". Partitions wait for it, since it may have their latest items: start it, or go on without them by `larder remove {id}`"
+                    ". Partitions wait for it, since it may have their latest items: start it, or go on without them by {}",
+                    self.removal_advice(id)
                 ),
                 None | Some(Repair::Never) => String::new(),
                 Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its copies".to_owned(),
@@ -321,14 +325,13 @@ impl Status {
             let unloaded = node.load.iter().flat_map(|load| &load.news.unloaded);
             warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
         }
-        let me = self.nodes.iter().find(|node| node.id == self.me).map_or("", |node| &node.client);
         // Until all copies are where they belong, nobody knows who gets none.
         let is_placed = self.together && self.moves.is_empty();
         for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.copies == 0) {
             warnings.push(format!(
-                "node {} holds no keys: they are together, on as many nodes as there are copies. `larder keys spread \
-                 --node {me}` gives it some; commands that need keys of several slots are refused then",
-                node.client
+                "node {} holds no keys: they are together, on as many nodes as there are copies{}",
+                node.client,
+                self.spreading_advice()
             ));
         }
         // Deleting little makes room for little: it stays in sight until there is some. A small database may
@@ -352,8 +355,8 @@ impl Status {
             };
             warnings.extend(reason.map(|reason| {
                 format!(
-                    "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}. \
-                 `larder keys together --node {me}` brings them together"
+                    "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}{}",
+                    self.joining_advice(copies)
                 )
             }));
         }
@@ -457,6 +460,7 @@ mod tests {
         let status = Status::new(&topology, ClusterStatus::default());
         assert_eq!(status.find("127.0.0.1:6380").unwrap().no, 2);
         assert_eq!(status.find("0207").unwrap().no, 2);
+        assert_eq!(status.find("1").unwrap().no, 1);
         let peer = status.nodes[1].peer.clone();
         assert_eq!(status.find(&peer).unwrap().no, 2);
         let error = |name: &str| status.find(name).unwrap_err();
