@@ -1,8 +1,11 @@
 //! Requests that would take too much memory or time are refused before they take it.
 
-use cluster_tests::process::{Client, Cluster, Node, Value};
+use cluster_tests::process::{Client, Cluster, Node, Value, run_larder, wait_until};
+use std::time::Duration;
 
 const MIB: usize = 1 << 20;
+/// The container that the manual advises for `maxmemory 64mb`: a quarter and 128 MiB more.
+const CONTAINER_BYTES: usize = (64 + 16 + 128) * MIB;
 
 /// The most memory that the process has had resident; `None` where the system does not say.
 fn peak_bytes(node: &Node) -> Option<usize> {
@@ -40,6 +43,64 @@ fn no_value_grows_beyond_maxmemory() {
             assert!(peak < 100 * MIB, "{peak}");
         }
     }
+}
+
+#[test]
+fn a_full_node_stays_within_the_advised_container() {
+    let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--save", ""]);
+    let mut client = cluster[0].connect().unwrap();
+    (0..700).for_each(|key| set(&mut client, &format!("filler:{key}"), 100_000));
+    let value = vec![b'x'; MIB];
+    let refused = |client: &mut Client, command: &[&[u8]], part: &str| {
+        assert_error(&client.command(command).unwrap(), part);
+        let peak = peak_bytes(&cluster[0]).unwrap_or(0);
+        assert!(peak < CONTAINER_BYTES, "{} MiB after {}", peak / MIB, command[0].escape_ascii());
+        assert_eq!(client.words("PING").unwrap().text(), "PONG");
+    };
+    let repeated = |head: &[&'static [u8]], word: &'static [u8], times| [head, &vec![word; times]].concat();
+
+    let keys: Vec<String> = (0..8).map(|key| format!("spread:{key}")).collect();
+    keys.iter().for_each(|key| set(&mut client, key, MIB));
+    let spread = keys.iter().cycle().take(8 * 35).map(String::as_bytes);
+    refused(&mut client, &[&b"MGET"[..]].into_iter().chain(spread).collect::<Vec<_>>(), "reply is longer");
+
+    set(&mut client, "{a}v", MIB);
+    refused(&mut client, &repeated(&[b"MGET"], b"{a}v", 1100), "reply is longer");
+    client.command(&repeated(&[b"RPUSH", b"{a}list"], b"v", 1100)).unwrap();
+    let sort: [&[u8]; 9] = [b"SORT", b"{a}list", b"BY", b"{a}*", b"ALPHA", b"GET", b"{a}*", b"STORE", b"{a}sorted"];
+    refused(&mut client, &sort, "OOM");
+    refused(&mut client, &sort[..7], "reply is longer");
+    refused(&mut client, &[&[&b"RPUSH"[..], b"{a}list"][..], &vec![&value[..]; 250]].concat(), "OOM");
+
+    set(&mut client, "{a}v", MIB);
+    for (script, error) in [
+        ("local t = {} for i = 1, 500 do t[i] = ARGV[1] end return redis.call('EXISTS', unpack(t))", "arguments"),
+        ("local t = {} for i = 1, 500 do t[i] = KEYS[1] end return #redis.call('MGET', unpack(t))", "reply is longer"),
+        (
+            "local t = {} for i = 1, 500 do t[i] = 0 end \
+             for i = 1, 500 do redis.call('SETRANGE', KEYS[1], 0, i) t[i] = redis.call('GET', KEYS[1]) end",
+            "not enough memory",
+        ),
+        ("for i = 1, 500 do redis.call('SET', KEYS[1] .. i, ARGV[1]) end", "OOM"),
+    ] {
+        refused(&mut client, &[b"EVAL", script.as_bytes(), b"1", b"{a}v", &value], error);
+    }
+
+    for last in ["STRLEN {a}v", "APPEND {a}v x"] {
+        set(&mut client, "{a}v", MIB);
+        client.words("MULTI").unwrap();
+        (0..1100).for_each(|_| assert_eq!(client.words("GET {a}v").unwrap().text(), "QUEUED"));
+        client.words(last).unwrap();
+        let Value::Array(Some(replies)) = client.words("EXEC").unwrap() else { panic!("EXEC answers an array") };
+        assert_eq!(replies[0].text().len(), MIB);
+        assert_error(&replies[1099], "reply is longer");
+        assert!(replies[1100].integer() as usize >= MIB);
+    }
+
+    client.words("MULTI").unwrap();
+    let queued = (0..250).map(|_| client.command(&[b"SET", b"{a}v", &value]).unwrap()).last().unwrap();
+    assert_error(&queued, "OOM");
+    refused(&mut client, &[b"EXEC"], "EXECABORT");
 }
 
 #[test]
@@ -119,7 +180,7 @@ fn a_node_knows_from_its_start_that_keys_are_together() {
         cluster[2].kill();
         cluster[2].start_again();
         // The first status in which it has a place in the cluster.
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
         let status = loop {
             assert!(std::time::Instant::now() < deadline, "the node does not come back");
             let status = cluster[2].connect().and_then(|mut client| client.words("LARDER STATUS"));
@@ -131,4 +192,20 @@ fn a_node_knows_from_its_start_that_keys_are_together() {
         assert!(status.contains("keys together"), "{status}");
         cluster.wait_ready();
     }
+}
+
+#[test]
+fn the_removal_that_status_advises_is_accepted() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.wait_even();
+    (1..3).for_each(|node| cluster[node].kill());
+    let mut client = cluster[0].connect().unwrap();
+    let mut advice = String::new();
+    wait_until("status advises to remove by force", Duration::from_secs(60), || {
+        let status = client.words("LARDER STATUS").unwrap().text();
+        let found = status.split('`').find(|part| part.starts_with("larder remove --force-quorum"));
+        found.map(|line| line.clone_into(&mut advice)).ok_or_else(|| status.clone())
+    });
+    let output = run_larder(&advice.split(' ').skip(1).collect::<Vec<_>>()).unwrap();
+    assert!(output.status.success(), "{advice}: {}", String::from_utf8_lossy(&output.stderr));
 }

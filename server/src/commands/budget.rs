@@ -1,7 +1,7 @@
 //! How much memory one request may take while it runs.
 //!
 //! A node at `maxmemory` has a quarter of that and 128 MiB left in a container of the advised size. A request is held twice for a
-//! moment where it is forwarded or merged, so it gets a little less than half of that.
+//! moment where it is forwarded or merged, so it gets half of what the program itself leaves of that.
 
 use super::{CommandError, CommandSpec, Context};
 use crate::config::Live;
@@ -9,7 +9,7 @@ use crate::level::Level;
 use crate::limits::REPLY_BYTES_MAX;
 
 /// What a request may take however small `maxmemory` is.
-const REQUEST_BYTES_MIN: u64 = 48 * 1024 * 1024;
+const REQUEST_BYTES_MIN: u64 = 32 * 1024 * 1024;
 
 fn share_of(maxmemory: u64) -> u64 {
     maxmemory / 8 + REQUEST_BYTES_MIN
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn the_limit_follows_maxmemory_and_can_be_raised() {
         for (maxmemory, clients, mib) in
-            [("0", "5%", 1024), ("64mb", "5%", 56), ("64mb", "200mb", 200), ("64mb", "0", 1024), ("64gb", "5%", 1024)]
+            [("0", "5%", 1024), ("64mb", "5%", 40), ("64mb", "200mb", 200), ("64mb", "0", 1024), ("64gb", "5%", 1024)]
         {
             let settings = Settings::default();
             let values = [("maxmemory".into(), maxmemory.into()), ("maxmemory-clients".into(), clients.into())];

@@ -85,6 +85,13 @@ impl Conversation {
                 }
                 Err(NotNow::Long | NotNow::NotAlone) => None,
             };
+            // An error is the reply to the whole read. One for the length still holds the memory of what it has replaced.
+            if let Some(Ok(error)) = &result
+                && error.starts_with(b"-")
+                && !entry.is_write()
+            {
+                return vec![Ok(error.clone()); pieces.len()];
+            }
             bytes += bytes_of(&result);
             if bytes > bytes_max {
                 return too_long(pieces);

@@ -9,6 +9,7 @@
 use super::Conversation;
 use super::gates::{Candidate, Keys};
 use crate::commands::block::CommandOptions;
+use crate::commands::budget::{self, ReplyBudget};
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
 use crate::commands::effort::{self, Effort, LONG};
 use crate::commands::generic::flush::is_flushall;
@@ -74,6 +75,8 @@ pub(super) struct Transaction {
     flushes: bool,
     entries: Vec<Queued>,
     commands: Commands,
+    /// Length of its longest command, which does not count against the limit of a request.
+    longest_bytes: usize,
     /// How many of the commands are in the share.
     data: usize,
     /// Whether a command on all partitions came after one on the slot.
@@ -107,6 +110,7 @@ impl Transaction {
         }
         self.closed |= !shared && entry.is_everywhere() && self.data > 0;
         self.entries.push(Queued { entry, shared });
+        self.longest_bytes = self.longest_bytes.max(candidate.args.span_bytes());
         self.commands.push(candidate.args.iter());
     }
 
@@ -212,8 +216,13 @@ impl Conversation {
         let transaction = self.transaction.as_ref()?;
         let bytes: usize = candidate.args.iter().map(<[u8]>::len).sum();
         let flat = limits::TRANSACTION_COMMAND_BYTES + candidate.args.len() * limits::TRANSACTION_ARGUMENT_BYTES;
-        if transaction.commands.memory_bytes() + bytes + flat > limits::TRANSACTION_BYTES_MAX {
+        let all_bytes = transaction.commands.memory_bytes() + bytes + flat;
+        if all_bytes > limits::TRANSACTION_BYTES_MAX {
             return Some(Rejection::TransactionTooLong);
+        }
+        let counted_bytes = all_bytes.saturating_sub(transaction.longest_bytes.max(candidate.args.span_bytes()));
+        if counted_bytes > budget::request_bytes_max(self.dispatcher.node.settings().live()) {
+            return Some(Rejection::OutOfMemory);
         }
         if candidate.entry.is_data() && candidate.keys == Keys::None {
             return Some(Rejection::BadKeys);
@@ -399,7 +408,7 @@ impl Conversation {
             }
             out.array_header(transaction.entries.len());
             let bytes = replies.bytes;
-            self.dispatcher.write_off_core(bytes.len(), out, move |out| out.raw(&bytes)).await;
+            self.dispatcher.write_off_core(bytes.len(), out, move |out| out.raw_owned(bytes)).await;
             self.drop_silenced_reply(mark, out);
             return Ok(());
         }
@@ -458,6 +467,7 @@ impl Conversation {
         }
         let start = out.len();
         out.array_header(transaction.entries.len());
+        let mut budget = ReplyBudget::new(guard.reply_bytes_max());
         for (queued, args) in transaction.iter() {
             let (entry, spec, seed) = (queued.entry, queued.spec(self.session.port), self.dice.roll());
             self.meter.begin(entry);
@@ -465,10 +475,14 @@ impl Conversation {
             let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, self.options(), seed);
             context.by = self.by;
             // A transaction that only reads and has a long reply is run again on another thread.
-            let room = if transaction.writes { limits::REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
             let mark = out.len();
+            let room = match transaction.writes {
+                true => budget.bytes_for(spec, run.1),
+                false => effort::REPLY_BYTES_MAX.saturating_sub(mark - start),
+            };
             let begun = self.dispatcher.stats.timing.begin(entry.needs_estimate(args));
-            let ran = run_one(spec, run, context, args, out, room.saturating_sub(out.len() - start));
+            let ran = run_one(spec, run, context, args, out, room);
+            budget.spend(out.len() - mark);
             if ran.cut && !transaction.writes {
                 out.truncate(start);
                 return false;

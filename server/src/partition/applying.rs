@@ -9,13 +9,13 @@ use super::receipts;
 use super::share::Replies;
 use super::state::PartitionState;
 use crate::commands::block::{self, BlockError, BlockReader};
+use crate::commands::budget::ReplyBudget;
 use crate::commands::effort::{self, Effort};
 use crate::commands::maintenance::receipt::{Answer, Receipt};
 use crate::commands::run::{Ran, run_one};
 use crate::commands::scripting::effects::{Effects, seed_of};
 use crate::keyspace::collections::limits::Limits;
 use crate::level::Level;
-use crate::limits::REPLY_BYTES_MAX;
 use bytes::Bytes;
 use larder_protocol::{Flags, ReplyBuffer};
 use smallvec::SmallVec;
@@ -37,6 +37,8 @@ pub(super) struct Applying {
     /// Number of commands done.
     number: u64,
     out: ReplyBuffer,
+    /// What is left for the replies of the block that is being applied.
+    budget: ReplyBudget,
     ends: Vec<(usize, SmallVec<[u32; 4]>)>,
     /// For each block that has any, its commands that took long.
     slow: Vec<(usize, u32, u64)>,
@@ -104,6 +106,7 @@ impl Applying {
             next: (0, 0),
             number: 0,
             out: ReplyBuffer::default(),
+            budget: ReplyBudget::new(state.reply_bytes_max()),
             ends: Vec::with_capacity(if reply { mutations.blocks.len() } else { 0 }),
             slow: Vec::new(),
             astray: Vec::new(),
@@ -157,7 +160,9 @@ impl Applying {
 
     fn commands(&mut self, state: &mut PartitionState, effort_max: Effort) -> Result<bool, BlockError> {
         let is_entry = self.id.is_some();
-        let Self { mutations, reply, next, number, out, ends, slow, astray, ran, effects, changes, signed, .. } = self;
+        let Self {
+            mutations, reply, next, number, out, budget, ends, slow, astray, ran, effects, changes, signed, ..
+        } = self;
         let is_full = self.is_full;
         let (mutations, reply) = (&**mutations, *reply);
         let stats = state.stats().filter(|_| reply);
@@ -228,8 +233,7 @@ impl Applying {
                             context.hot_keys = context.hot_keys.filter(|_| reply);
                             context.sample = context.sample.filter(|_| reply);
                             context.by = by;
-                            let start = ends.last().map_or(0, |(start, _)| *start);
-                            let room = REPLY_BYTES_MAX.saturating_sub(length - start);
+                            let room = budget.bytes_for(command.spec, run.1);
                             let may_be_cut = !run.1 && effort_max != Effort::MAX && room > effort::REPLY_BYTES_MAX;
                             let room = if may_be_cut { effort::REPLY_BYTES_MAX } else { room };
                             let begun = stats.as_ref().filter(|_| reply).and_then(|stats| {
@@ -245,6 +249,7 @@ impl Applying {
                                 out.truncate(length);
                                 return Ok(false);
                             }
+                            budget.spend(out.len() - length);
                             if let Some(effects) = effects.as_mut().filter(|_| state.messages.len() > messages) {
                                 effects.note_published();
                             }
@@ -274,6 +279,7 @@ impl Applying {
                 signed.end(reply, out, state);
             }
             *next = (next.0 + 1, 0);
+            *budget = ReplyBudget::new(state.reply_bytes_max());
             changes.extend(effects.as_mut().map(Effects::take));
         }
         Ok(true)

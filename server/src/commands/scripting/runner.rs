@@ -34,6 +34,7 @@ const LUA: Effort = 50_000;
 const AGAIN: &str = "AGAIN";
 const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
 const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+const TOO_MUCH: &str = "OOM the script has written more than one request may; see maxmemory-clients";
 const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
 /// A script may publish no more once its messages take this much memory: they wait for its end.
 const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -61,6 +62,10 @@ pub struct Runner<'c, 'k> {
     /// Number of commands called, for their seeds.
     calls: u64,
     wrote: bool,
+    /// The memory of the partition's items before its first write.
+    memory_before: usize,
+    /// The length of its writes, if they are kept for other replicas or the write-ahead log.
+    logged_bytes: usize,
     /// Memory of the messages that it has recorded. If there are any, it must not begin again.
     published_bytes: usize,
     /// What it has cost so far. Clocks would do, but a simulation has to repeat what has happened.
@@ -105,6 +110,8 @@ impl<'c, 'k> Runner<'c, 'k> {
             database,
             calls: 0,
             wrote: false,
+            memory_before: 0,
+            logged_bytes: 0,
             published_bytes: 0,
             spent: 0,
             function,
@@ -133,9 +140,12 @@ impl<'c, 'k> Runner<'c, 'k> {
         if !self.permits.writes && (entry.is_write() || entry.spec.paused_as_write) {
             return Err("ERR Write commands are not allowed from read-only scripts.");
         }
-        // What has begun to change data goes on to its end.
+        // What has begun to change data goes on although memory is full, up to the limit of a request.
         if !self.permits.growth && !self.wrote && entry.has(Flags::DENYOOM) {
             return Err(FULL);
+        }
+        if self.wrote && entry.is_write() && self.has_written_too_much(entry) {
+            return Err(TOO_MUCH);
         }
         if self.elsewhere.is_none() {
             let mut keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
@@ -147,6 +157,14 @@ impl<'c, 'k> Runner<'c, 'k> {
             self.elsewhere = elsewhere.map(<[u8]>::to_vec);
         }
         Ok(entry)
+    }
+
+    /// Nothing is evicted or logged while a script runs, so what it writes adds to what the node holds.
+    fn has_written_too_much(&mut self, entry: &Entry) -> bool {
+        let bytes_max = self.scripts.request_bytes_max();
+        let limits_growth = bytes_max < REPLY_BYTES_MAX && entry.has(Flags::DENYOOM);
+        self.logged_bytes > bytes_max
+            || limits_growth && self.context.keyspace.measure() > self.memory_before + bytes_max
     }
 
     /// Whether the script's user may run a command; otherwise the text of the error.
@@ -170,6 +188,9 @@ impl<'c, 'k> Runner<'c, 'k> {
             _ => super::effects::seed_of(context.seed, self.calls),
         };
         self.calls += 1;
+        if run.1 && !self.wrote {
+            self.memory_before = context.keyspace.measure();
+        }
         context.keyspace.select(self.database);
         self.spent = self.spent.saturating_add(match effort::depends_on_keys(entry.spec) {
             true => effort::of(entry.spec, args, context.keyspace),
@@ -190,7 +211,12 @@ impl<'c, 'k> Runner<'c, 'k> {
         };
         let version = reply.version();
         let counted = self.scripts.count_call(entry);
-        let ran = run_one(entry.spec, run, inner, args, reply, REPLY_BYTES_MAX);
+        // A longer reply would not fit into the interpreter.
+        let ran = run_one(entry.spec, run, inner, args, reply, self.scripts.heap_bytes_max.load(Ordering::Relaxed));
+        if ran.cut {
+            reply.truncate(0);
+            reply.error("ERR the reply is longer than the memory that a script may have");
+        }
         counted.end(ran.failed);
         context.hits += ran.hits;
         context.misses += ran.misses;
@@ -207,7 +233,9 @@ impl<'c, 'k> Runner<'c, 'k> {
                     databases: context.databases,
                     ..CommandOptions::default()
                 };
+                let before = effects.block().len();
                 effects.note(entry.spec, options, args);
+                self.logged_bytes += effects.block().len() - before;
             }
         }
         true
@@ -261,8 +289,9 @@ impl<'c, 'k> Runner<'c, 'k> {
 
     /// Records a message, which is sent when the script commits, and replies with the number of its receivers.
     fn publish(&mut self, message: (Topic, &[u8], &[u8]), reply: &mut ReplyBuffer) {
-        if self.published_bytes > PUBLISHED_BYTES_MAX {
-            return reply.error("ERR the script has published more than 256 MiB");
+        let bytes_max = PUBLISHED_BYTES_MAX.min(self.scripts.request_bytes_max());
+        if self.published_bytes > bytes_max {
+            return reply.error(&format!("ERR the script has published more than {} MiB", bytes_max >> 20));
         }
         let receivers = transactional::record(self.context, message);
         if receivers.is_some() {
