@@ -214,8 +214,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     // What an operator sees.
     fact("latency-tracking", YesNo, "yes", "the time of all commands is counted"),
     line(fact("latency-tracking-info-percentiles", Text, "50 99 99.9", "INFO latencystats has these")),
-    fact("slowlog-entry-max-argc", Integer(2, INT), "32", "SLOWLOG keeps so many arguments of a command"),
-    fact("slowlog-entry-max-string-len", Integer(1, LONG), "128", "SLOWLOG keeps so many bytes of an argument"),
     fact(
         "log-timestamp-format",
         OneOf(&["legacy", "iso8601", "milliseconds"]),

@@ -40,8 +40,6 @@ const HARMLESS: &[&str] = &[
     "pidfile",
     "repl-mptcp",
     "server_cpulist",
-    "slowlog-entry-max-argc",
-    "slowlog-entry-max-string-len",
     "supervised",
     "syslog-enabled",
     "tcp-backlog",

@@ -19,10 +19,6 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What an entry keeps of a command, as in Redis.
-const ARGS_MAX: usize = 32;
-const ARG_BYTES_MAX: usize = 128;
-
 /// Requests to other nodes: for the entries of a log, to forget them. The log's number follows; without one it is the slow log.
 const GET_REQUEST: u8 = 8;
 const RESET_REQUEST: u8 = 9;
@@ -116,9 +112,13 @@ impl CommandLogs {
         if entry.has(Flags::SKIP_SLOWLOG) {
             return;
         }
-        let mut shown: Vec<Vec<u8>> = secrets::shown(entry, args).into_iter().take(ARGS_MAX).map(shorten).collect();
-        if args.len() > ARGS_MAX {
-            shown[ARGS_MAX - 1] = format!("... ({} more arguments)", args.len() - ARGS_MAX + 1).into_bytes();
+        let limits = [setting!("slowlog-entry-max-argc"), setting!("slowlog-entry-max-string-len")];
+        let [args_max, bytes_max] = limits.map(|name| node.settings().number(name) as usize);
+        let kept = if args.len() > args_max { args_max - 1 } else { args.len() };
+        let mut shown: Vec<Vec<u8>> =
+            secrets::shown(entry, args)[..kept].iter().map(|arg| shorten(arg, bytes_max)).collect();
+        if kept < args.len() {
+            shown.push(format!("... ({} more arguments)", args.len() - kept).into_bytes());
         }
         let is_alone = node.topology().nodes.len() <= 1;
         let (client, name) = (client.address.to_string(), client.labels.lock().name.clone());
@@ -133,10 +133,10 @@ impl CommandLogs {
     }
 }
 
-fn shorten(arg: &[u8]) -> Vec<u8> {
-    match arg.len().checked_sub(ARG_BYTES_MAX) {
+fn shorten(arg: &[u8], bytes_max: usize) -> Vec<u8> {
+    match arg.len().checked_sub(bytes_max) {
         None | Some(0) => arg.to_vec(),
-        Some(more) => [&arg[..ARG_BYTES_MAX], format!("... ({more} more bytes)").as_bytes()].concat(),
+        Some(more) => [&arg[..bytes_max], format!("... ({more} more bytes)").as_bytes()].concat(),
     }
 }
 
@@ -260,6 +260,12 @@ mod tests {
         let args: Vec<&str> = all[0].args.iter().map(|arg| std::str::from_utf8(arg).unwrap()).collect();
         assert_eq!((args.len(), args[31]), (32, "... (9 more arguments)"));
         assert!(args[12].len() == 120 && args[13].ends_with("x... (2 more bytes)"), "{}", args[13]);
+        let limits =
+            [("slowlog-entry-max-argc".into(), "2".into()), ("slowlog-entry-max-string-len".into(), "3".into())];
+        node.settings.set(&limits).unwrap();
+        logs.add(Reason::Slow, &*node, &session.client, (entry, Args::new(&buffer, &ranges)), 5);
+        let last = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 1);
+        assert_eq!(last[0].args, [&b"MGE... (1 more bytes)"[..], b"... (39 more arguments)"]);
         assert_eq!(merge(&[answer(&*node, &[GET_REQUEST, 2]).unwrap()], 9), []);
         answer(&*node, &[RESET_REQUEST]);
         assert_eq!(merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9), []);

@@ -41,6 +41,22 @@ pub(super) const SETTINGS: &[Setting] = &[
     ),
     also("commandlog-slow-execution-max-len", count("slowlog-max-len", "128", "Most entries of the slow log")),
     setting(
+        "slowlog-entry-max-argc",
+        Kind::Integer(2, i32::MAX as i64),
+        "32",
+        Shared,
+        "N",
+        "Most arguments of a command that SLOWLOG and COMMANDLOG keep",
+    ),
+    setting(
+        "slowlog-entry-max-string-len",
+        Kind::Integer(1, i64::MAX),
+        "128",
+        Shared,
+        "BYTES",
+        "Most bytes of an argument that SLOWLOG and COMMANDLOG keep",
+    ),
+    setting(
         "commandlog-request-larger-than",
         Kind::BytesOrNever,
         "1048576",
