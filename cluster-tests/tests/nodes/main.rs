@@ -21,6 +21,7 @@ mod loading;
 mod long_commands;
 mod messages;
 mod migrate;
+mod one_server;
 mod pipelines;
 mod process;
 mod quorum;
