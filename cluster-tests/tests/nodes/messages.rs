@@ -195,10 +195,8 @@ fn monitor_shows_the_commands_of_all_nodes() {
         let mut client = cluster[node].connect().unwrap();
         client.words("AUTH secret").unwrap();
         client.command(&[b"EVAL", b"return redis.call('INCR', ARGV[1])", b"0", node.to_string().as_bytes()]).unwrap();
-        let mut lines = [(); 3].map(|()| monitor.read().unwrap().text());
+        let lines = [(); 3].map(|()| monitor.read().unwrap().text());
         assert!(lines[0].ends_with(r#""AUTH" "(redacted)""#), "{lines:?}");
-        // The script runs at the node that leads, so its line may come first.
-        lines[1..].sort_by_key(|line| line.contains(" lua]"));
         assert!(
             lines[1].contains(r#"] "EVAL" "#) && lines[2].ends_with(&format!(r#"lua] "INCR" "{node}""#)),
             "{lines:?}"

@@ -156,8 +156,11 @@ mod tests {
             assert_eq!((command.spec.name, command.options.database), ("dbsize", DatabaseNo(database)));
         }
         assert!(reader.is_at_end());
-        let replies =
-            Replies { bytes: bytes::Bytes::from_static(b":0\r\n:12\r\n"), ends: smallvec::smallvec![4, 9], slow: None };
+        let replies = Replies {
+            bytes: bytes::Bytes::from_static(b":0\r\n:12\r\n"),
+            ends: smallvec::smallvec![4, 9],
+            ..Replies::default()
+        };
         assert_eq!(keys_of(&replies), Some(BTreeMap::from([(DatabaseNo(0), 0), (DatabaseNo(1), 12)])));
     }
 

@@ -5,7 +5,6 @@ use crate::clock::{self, UnixMs};
 use crate::cluster::keeping::Pace;
 use crate::commands::generic::flush::{flushes, until_flushed};
 use crate::commands::port::{LogFigures, NodePort, SaveFigures};
-use crate::commands::server::save::writes;
 use crate::config::SavePoints;
 use crate::journal::{SyncMode, segments};
 use crate::saves::{FILE_NAME, SaveError, SaveFile};
@@ -13,6 +12,7 @@ use crate::setting;
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -66,19 +66,21 @@ impl Saver {
         }))
     }
 
-    /// Commands that have written here, and entries of logs that were applied: the one or the other counts what a node has changed.
+    /// Changes that commands have made here, and the position of the logs.
     fn counters(node: &Node) -> (u64, u64) {
-        (writes(&node.stats), node.log_position())
+        (node.stats.changes.load(Ordering::Relaxed), node.log_position())
+    }
+
+    /// Whether the logs have moved since the last save. That includes replicas that came as snapshots, which no command has changed.
+    fn has_unsaved_entries(&self, node: &Node) -> bool {
+        let (state, position) = (self.0.lock(), node.log_position());
+        // The position falls when a partition leaves this node. At first it is low, until the node has its replicas again.
+        if state.figures.count == 0 { position > state.changes.1 } else { position != state.changes.1 }
     }
 
     pub fn figures(&self, node: &Node) -> SaveFigures {
-        let (state, now) = (self.0.lock(), Self::counters(node));
-        // The second counter falls when a partition leaves this node. At first it is low, until the node has its copies again.
-        let entries = match state.figures.count {
-            0 => now.1.saturating_sub(state.changes.1),
-            _ => now.1.abs_diff(state.changes.1),
-        };
-        let changes = now.0.saturating_sub(state.changes.0).max(entries);
+        let state = self.0.lock();
+        let changes = node.stats.changes.load(Ordering::Relaxed).saturating_sub(state.changes.0);
         let loading = node.cluster.copies().kept().and_then(|kept| kept.loading());
         let log = node.cluster.copies().journal();
         let log = log.map(|log| LogFigures {
@@ -244,7 +246,10 @@ impl Saver {
             let may_try = !figures.has_failed || seconds(node.saver.0.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
             let is_flushed = !points.is_empty() && node.saver.lacks_flush();
             let is_due = is_flushed
-                || points.is_due(seconds(figures.last_ms), figures.changes)
+                || points.is_due(
+                    seconds(figures.last_ms),
+                    figures.changes.max(node.saver.has_unsaved_entries(&node).into()),
+                )
                 || log_is_due(&node, &figures, is_awaited);
             if may_try && is_due {
                 if is_awaited || is_flushed {

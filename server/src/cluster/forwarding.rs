@@ -8,7 +8,7 @@ use crate::commands::block;
 use crate::commands::maintenance::receipt::Answer;
 use crate::ids::{NodeNo, PartitionId};
 use crate::links::{CallError, Peers};
-use crate::partition::{Refusal, Replies, ShareOutcome};
+use crate::partition::{Lookups, Refusal, Replies, ShareOutcome};
 use crate::raft::BeatRuntime;
 use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -128,14 +128,51 @@ fn timeout(reader: &mut Reader) -> Result<Option<u64>, Malformed> {
 pub fn encode_outcome(outcome: &ShareOutcome) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     put_outcome(&mut out, outcome);
-    // Older nodes read no further.
-    if let ShareOutcome::Applied(Replies { slow: Some(slow), .. }) = outcome {
-        for (at, us) in slow.iter() {
-            out.put_u32_le(*at);
-            out.put_u64_le(*us);
+    put_trailer(&mut out, outcome);
+    out.freeze()
+}
+
+/// Behind the outcomes of a message come records of a tag (u32) and a value (u64). A tag other than these three is the position of a
+/// command that took long, and its value the microseconds.
+///
+/// The value is the hits, then the misses.
+const LOOKUPS: u32 = u32::MAX;
+/// The value is the position of a script, then the length of one of its calls, which follows.
+const CALL: u32 = u32::MAX - 1;
+/// The records that follow are about the outcome at this position, rather than the first one.
+const OUTCOME: u32 = u32::MAX - 2;
+
+fn put_record(out: &mut BytesMut, tag: u32, value: u64) {
+    out.put_u32_le(tag);
+    out.put_u64_le(value);
+}
+
+fn put_trailer(out: &mut BytesMut, outcome: &ShareOutcome) {
+    let ShareOutcome::Applied(Replies { slow, lookups, calls, .. }) = outcome else { return };
+    let pair = |high: u32, low: u32| u64::from(high) << 32 | u64::from(low);
+    slow.iter().flat_map(|slow| slow.iter()).for_each(|(at, us)| put_record(out, *at, *us));
+    if *lookups != Lookups::default() {
+        put_record(out, LOOKUPS, pair(lookups.hits, lookups.misses));
+    }
+    for (at, call) in calls.iter().flat_map(|calls| calls.iter()) {
+        put_record(out, CALL, pair(*at, call.len() as u32));
+        out.put_slice(call);
+    }
+}
+
+fn read_trailer(reader: &mut Reader, outcomes: &mut [ShareOutcome]) {
+    let mut number = 0;
+    while let (Ok(tag), Ok(value)) = (reader.u32(), reader.u64()) {
+        let (high, low) = ((value >> 32) as u32, value as u32);
+        let call = reader.0.split_to(if tag == CALL { reader.0.len().min(low as usize) } else { 0 });
+        match (tag, outcomes.get_mut(number)) {
+            (OUTCOME, _) => number = low as usize,
+            (LOOKUPS, Some(ShareOutcome::Applied(replies))) => replies.lookups = Lookups { hits: high, misses: low },
+            (CALL, Some(ShareOutcome::Applied(replies))) => replies.calls.get_or_insert_default().push((high, call)),
+            (at, Some(ShareOutcome::Applied(replies))) => replies.slow.get_or_insert_default().push((at, value)),
+            _ => {}
         }
     }
-    out.freeze()
 }
 
 /// Encodes the outcomes of several read-only requests, in their order.
@@ -151,6 +188,15 @@ pub fn encode_outcomes(outcomes: &[ShareOutcome]) -> Bytes {
                 put_outcome(&mut out, &ShareOutcome::Refused(Refusal::Unreachable));
             }
             outcome => put_outcome(&mut out, outcome),
+        }
+    }
+    for (number, outcome) in outcomes.iter().enumerate() {
+        let start = out.len();
+        put_record(&mut out, OUTCOME, number as u64);
+        let empty = out.len();
+        put_trailer(&mut out, outcome);
+        if out.len() == empty {
+            out.truncate(start);
         }
     }
     out.freeze()
@@ -181,17 +227,16 @@ fn put_outcome(out: &mut BytesMut, outcome: &ShareOutcome) {
 pub fn decode_outcome(body: Bytes) -> ShareOutcome {
     let mut reader = Reader(body);
     let mut outcome = read_outcome(&mut reader).unwrap_or(ShareOutcome::Uncertain);
-    if let ShareOutcome::Applied(replies) = &mut outcome {
-        let slow: Vec<_> = std::iter::from_fn(|| Some((reader.u32().ok()?, reader.u64().ok()?))).collect();
-        replies.slow = (!slow.is_empty()).then(|| Box::new(slow));
-    }
+    read_trailer(&mut reader, std::slice::from_mut(&mut outcome));
     outcome
 }
 
 pub fn decode_outcomes(body: Bytes) -> Result<Vec<ShareOutcome>, Malformed> {
     let mut reader = Reader(body);
     let count = reader.count(1)?;
-    (0..count).map(|_| read_outcome(&mut reader)).collect()
+    let mut outcomes = (0..count).map(|_| read_outcome(&mut reader)).collect::<Result<Vec<_>, _>>()?;
+    read_trailer(&mut reader, &mut outcomes);
+    Ok(outcomes)
 }
 
 fn read_outcome(reader: &mut Reader) -> Result<ShareOutcome, Malformed> {
@@ -203,7 +248,7 @@ fn read_outcome(reader: &mut Reader) -> Result<ShareOutcome, Malformed> {
             if !ends.is_sorted() || ends.last().is_some_and(|end| *end as usize > bytes.len()) {
                 return Err(Malformed);
             }
-            ShareOutcome::Applied(Replies { bytes, ends, slow: None })
+            ShareOutcome::Applied(Replies { bytes, ends, ..Replies::default() })
         }
         1 => ShareOutcome::Dirty,
         2 => ShareOutcome::Uncertain,
@@ -353,8 +398,11 @@ mod tests {
         let back = decode_requests(encode_requests(all.iter())).unwrap();
         assert_eq!(back.iter().map(|request| request.partition.0).collect::<Vec<_>>(), [0, 1, 2]);
         assert!(back.iter().all(|request| &request.block[..] == b"xyz" && request.term_max == 9));
-        let replies =
-            Replies { bytes: Bytes::from_static(b"+OK\r\n:1\r\n"), ends: smallvec::smallvec![5, 9], slow: None };
+        let replies = Replies {
+            bytes: Bytes::from_static(b"+OK\r\n:1\r\n"),
+            ends: smallvec::smallvec![5, 9],
+            ..Replies::default()
+        };
         let ShareOutcome::Applied(back) = decode_outcome(encode_outcome(&ShareOutcome::Applied(replies))) else {
             panic!("another outcome");
         };
@@ -362,10 +410,26 @@ mod tests {
     }
 
     #[test]
+    fn times_lookups_and_calls_stay_with_their_replies() {
+        let replies = Replies {
+            slow: Some(Box::new(vec![(1, 5000)])),
+            lookups: Lookups { hits: 2, misses: 3 },
+            calls: Some(Box::new(vec![(0, Bytes::from_static(b"one")), (1, Bytes::from_static(b"two"))])),
+            ..Replies::default()
+        };
+        let outcomes = [ShareOutcome::Dirty, ShareOutcome::Applied(Replies::default()), ShareOutcome::Applied(replies)];
+        assert_eq!(format!("{:?}", decode_outcomes(encode_outcomes(&outcomes)).unwrap()), format!("{outcomes:?}"));
+        assert_eq!(format!("{:?}", decode_outcome(encode_outcome(&outcomes[2]))), format!("{:?}", outcomes[2]));
+    }
+
+    #[test]
     fn long_answers_do_not_go_together() {
         let applied = |length: usize| {
-            let replies =
-                Replies { bytes: vec![b'x'; length].into(), ends: smallvec::smallvec![length as u32], slow: None };
+            let replies = Replies {
+                bytes: vec![b'x'; length].into(),
+                ends: smallvec::smallvec![length as u32],
+                ..Replies::default()
+            };
             ShareOutcome::Applied(replies)
         };
         let outcomes =

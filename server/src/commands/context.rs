@@ -62,6 +62,8 @@ pub struct Context<'a> {
     pub hits: u64,
     /// Lookups by read commands that found none (INFO `keyspace_misses`).
     pub misses: u64,
+    /// How many changes the command counts as, where its reply does not tell ([`change_count`](super::change_count)).
+    pub changes: Option<u64>,
 }
 
 impl<'a> Context<'a> {
@@ -87,6 +89,7 @@ impl<'a> Context<'a> {
             is_full: false,
             hits: 0,
             misses: 0,
+            changes: None,
         }
     }
 }

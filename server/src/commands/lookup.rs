@@ -3,6 +3,7 @@
 use crate::commands::blocking::{self, Blocking};
 use crate::commands::effort;
 use crate::commands::key_runs::{self, KeyRun};
+use crate::commands::read_only_scripts;
 use crate::commands::reading::{self, Reading};
 use crate::commands::table;
 use crate::commands::{CommandSpec, Control, Handler};
@@ -37,6 +38,8 @@ enum Forms {
     /// The read-only form of a command that may write, for arguments with which it only reads. It counts under the command's own
     /// name and number.
     Reading(&'static Reading, Box<Entry>),
+    /// The read-only form of a command that runs a script, for replicas. It counts under the command's own name and number, too.
+    Script(Box<Entry>),
 }
 
 impl Entry {
@@ -69,6 +72,11 @@ impl Entry {
     /// Those of a container; none of other commands.
     pub fn subcommands(&self) -> &[Self] {
         if let Forms::Subcommands(subcommands) = &self.forms { subcommands } else { &[] }
+    }
+
+    /// The row that runs the same script and forbids it to write; the command's own if there is none.
+    pub fn read_only_script(&self) -> &Self {
+        if let Forms::Script(form) = &self.forms { form } else { self }
     }
 
     /// Whether it is this command of a connection's control flow.
@@ -143,7 +151,9 @@ impl Lookup {
                 Forms::Subcommands(subcommands.iter().map(|sub| Self::entry(sub, next)).collect())
             }
             (_, Some(reading)) => Forms::Reading(reading, Box::new(row(reading.by, Forms::One))),
-            _ => Forms::One,
+            _ => {
+                read_only_scripts::form(spec).map_or(Forms::One, |form| Forms::Script(Box::new(row(form, Forms::One))))
+            }
         };
         row(spec, forms)
     }
@@ -191,7 +201,7 @@ impl Lookup {
     pub fn find(&self, args: Args<'_>) -> Result<&Entry, Unknown> {
         let entry = args.get(0).and_then(|name| self.command(name)).ok_or(Unknown::Command)?;
         let subcommands = match &entry.forms {
-            Forms::One => return Ok(entry),
+            Forms::One | Forms::Script(_) => return Ok(entry),
             Forms::Reading(reading, read) => return Ok(if reading.is_certain(args) { read } else { entry }),
             Forms::Subcommands(subcommands) => subcommands,
         };

@@ -14,6 +14,7 @@ mod blocking_pop;
 pub mod budget;
 pub mod busy;
 pub mod categories;
+mod change_count;
 mod client;
 pub mod client_memory;
 mod clients;

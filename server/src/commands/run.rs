@@ -1,7 +1,7 @@
 //! Runs a command on a partition's items. Connections, log entries and the retries of blocked commands all do it through here.
 
 use super::spec::{DataFn, Handler};
-use super::{CommandError, CommandSpec, Context, events};
+use super::{CommandError, CommandSpec, Context, change_count, events};
 use crate::keyspace::changes::{self, Recording};
 use crate::telemetry::Stats;
 use larder_protocol::{Args, ReplyBuffer};
@@ -36,6 +36,8 @@ pub struct Ran {
     pub hits: u64,
     /// Lookups of read commands that found none.
     pub misses: u64,
+    /// Keys and elements that were stored or removed.
+    pub changes: u64,
 }
 
 impl AddAssign for Ran {
@@ -43,12 +45,21 @@ impl AddAssign for Ran {
         (self.failed, self.cut, self.again) = (other.failed, other.cut, other.again);
         self.hits += other.hits;
         self.misses += other.misses;
+        self.changes += other.changes;
     }
 }
 
 impl Ran {
-    /// Adds the lookups to the statistics.
+    /// Adds the changes to the statistics.
+    pub fn count_changes(self, stats: &Stats) {
+        if self.changes > 0 {
+            stats.changes.fetch_add(self.changes, Relaxed);
+        }
+    }
+
+    /// Adds the lookups and the changes to the statistics.
     pub fn count_into(self, stats: &Stats) {
+        self.count_changes(stats);
         if self.hits > 0 {
             stats.keyspace_hits.fetch_add(self.hits, Relaxed);
         }
@@ -83,6 +94,12 @@ pub fn run_one(
         tell(spec, &mut context, args, recording);
     }
     let cut = out.unbound() && result.is_ok();
+    let changes = match context.changes {
+        Some(changes) => changes,
+        None if !writes || spec.runs_scripts || result.is_err() => 0,
+        None if cut => 1,
+        None => change_count::of(spec, args, &out.as_slice()[mark..]),
+    };
     if cut {
         result = Err(if writes { CommandError::DoneReplyTooLong } else { CommandError::ReplyTooLong });
     }
@@ -102,7 +119,7 @@ pub fn run_one(
     if let Some((hot_keys, begun)) = counting {
         hot_keys.count(spec, args, begun, out.len() - mark);
     }
-    Ran { failed, cut, again, hits: context.hits, misses: context.misses }
+    Ran { failed, cut, again, hits: context.hits, misses: context.misses, changes }
 }
 
 #[cold]

@@ -4,10 +4,10 @@ use super::Conversation;
 use super::gates::{Candidate, Keys};
 use crate::commands::generic::flush::is_flushall;
 use crate::commands::pause;
-use crate::commands::port::Flow;
 use crate::commands::{Control, Handler};
+use crate::dispatch::busy::is_busy_reply;
 use crate::dispatch::rejection::Rejection;
-use larder_protocol::{Flags, KeySpec, ReplyBuffer};
+use larder_protocol::{Flags, ReplyBuffer};
 use std::sync::Arc;
 
 impl Conversation {
@@ -19,15 +19,24 @@ impl Conversation {
         self.flush(out).await;
         self.seen.together = together;
         let mark = out.len();
-        let is_work = match candidate.entry.spec.handler {
-            Handler::Connection(_) => false,
-            // Only the time of MULTI, DISCARD and UNWATCH is work. The others wait for other nodes or servers.
-            Handler::Control(_) => candidate.entry.spec.keys == KeySpec::None && candidate.entry.has(Flags::FAST),
-            _ => candidate.entry.blocking.is_none(),
-        };
-        let begun = self.dispatcher.stats.timing.begin(true).filter(|_| is_work);
+        let (entry, args) = (candidate.entry, candidate.args);
+        let is_connection = matches!(entry.spec.handler, Handler::Connection(_));
+        // These time themselves, or wait for other servers. The commands of a transaction are timed one by one.
+        let is_timed = !is_connection
+            && ![Control::Exec, Control::Migrate, Control::Keys].into_iter().any(|it| entry.controls(it));
+        let begun = self.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
         let result = self.carry_out(&candidate, out).await;
-        self.look_back_late(begun, candidate.entry, candidate.args, out.len() - mark);
+        match self.parked {
+            Some(_) => self.log_when_unparked(begun, entry, args),
+            None => self.look_back_late(begun, entry, args, out.len() - mark),
+        }
+        let is_refused = || result.is_err() || is_busy_reply(&out.as_slice()[mark..]);
+        if self.logging.monitored
+            && !is_connection
+            && (matches!(entry.spec.handler, Handler::Control(_)) || !is_refused())
+        {
+            self.show(entry, args);
+        }
         drop(in_flight);
         if std::mem::take(&mut self.session.paused_in_exec) {
             // The reply is written, and the pause is in force whatever becomes of the others' writes.
@@ -62,12 +71,8 @@ impl Conversation {
             Handler::Connection(handler) => {
                 let begun = self.dispatcher.stats.timing.begin(!candidate.entry.has(Flags::FAST));
                 let flow = self.call_connection(handler, candidate.args, out);
-                if self.logging.monitored {
-                    self.show(candidate.entry, candidate.args);
-                }
-                if matches!(flow, Flow::Done) {
-                    self.look_back(begun, candidate.entry, candidate.args, 0);
-                }
+                self.show(candidate.entry, candidate.args);
+                self.look_back(begun, candidate.entry, candidate.args, 0);
                 self.finish(flow, out).await;
                 Ok(())
             }

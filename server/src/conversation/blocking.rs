@@ -4,7 +4,10 @@ use super::Conversation;
 use super::gates::Candidate;
 use crate::commands::block;
 use crate::commands::blocking::is_null;
+use crate::commands::lookup::Entry;
+use crate::commands::server::logged_commands::Reason;
 use crate::commands::session::{Client, Unblock};
+use crate::dispatch::arguments::Commands;
 use crate::dispatch::blocking::{Wait, Waited};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Settled;
@@ -12,10 +15,11 @@ use crate::partition::Wanted;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use larder_protocol::{ReplyBuffer, Slot};
+use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 /// What a connection waits for before it continues.
 ///
@@ -68,7 +72,7 @@ impl Conversation {
         let wait = Wait {
             partition: Arc::clone(partition),
             wanted,
-            port: self.session.port,
+            port: self.port_for(partition, candidate.entry.is_write()),
             deadline_ns,
             client: Arc::clone(client),
         };
@@ -100,6 +104,13 @@ impl Conversation {
         }
     }
 
+    /// Has the parked command enter the slow log when it ends, if it was slow until it was parked. Waiting does not count.
+    pub(super) fn log_when_unparked(&mut self, begun: Option<Instant>, entry: &Entry, args: Args<'_>) {
+        let timing = &self.dispatcher.stats.timing;
+        let us = begun.and_then(|begun| timing.end(begun, entry.has(Flags::FAST))).filter(|us| timing.is_slow(*us));
+        self.parked_slow = us.map(|us| Box::new((Commands::one(args.iter()), us)));
+    }
+
     /// Waits for the parked command and appends its reply, or waits until CLIENT PAUSE is over. If this is dropped before, the
     /// command gives up its place in the queue.
     pub async fn finish_wait(&mut self, out: &mut ReplyBuffer) {
@@ -121,7 +132,10 @@ impl Conversation {
         out.set_version(self.session.version);
         let mark = out.len();
         if let Err(rejection) = self.end_wait(waited, slot, out) {
-            rejection.write(larder_protocol::Args::new(&[], &[]), out);
+            rejection.write(Args::new(&[], &[]), out);
+        }
+        if let (Some(slow), Some(entry)) = (self.parked_slow.take(), self.last) {
+            self.remember_for(Reason::Slow, entry, slow.0.get(0), slow.1);
         }
         self.answered_late(mark, out);
         self.end_command(mark, out);

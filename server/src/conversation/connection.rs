@@ -18,12 +18,10 @@ impl Conversation {
         let mark = out.len();
         let begun = self.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
         let flow = self.call_connection(handler, args, out);
-        if self.logging.monitored {
-            self.show(entry, args);
-        }
+        self.show(entry, args);
+        self.look_back(begun, entry, args, out.len() - mark);
         match flow {
             Flow::Done => {
-                self.look_back(begun, entry, args, out.len() - mark);
                 self.meter.answered(entry.index, &out.as_slice()[mark..]);
                 Next::Done
             }
@@ -37,6 +35,8 @@ impl Conversation {
 
     pub(super) fn call_connection(&mut self, handler: ConnectionFn, args: Args<'_>, out: &mut ReplyBuffer) -> Flow {
         let mark = out.len();
+        // INFO and SAVE see what the commands before them in the batch have done.
+        self.meter.publish();
         let mut context = ConnectionContext { session: &mut self.session, node: &self.dispatcher.node };
         let result = handler(&mut context, args, out);
         if std::mem::take(&mut self.session.reset) {

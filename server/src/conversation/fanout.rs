@@ -133,7 +133,7 @@ impl Conversation {
         if ran.cut && !entry.is_write() {
             return Err(NotNow::Long);
         }
-        self.meter.looked_up(ran.hits, ran.misses);
+        self.meter.add(ran);
         Ok(out.take())
     }
 

@@ -6,6 +6,7 @@ use super::{Conversation, Next};
 use crate::commands::effort::{self, LONG};
 use crate::commands::lookup::Entry;
 use crate::commands::run::{Run, run_one};
+use crate::commands::server::monitor;
 use crate::commands::session::PortKind;
 use crate::dispatch::route::Failure;
 use crate::dispatch::run::{self, answers_alone};
@@ -51,6 +52,8 @@ impl Conversation {
         let mut budget = HOLD_ARGUMENTS_MAX;
         // A read with a longer reply is run again on another thread, as part of a share.
         let room = if writes { limits::REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
+        // Set if the command has run while somebody monitors: what it has called.
+        let mut to_show = None;
         if let Some(mut guard) = if joins { None } else { partition.enter() } {
             while answers_alone(&guard, partition, (options.scope, writes), self.seen.moment) {
                 if entry.needs_estimate(args)
@@ -67,6 +70,7 @@ impl Conversation {
                 context.by = self.by;
                 let begun = self.dispatcher.stats.timing.begin(entry.spec.runs_scripts || entry.needs_estimate(args));
                 let ran = run_one(entry.spec, handler, context, args, out, room);
+                let calls = entry.spec.runs_scripts.then(monitor::take_calls);
                 if ran.again || ran.cut && !writes {
                     out.truncate(mark);
                     if ran.cut {
@@ -77,7 +81,7 @@ impl Conversation {
                 }
                 self.look_back(begun, entry, args, out.len() - mark);
                 self.seen.moment.pass(args.len());
-                self.meter.looked_up(ran.hits, ran.misses);
+                self.meter.add(ran);
                 if ran.failed {
                     self.meter.answered(entry.index, &out.as_slice()[mark..]);
                 }
@@ -87,6 +91,10 @@ impl Conversation {
                     guard.publish_memory();
                 }
                 let Some((next, key)) = self.take_follower(entry, id, budget, rest, out) else {
+                    if self.logging.monitored {
+                        to_show = Some(calls.unwrap_or_default());
+                        break;
+                    }
                     return Next::Done;
                 };
                 self.meter.begin(entry);
@@ -97,6 +105,7 @@ impl Conversation {
             drop(guard);
             let may_pass_on = self.session.readonly && !entry.is_write() && matches!(role, Role::Follower(_));
             if self.session.port == PortKind::Cluster
+                && to_show.is_none()
                 && !may_pass_on
                 && let Some(leader) = self.dispatcher.leader_elsewhere(partition, role)
                 && !matches!(role, Role::Leader | Role::Solo)
@@ -106,12 +115,20 @@ impl Conversation {
                 return Next::Done;
             }
         }
+        if let Some(calls) = to_show {
+            self.show(entry, args);
+            self.show_all(calls);
+            return Next::Done;
+        }
         if self.lacks_script(entry, args, rest.at - 1) {
             self.meter.take_back();
             return Next::Sought;
         }
         let part = Part::Alone { silent: self.session.reply_mode.is_silent() };
         self.outstanding.pending.push(id, (slot, entry, args), options, out, part);
+        if self.logging.monitored {
+            self.show_later(entry, args);
+        }
         Next::Done
     }
 

@@ -2,6 +2,7 @@
 //! connections share are updated, only when the command changes.
 
 use crate::commands::lookup::Entry;
+use crate::commands::run::Ran;
 use crate::telemetry::Stats;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,8 +11,8 @@ pub(super) struct Meter {
     stats: Arc<Stats>,
     run: Option<usize>,
     calls: u64,
-    hits: u64,
-    misses: u64,
+    /// Lookups and changes that were not reported yet.
+    ran: Ran,
     /// Reads the boot time.
     clock: fn() -> u64,
     started_ns: u64,
@@ -23,7 +24,7 @@ pub(super) struct Meter {
 
 impl Meter {
     pub fn new(stats: Arc<Stats>, clock: fn() -> u64) -> Self {
-        Self { stats, run: None, calls: 0, hits: 0, misses: 0, clock, started_ns: 0, now_ns: None, rest_ns: 0 }
+        Self { stats, run: None, calls: 0, ran: Ran::default(), clock, started_ns: 0, now_ns: None, rest_ns: 0 }
     }
 
     /// Spares the next command a look at the clock.
@@ -47,10 +48,14 @@ impl Meter {
         self.calls = self.calls.saturating_sub(1);
     }
 
-    /// Adds keyspace lookups of the command that began last.
-    pub fn looked_up(&mut self, hits: u64, misses: u64) {
-        self.hits += hits;
-        self.misses += misses;
+    /// Adds the lookups and changes of the command that began last.
+    pub fn add(&mut self, ran: Ran) {
+        self.ran += ran;
+    }
+
+    /// Reports the lookups and changes.
+    pub fn publish(&mut self) {
+        std::mem::take(&mut self.ran).count_into(&self.stats);
     }
 
     /// Corrects the time of a call that another task or node carried out.
@@ -83,12 +88,7 @@ impl Meter {
             self.settle((self.clock)());
             self.run = None;
         }
-        if self.hits > 0 {
-            self.stats.keyspace_hits.fetch_add(std::mem::take(&mut self.hits), Relaxed);
-        }
-        if self.misses > 0 {
-            self.stats.keyspace_misses.fetch_add(std::mem::take(&mut self.misses), Relaxed);
-        }
+        self.publish();
     }
 
     fn settle(&mut self, now_ns: u64) {

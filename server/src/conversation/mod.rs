@@ -25,11 +25,13 @@ mod gates;
 mod keyed;
 mod meter;
 mod migrate;
+mod monitored;
 mod mset;
 mod observed;
 mod outstanding;
 mod pause;
 mod pending;
+mod replica_reads;
 mod replies;
 mod rights;
 mod scan_cursor;
@@ -49,6 +51,7 @@ use crate::commands::session::{PortKind, Session};
 use crate::commands::spec::Prepares;
 use crate::commands::tracking::OwnChanges;
 use crate::commands::{Control, Handler};
+use crate::dispatch::arguments::Commands;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::watch::Watch;
 use crate::dispatch::{Dispatcher, Moment, splitmix};
@@ -83,6 +86,8 @@ pub struct Conversation {
     watch: Option<Box<Watch>>,
     /// A blocking command that waits, or the end of CLIENT PAUSE.
     parked: Option<Parked>,
+    /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
+    parked_slow: Option<Box<(Commands, u64)>>,
     seen: Seen,
     ahead: Ahead,
     tried: Tried,
@@ -169,6 +174,7 @@ impl Conversation {
             transaction: None,
             watch: None,
             parked: None,
+            parked_slow: None,
             seen,
             ahead: Ahead::default(),
             tried: Tried::default(),
@@ -382,6 +388,10 @@ impl Conversation {
                 return Next::Sought;
             }
         }
+        if self.session.readonly && entry.spec.runs_scripts {
+            candidate.entry = self.script_at_replica(&candidate);
+        }
+        let entry = candidate.entry;
         if self.is_paused(entry, args) {
             return Next::Paused { writes: self.writes(entry, args) };
         }
@@ -395,12 +405,6 @@ impl Conversation {
         }
         if candidate.needs_several {
             self.note_several_slots(entry, std::iter::once((entry, args)));
-        }
-        // As in Redis, EXEC and what works on the connection are shown when they are done.
-        if self.logging.monitored
-            && !matches!(entry.spec.handler, Handler::Control(Control::Exec) | Handler::Connection(_))
-        {
-            self.show(entry, args);
         }
         if self.session.tracked.is_some() {
             self.track(entry, args);
@@ -419,6 +423,7 @@ impl Conversation {
                     && self.outstanding.pending.is_empty()
                     && self.store_here(&candidate, out) =>
             {
+                self.show(entry, args);
                 Next::Done
             }
             (Handler::Control(Control::Multi), _) if self.transaction.is_none() => {
@@ -426,6 +431,7 @@ impl Conversation {
                 self.begin_transaction();
                 out.ok();
                 self.look_back(begun, entry, args, 0);
+                self.show(entry, args);
                 Next::Done
             }
             // Without other commands around it, it goes by itself.

@@ -6,6 +6,7 @@
 
 use super::Conversation;
 use super::gates::Candidate;
+use crate::commands::run::Ran;
 use crate::dispatch::run::answers_alone;
 use crate::ids::PartitionId;
 use crate::keyspace::{Deadline, Scope};
@@ -70,6 +71,7 @@ impl Conversation {
         }
         drop(guards);
         self.seen.moment.pass(args.len());
+        self.meter.add(Ran { changes: pairs.len() as u64, ..Ran::default() });
         out.ok();
         self.look_back(begun, candidate.entry, args, 0);
         true

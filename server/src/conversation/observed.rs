@@ -1,7 +1,8 @@
-//! What others see of this connection's commands: MONITOR shows all of them, SLOWLOG and COMMANDLOG those that took long or moved much
+//! What others see of this connection's commands: SLOWLOG and COMMANDLOG show those that took long or moved much
 //! data. And what its client keeps of the replies (CLIENT TRACKING).
 
 use super::Conversation;
+use super::pending::ReplyPlace;
 use crate::commands::block::BlockReader;
 use crate::commands::key_positions::can_find_keys;
 use crate::commands::lookup::{Entry, Lookup};
@@ -41,13 +42,6 @@ impl Logging {
 }
 
 impl Conversation {
-    /// Shows a command to those who asked for all.
-    #[cold]
-    pub(super) fn show(&self, entry: &Entry, args: Args<'_>) {
-        let node = &self.dispatcher.node;
-        node.clients().monitors.show(&**node, self.session.client.address, self.session.database, entry, args);
-    }
-
     /// Notes what the client is about to read and keep.
     pub(super) fn track(&mut self, entry: &Entry, args: Args<'_>) {
         self.remember(entry, args);
@@ -133,7 +127,7 @@ impl Conversation {
         }
     }
 
-    fn remember_for(&self, reason: Reason, entry: &Entry, args: Args<'_>, amount: u64) {
+    pub(super) fn remember_for(&self, reason: Reason, entry: &Entry, args: Args<'_>, amount: u64) {
         let node = &self.dispatcher.node;
         node.clients().command_logs.add(reason, &**node, &self.session.client, (entry, args), amount);
     }
@@ -146,13 +140,13 @@ impl Conversation {
         }
     }
 
-    /// [`Conversation::look_back`] for the commands of a block. `command_at` is the number of the command at a position.
+    /// [`Conversation::look_back`] for the commands of a block. `hole_at` is the place for the reply at a position.
     #[cold]
-    pub(super) fn look_back_at_block(
+    pub(super) fn look_back_at_block<'h>(
         &self,
         block: &Block,
         replies: &Replies,
-        command_at: impl Fn(usize) -> Option<u16>,
+        hole_at: impl Fn(usize) -> Option<&'h ReplyPlace>,
     ) {
         let slow = replies.slow.as_ref().map_or(&[][..], |slow| slow);
         let mut reader = BlockReader::new(&block.bytes);
@@ -161,10 +155,12 @@ impl Conversation {
             let us = slow.iter().find(|(at, _)| *at as usize == number).map(|(_, us)| *us);
             let reply_bytes = if number < replies.len() { replies.get(number).len() } else { 0 };
             if (us.is_some() || reply_bytes >= self.logging.large_from[1])
-                && let Some((name, _)) = command_at(number).and_then(|index| table::named().get(usize::from(index)))
+                && let Some(hole) = hole_at(number)
+                && let Some((name, _)) = table::named().get(usize::from(hole.command))
             {
                 // A block does not contain the name of a command, or that of the container if it is a subcommand.
-                let name = name.split('|').next().unwrap_or(name).to_ascii_uppercase();
+                let name = name.split('|').next().unwrap_or(name);
+                let name = if hole.is_lowercase { name.to_owned() } else { name.to_ascii_uppercase() };
                 let words = Commands::one([name.as_bytes()].into_iter().chain(command.args.iter().skip(1)));
                 if let Ok(entry) = Lookup::global().find(words.get(0)) {
                     us.into_iter().for_each(|us| self.note_late(entry, words.get(0), us));

@@ -2,7 +2,9 @@
 
 use super::allowance::Allowance;
 use super::keyed::Cursor;
+use super::monitored::Unshown;
 use super::pending::{Part, Pending, Piece, ReplyPlace, splice};
+use super::replica_reads::redirection;
 use super::together::{deliver_pieces, is_divisible};
 use super::{Conversation, meter};
 use crate::commands::lookup::Entry;
@@ -30,6 +32,8 @@ pub(super) struct Outstanding {
     /// Replies that come later, of commands of one name. What follows them in the output waits for them. As for
     /// [`Parked`](super::blocking::Parked), nobody waits for the mutexes.
     pub promised: Vec<Mutex<BoxFuture<'static, Bytes>>>,
+    /// Commands for MONITOR, from the first pending one on.
+    pub unshown: Vec<Unshown>,
     /// How many commands may wait at once for replies from elsewhere.
     pub allowance: Allowance,
 }
@@ -107,8 +111,11 @@ impl Conversation {
                 && (replies.slow.is_some() || replies.bytes.len() >= self.logging.large_from[1])
             {
                 let hole = |at: usize| holes.iter().find(|hole| hole.share == share && hole.index == at);
-                self.look_back_at_block(&routed.block, replies, |at| hole(at).map(|hole| hole.command));
+                self.look_back_at_block(&routed.block, replies, hole);
             }
+        }
+        if !self.outstanding.unshown.is_empty() {
+            self.show_settled(&holes, &settled);
         }
         let reply_bytes = settled.iter().map(|settled| match settled {
             Settled::Applied(replies) => replies.bytes.len(),
@@ -116,11 +123,13 @@ impl Conversation {
         });
         let reply_bytes = reply_bytes.sum();
         self.outstanding.allowance.learn(holes.len(), reply_bytes);
+        let is_replica_reader = readonly && port == PortKind::Cluster;
         let mut put = move |dispatcher: &Dispatcher, out: &mut ReplyBuffer| {
             // If the replies go behind the output as they are, they need not be copied.
             let is_last = |hole: &ReplyPlace| hole.at == out.len() && hole.part == Part::Alone { silent: false };
             if let [Settled::Applied(replies)] = &mut settled[..]
                 && holes.iter().all(is_last)
+                && !is_replica_reader
             {
                 for hole in &holes {
                     meter::answered(&dispatcher.stats, usize::from(hole.command), replies.get(hole.index));
@@ -130,6 +139,13 @@ impl Conversation {
             splice(out, &holes, |hole, out| {
                 let mark = out.len();
                 write(dispatcher, hole, &settled[hole.share], out);
+                if is_replica_reader
+                    && let Some(moved) =
+                        redirection(dispatcher, hole.command.into(), hole.slot, &out.as_slice()[mark..])
+                {
+                    out.truncate(mark);
+                    moved.write(Args::new(&[], &[]), out);
+                }
                 meter::answered(&dispatcher.stats, usize::from(hole.command), &out.as_slice()[mark..]);
             });
         };

@@ -106,6 +106,8 @@ pub(super) struct ReplyPlace {
     pub slot: Slot,
     /// The command's number, for counters.
     pub command: u16,
+    /// How the client has spelled its name, for SLOWLOG.
+    pub is_lowercase: bool,
     pub part: Part,
 }
 
@@ -149,8 +151,8 @@ impl Pending {
         share.scripts |= entry.spec.runs_scripts;
         share.denyoom |= entry.has(Flags::DENYOOM);
         share.needs_estimate |= entry.needs_estimate(args);
-        let command = entry.index as u16;
-        self.holes.push(ReplyPlace { at: out.len(), share: position, index, slot, command, part });
+        let (command, is_lowercase) = (entry.index as u16, args[0].first().is_some_and(u8::is_ascii_lowercase));
+        self.holes.push(ReplyPlace { at: out.len(), share: position, index, slot, command, is_lowercase, part });
     }
 }
 

@@ -8,6 +8,7 @@
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
+use super::replica_reads::redirection;
 use crate::commands::block::CommandOptions;
 use crate::commands::budget::{self, ReplyBudget};
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
@@ -17,6 +18,7 @@ use crate::commands::lookup::Entry;
 use crate::commands::pubsub::reservation::Reservation;
 use crate::commands::pubsub::transactional;
 use crate::commands::run::run_one;
+use crate::commands::server::monitor;
 use crate::commands::session::PortKind;
 use crate::commands::spec::Prepares;
 use crate::commands::{CommandSpec, Control, Family, Handler, block, number};
@@ -154,12 +156,13 @@ impl Transaction {
 
     /// Whether its share needs keys of several slots, and was queued while it could have them.
     fn needs_joined_keys(&self) -> bool {
-        let mut slots = self.iter().filter(|(queued, _)| queued.shared && queued.entry.is_data()).flat_map(
-            |(Queued { entry, .. }, args)| {
+        let mut slots = self
+            .iter()
+            .filter(|(queued, _)| queued.shared && queued.entry.spec.family != Family::PubSub)
+            .flat_map(|(Queued { entry, .. }, args)| {
                 let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
                 keys.map(Some).chain(entry.is_everywhere().then_some(None))
-            },
-        );
+            });
         let first = slots.next().flatten();
         self.together && slots.any(|slot| slot != first)
     }
@@ -235,7 +238,8 @@ impl Conversation {
         if let (Keys::OnePartition(slot), PortKind::Cluster) = (candidate.keys, self.session.port) {
             let partition = self.dispatcher.routes.partition_for(slot, self.seen.together);
             let role = partition.role();
-            if !matches!(role, Role::Solo | Role::Leader) {
+            let port = self.port_for(partition, candidate.entry.is_write());
+            if port == PortKind::Cluster && !matches!(role, Role::Solo | Role::Leader) {
                 let leader = self.dispatcher.leader_elsewhere(partition, role)?;
                 return Some(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
             }
@@ -307,11 +311,6 @@ impl Conversation {
         let passing = (queued >= LONG_BYTES).then(|| self.dispatcher.node.clients().passes(queued));
         self.session.client.memory.set(ClientMemoryKind::Queued, 0);
         self.session.client.multi.store(0, Ordering::Relaxed);
-        if self.logging.monitored {
-            let queued = transaction.iter().filter(|_| !transaction.aborted);
-            queued.for_each(|(Queued { entry, .. }, args)| self.show(entry, args));
-            self.last.into_iter().for_each(|exec| self.show(exec, Args::new(b"EXEC", &[(0, 4)])));
-        }
         if self.session.tracked.is_some() {
             for (queued, args) in transaction.iter() {
                 if queued.entry.spec.prepares == Prepares::Caching {
@@ -383,7 +382,9 @@ impl Conversation {
             self.seen.together = true;
         }
         let mark = out.len();
-        if transaction.is_all_data() && self.exec_now(transaction, watch, out) {
+        // MONITOR is shown the commands one by one, as their replies are written below.
+        let is_plain = transaction.is_all_data() && !self.logging.monitored;
+        if is_plain && self.exec_now(transaction, watch, out) {
             self.drop_silenced_reply(mark, out);
             return Ok(());
         }
@@ -398,7 +399,7 @@ impl Conversation {
                 }
             }
         }
-        if transaction.is_all_data()
+        if is_plain
             && let Some(replies) = replies
                 .take_if(|all| all.len() == transaction.entries.len() && all.bytes.len() > effort::REPLY_BYTES_MAX)
         {
@@ -422,6 +423,7 @@ impl Conversation {
             if !shared {
                 wrote_everywhere |= entry.is_everywhere() && entry.is_write();
                 self.exec_other(entry, args, out).await;
+                self.show(entry, args);
                 self.drop_silenced_reply(mark, out);
                 continue;
             }
@@ -437,6 +439,10 @@ impl Conversation {
             let reply = replies.as_ref().filter(|replies| next < replies.len()).ok_or(Rejection::Malformed)?;
             self.meter.begin(entry);
             self.meter.answered(entry.index, reply.get(next));
+            if self.logging.monitored {
+                self.show(entry, args);
+                self.show_all(reply.calls_of(next).cloned());
+            }
             out.raw(reply.get(next));
             self.drop_silenced_reply(mark, out);
             next += 1;
@@ -483,12 +489,16 @@ impl Conversation {
             let begun = self.dispatcher.stats.timing.begin(entry.needs_estimate(args));
             let ran = run_one(spec, run, context, args, out, room);
             budget.spend(out.len() - mark);
+            if entry.spec.runs_scripts {
+                // Nobody monitored when the batch began.
+                drop(monitor::take_calls());
+            }
             if ran.cut && !transaction.writes {
                 out.truncate(start);
                 return false;
             }
             self.look_back(begun, entry, args, out.len() - mark);
-            self.meter.looked_up(ran.hits, ran.misses);
+            self.meter.add(ran);
             if ran.failed {
                 self.meter.answered(entry.index, &out.as_slice()[mark..]);
             }
@@ -511,7 +521,7 @@ impl Conversation {
         let settled = match watch {
             Some(watch) => self.exec_watched(slot, watch, &block).await,
             None => {
-                let port = self.session.port;
+                let port = self.port_for(&partition, block.writes);
                 let routed = RoutedBlock { partition, block, port, whole: true };
                 match () {
                     () if planted(Bug::ExecInParts) => self.dispatcher.deliver_one_by_one(&routed, false).await,
@@ -525,6 +535,13 @@ impl Conversation {
             Settled::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Settled::Applied(replies) => {
                 self.look_back_at_queued(transaction, &replies);
+                if self.session.readonly && self.session.port == PortKind::Cluster && !transaction.writes {
+                    let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
+                    let moved = shared.filter_map(|((queued, _), at)| {
+                        redirection(&self.dispatcher, queued.entry.index, slot, replies.get(at))
+                    });
+                    moved.take(1).try_for_each(Err)?;
+                }
                 Ok(Some(replies))
             }
             Settled::Dirty => Ok(None),
@@ -586,7 +603,9 @@ impl Conversation {
         let result = match entry.spec.handler {
             Handler::Connection(handler) => {
                 self.session.in_exec = true;
+                let begun = self.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
                 let flow = self.call_connection(handler, args, out);
+                self.look_back(begun, entry, args, out.len() - mark);
                 self.session.in_exec = false;
                 self.finish(flow, out).await;
                 Ok(())

@@ -89,7 +89,10 @@ impl Conversation {
                 }
             };
             match outcome {
-                ShareOutcome::Applied(replies) => return Settled::Applied(replies),
+                ShareOutcome::Applied(replies) => {
+                    replies.lookups.count_into(&dispatcher.stats);
+                    return Settled::Applied(replies);
+                }
                 ShareOutcome::Uncertain => match dispatcher.recall(trace, |_| true).await {
                     Fate::Applied(replies) if replies.len() == block.count as usize => {
                         return Settled::Applied(replies);
@@ -165,7 +168,7 @@ impl Conversation {
                 Ok(watched) => return Ok(Place::Local(watched)),
                 Err((role, _)) => role,
             };
-            match (self.dispatcher.leader_elsewhere(partition, role), self.session.port) {
+            match (self.dispatcher.leader_elsewhere(partition, role), self.port_for(partition, false)) {
                 (Some(leader), PortKind::Cluster) => {
                     return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
                 }

@@ -41,7 +41,7 @@ impl FollowerQuery {
 
 pub(crate) fn one_reply(mut out: ReplyBuffer) -> Replies {
     let bytes = out.take();
-    Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, slow: None }
+    Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() }
 }
 
 impl Dispatcher {

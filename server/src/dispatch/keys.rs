@@ -62,6 +62,6 @@ impl Keys {
             out.append(keys);
         }
         let bytes = out.take();
-        ShareOutcome::Applied(Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, slow: None })
+        ShareOutcome::Applied(Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() })
     }
 }

@@ -29,7 +29,7 @@ impl Progress {
             Self::At { term, index } => format!("+{term} {index}\r\n"),
             Self::Unsettled => "+-\r\n".to_owned(),
         };
-        Replies { ends: [line.len() as u32].into_iter().collect(), bytes: line.into(), slow: None }
+        Replies { ends: [line.len() as u32].into_iter().collect(), bytes: line.into(), ..Replies::default() }
     }
 
     /// Reads such a reply.
@@ -53,7 +53,7 @@ mod tests {
         for progress in [Progress::At { term: 7, index: u64::MAX }, Progress::Unsettled] {
             assert_eq!(Progress::read(&progress.reply()), Some(progress));
         }
-        let ok = Replies { bytes: Bytes::from_static(b"+OK\r\n"), ends: smallvec::smallvec![5], slow: None };
+        let ok = Replies { bytes: Bytes::from_static(b"+OK\r\n"), ends: smallvec::smallvec![5], ..Replies::default() };
         assert_eq!(Progress::read(&ok), None, "version 0.1 does not say how far it is");
     }
 }

@@ -273,6 +273,7 @@ impl Dispatcher {
             let refusal = match outcome {
                 ShareOutcome::Applied(replies) if replies.len() == routed.block.count as usize => {
                     search.rewarded();
+                    replies.lookups.count_into(&self.stats);
                     return Settled::Applied(replies);
                 }
                 // With fewer replies than commands, the block was carried out but its results are lost.

@@ -171,12 +171,11 @@ impl Block {
                     let room = reply_max.saturating_sub(mark).min(budget.bytes_for(command.spec, run.1));
                     let may_take_long = command.spec.runs_scripts || effort::depends_on_keys(command.spec);
                     let begun = timing.begin(may_take_long || command.args.len() > effort::ARGUMENTS_MANY);
-                    ran += run_one(command.spec, run, context, command.args, &mut out, room);
+                    let one = run_one(command.spec, run, context, command.args, &mut out, room);
+                    ran += one;
                     budget.spend(out.len() - mark);
                     let is_fast = command.spec.flags.contains(Flags::FAST);
-                    if let Some(us) = begun.and_then(|begun| timing.end(begun, is_fast)) {
-                        replies.slow.get_or_insert_default().push((replies.ends.len() as u32, us));
-                    }
+                    replies.note(replies.len(), command.spec, one, begun.and_then(|begun| timing.end(begun, is_fast)));
                     if ran.cut && reply_max < REPLY_BYTES_MAX {
                         return None;
                     }
@@ -285,7 +284,7 @@ impl Dispatcher {
                 }
                 let bytes = Bytes::from_static(b"+OK\r\n");
                 let ends = [bytes.len() as u32].into_iter().collect();
-                return Sent::Now(ShareOutcome::Applied(Replies { bytes, ends, slow: None }));
+                return Sent::Now(ShareOutcome::Applied(Replies { bytes, ends, ..Replies::default() }));
             }
         }
         if !guard.keyspace.serves(block.scope()) {
@@ -296,7 +295,7 @@ impl Dispatcher {
             if block.effort(&mut guard) <= LONG {
                 let reply_max = if block.writes { REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
                 if let Some((replies, ran)) = block.run(&mut guard, moment, seed, (reply_max, &self.stats.timing)) {
-                    ran.count_into(&self.stats);
+                    ran.count_changes(&self.stats);
                     return Sent::Now(ShareOutcome::Applied(replies));
                 }
             }
@@ -360,7 +359,7 @@ impl Dispatcher {
             let ran = work.run(|state| block.run(state, moment, seed, (REPLY_BYTES_MAX, &stats.timing)));
             drop(work);
             let (replies, ran) = ran.unwrap_or_default();
-            ran.count_into(&stats);
+            ran.count_changes(&stats);
             let _ = done.send(ShareOutcome::Applied(replies));
         });
         Sent::Later(outcome)

@@ -13,8 +13,9 @@ use crate::commands::scripting::sharing;
 use crate::commands::{maintenance, read_only_scripts};
 use crate::ids::NodeNo;
 use crate::keyspace::Keyspace;
+use crate::level::Level;
 use crate::limits;
-use crate::partition::{Fence, Partition, Refusal, Replies, Role, ShareOutcome, growing_databases};
+use crate::partition::{Fence, Lookups, Partition, Refusal, Replies, Role, ShareOutcome, growing_databases};
 use futures::future::join_all;
 use larder_protocol::Slot;
 use parking_lot::Mutex;
@@ -105,7 +106,7 @@ impl Dispatcher {
             // The other node has missed the pause, or is ahead with its end. It tries again.
             return ShareOutcome::Refused(Refusal::NotLeader(None));
         }
-        let outcome = match kind {
+        let mut outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &block, None, moment).await,
             ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &block).await,
             ForwardKind::Unwatch { session } => {
@@ -130,6 +131,15 @@ impl Dispatcher {
         if block.scripts || block.writes && block.keys.contains(&None) && has_message(&block.bytes) {
             // What the client publishes next leaves from its own node, and could overtake what was published for it here.
             self.node.clients().other_nodes.committed_messages().arrived().await;
+        }
+        if let ShareOutcome::Applied(replies) = &mut outcome
+            && (replies.lookups != Lookups::default() || replies.calls.is_some())
+            && self.node.level() < Level::FORWARDED_STATS
+        {
+            // The other node may not know what to do with these.
+            std::mem::take(&mut replies.lookups).count_into(&self.stats);
+            let calls = replies.calls.take().unwrap_or_default();
+            calls.iter().for_each(|(_, call)| self.node.clients().monitors.show(&*self.node, call));
         }
         outcome
     }

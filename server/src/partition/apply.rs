@@ -209,16 +209,16 @@ mod tests {
         assert_eq!(get(&partition), b"f");
     }
 
-    /// A read in a log entry counts as one lookup, however many copies apply the entry.
+    /// A read in a log entry is counted by the node of its client, a change by every replica.
     #[test]
-    fn reads_in_entries_are_counted_where_they_are_answered() {
-        let [leader, follower] = [Role::Leader, Role::Follower(None)].map(|role| {
-            let (partition, stats) = (partition(role), Arc::new(Stats::new(0)));
+    fn lookups_go_with_the_replies_and_changes_count_everywhere() {
+        for role in [Role::Leader, Role::Follower(None)] {
+            let (partition, stats, reply) = (partition(role), Arc::new(Stats::new(0)), role == Role::Leader);
             partition.count_into(&stats);
-            partition.apply_at_once(&entry(id(1, 1), None, &["set", "k", "a"]), role == Role::Leader).unwrap();
-            partition.apply_at_once(&entry(id(1, 2), None, &["get", "k"]), role == Role::Leader).unwrap();
-            stats.keyspace_hits.load(Ordering::Relaxed)
-        });
-        assert_eq!((leader, follower), (1, 0));
+            partition.apply_at_once(&entry(id(1, 1), None, &["set", "k", "a"]), reply).unwrap();
+            let read = partition.apply_at_once(&entry(id(1, 2), None, &["get", "k"]), reply).unwrap();
+            assert_eq!(read.0.iter().flatten().map(|replies| replies.lookups.hits).sum::<u32>(), u32::from(reply));
+            assert_eq!((stats.keyspace_hits.load(Ordering::Relaxed), stats.changes.load(Ordering::Relaxed)), (0, 1));
+        }
     }
 }

@@ -40,8 +40,8 @@ pub(super) struct Applying {
     /// What is left for the replies of the block that is being applied.
     budget: ReplyBudget,
     ends: Vec<(usize, SmallVec<[u32; 4]>)>,
-    /// For each block that has any, its commands that took long.
-    slow: Vec<(usize, u32, u64)>,
+    /// For each block in `ends`, what goes with its replies.
+    notes: Vec<Replies>,
     /// Blocks without an effect, since the partition does not hold the keys that they need.
     astray: Vec<usize>,
     ran: Ran,
@@ -108,7 +108,7 @@ impl Applying {
             out: ReplyBuffer::default(),
             budget: ReplyBudget::new(state.reply_bytes_max()),
             ends: Vec::with_capacity(if reply { mutations.blocks.len() } else { 0 }),
-            slow: Vec::new(),
+            notes: Vec::new(),
             astray: Vec::new(),
             ran: Ran::default(),
             effects: None,
@@ -161,7 +161,20 @@ impl Applying {
     fn commands(&mut self, state: &mut PartitionState, effort_max: Effort) -> Result<bool, BlockError> {
         let is_entry = self.id.is_some();
         let Self {
-            mutations, reply, next, number, out, budget, ends, slow, astray, ran, effects, changes, signed, ..
+            mutations,
+            reply,
+            next,
+            number,
+            out,
+            budget,
+            ends,
+            notes,
+            astray,
+            ran,
+            effects,
+            changes,
+            signed,
+            ..
         } = self;
         let is_full = self.is_full;
         let (mutations, reply) = (&**mutations, *reply);
@@ -172,6 +185,7 @@ impl Applying {
         while let Some(block) = mutations.blocks.get(next.0) {
             if reply && ends.len() == next.0 {
                 ends.push((out.len(), SmallVec::new()));
+                notes.push(Replies::default());
             }
             if next.1 == 0 && !state.keyspace.serves(block::scope(block)) {
                 astray.push(next.0);
@@ -240,11 +254,8 @@ impl Applying {
                                 stats.timing.begin(command.spec.runs_scripts || effort::depends_on_keys(command.spec))
                             });
                             let one = run_one(command.spec, run, context, command.args, out, room);
-                            if let (Some(begun), Some(stats)) = (begun, &stats)
-                                && let Some(us) = stats.timing.end(begun, command.spec.flags.contains(Flags::FAST))
-                            {
-                                slow.push((next.0, ends.last().map_or(0, |(_, share)| share.len() as u32), us));
-                            }
+                            let us =
+                                begun.zip(stats.as_ref()).and_then(|(begun, stats)| stats.timing.end(begun, is_fast));
                             if may_be_cut && one.cut {
                                 out.truncate(length);
                                 return Ok(false);
@@ -256,6 +267,9 @@ impl Applying {
                             if effects.is_some() && state.events.len() > events {
                                 let time = (state.clock, mutations.tick);
                                 state.keep_events(events, time, command.options, effects.as_mut());
+                            }
+                            if let (Some(notes), Some((_, share))) = (notes.last_mut(), ends.last()) {
+                                notes.note(share.len(), command.spec, one, us);
                             }
                             *ran += one;
                         }
@@ -304,17 +318,16 @@ impl Applying {
     pub fn end(mut self, state: &mut PartitionState) -> Applied {
         self.restore(state);
         state.applied = self.id.or(state.applied);
-        if self.reply {
-            state.count(self.ran);
+        if let Some(stats) = &state.stats {
+            self.ran.count_changes(stats);
         }
-        let (bytes, slow) = (self.out.take(), self.slow);
-        let replies = self.ends.into_iter().enumerate().map(|(at, (start, ends))| {
+        let bytes = self.out.take();
+        let replies = self.ends.into_iter().zip(self.notes).enumerate().map(|(at, ((start, ends), notes))| {
             if self.astray.contains(&at) {
                 return Err(Ineffective::KeysElsewhere);
             }
             let end = start + ends.last().copied().unwrap_or(0) as usize;
-            let slow: Vec<_> = slow.iter().filter(|(block, ..)| *block == at).map(|(_, at, us)| (*at, *us)).collect();
-            Ok(Replies { bytes: bytes.slice(start..end), ends, slow: (!slow.is_empty()).then(|| Box::new(slow)) })
+            Ok(Replies { bytes: bytes.slice(start..end), ends, ..notes })
         });
         Applied(replies.collect())
     }

@@ -40,7 +40,7 @@ pub use memory::room::Room;
 pub use receipts::{Fate, Trace};
 pub use saving::{Purpose, Unsaved};
 pub use scripted::EarlyEntry;
-pub use share::{ANY_TERM, Refusal, Replies, Share, ShareOutcome, Slow};
+pub use share::{ANY_TERM, Lookups, Refusal, Replies, Share, ShareOutcome, Slow};
 pub use state::PartitionState;
 pub use view::View;
 pub use waiters::{AskNode, Begun, Ticket, Wanted};

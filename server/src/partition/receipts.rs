@@ -80,12 +80,12 @@ impl Receipts {
 pub(crate) fn given(answer: Answer<'_>) -> Option<Replies> {
     let Answer::Given(ends, bytes) = answer else { return None };
     let ends = ends.as_chunks().0.iter().map(|end| u32::from_le_bytes(*end)).collect();
-    Some(Replies { bytes: Bytes::copy_from_slice(bytes), ends, slow: None })
+    Some(Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() })
 }
 
 /// Replies that were collected while a share was applied.
 pub(crate) fn collected(bytes: &[u8], ends: SmallVec<[u32; 4]>) -> Replies {
-    Replies { bytes: Bytes::copy_from_slice(bytes), ends, slow: None }
+    Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() }
 }
 
 /// Puts receipts with their replies before what commands have changed, where the commands had one.
@@ -291,7 +291,7 @@ mod tests {
         let commands = [share(receipt(1), &[0]), share(receipt(2), &[0]), encode(COMMANDS[0]), share(receipt(4), &[0])];
         let reply = |length: usize| {
             let bytes = Bytes::from(vec![b'x'; length]);
-            Ok(Replies { ends: [length as u32].into_iter().collect(), bytes, slow: None })
+            Ok(Replies { ends: [length as u32].into_iter().collect(), bytes, ..Replies::default() })
         };
         let applied = Applied(vec![reply(9), reply(GIVEN_BYTES_MAX + 1), reply(9), reply(9)]);
         let changes = vec![encode(COMMANDS[0]), encode(COMMANDS[0]), encode(COMMANDS[0]), Bytes::new()];

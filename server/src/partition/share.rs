@@ -1,7 +1,11 @@
 //! Shares (one connection's commands for one partition in a batch), and their outcomes.
 
 use super::entry::{Applied, Ineffective};
+use crate::commands::CommandSpec;
+use crate::commands::run::Ran;
+use crate::commands::server::monitor;
 use crate::ids::NodeNo;
+use crate::telemetry::Stats;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -70,12 +74,52 @@ pub struct Replies {
     pub ends: SmallVec<[u32; 4]>,
     /// The commands that took long, and for how many microseconds.
     pub slow: Slow,
+    /// The node of the client counts these.
+    pub lookups: Lookups,
+    /// What scripts have called while somebody monitors, with the positions of the scripts. The node of the client shows it.
+    pub calls: Option<Box<Vec<(u32, Bytes)>>>,
+}
+
+/// Lookups of read commands that found a key, and that found none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Lookups {
+    pub hits: u32,
+    pub misses: u32,
+}
+
+impl Lookups {
+    /// Adds them to the statistics.
+    pub fn count_into(self, stats: &Stats) {
+        Ran { hits: self.hits.into(), misses: self.misses.into(), ..Ran::default() }.count_into(stats);
+    }
 }
 
 /// Positions of commands, each with the microseconds that it took. Most often there are none.
 pub type Slow = Option<Box<Vec<(u32, u64)>>>;
 
 impl Replies {
+    /// Notes what the command at a position has done, right after it ran on this thread. `us` is its time, if that is of interest.
+    #[inline]
+    pub(crate) fn note(&mut self, at: usize, spec: &CommandSpec, ran: Ran, us: Option<u64>) {
+        let add = |sum: u32, more: u64| sum.saturating_add(more.try_into().unwrap_or(u32::MAX));
+        self.lookups = Lookups { hits: add(self.lookups.hits, ran.hits), misses: add(self.lookups.misses, ran.misses) };
+        if let Some(us) = us {
+            self.slow.get_or_insert_default().push((at as u32, us));
+        }
+        if spec.runs_scripts {
+            for call in monitor::take_calls() {
+                self.calls.get_or_insert_default().push((at as u32, call));
+            }
+        }
+    }
+
+    /// What the script at a position has called.
+    pub fn calls_of(&self, index: usize) -> impl Iterator<Item = &Bytes> {
+        let calls = self.calls.as_ref().map_or(&[][..], |calls| calls);
+        let first = calls.partition_point(|(at, _)| (*at as usize) < index);
+        calls[first..].iter().take_while(move |(at, _)| *at as usize == index).map(|(_, call)| call)
+    }
+
     pub fn len(&self) -> usize {
         self.ends.len()
     }

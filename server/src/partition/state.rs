@@ -109,7 +109,7 @@ impl PartitionState {
         }
     }
 
-    /// Counts the lookups of commands in log entries, and of blocked ones.
+    /// Counts the lookups and changes of a blocked command.
     pub(crate) fn count(&self, ran: Ran) {
         if let Some(stats) = &self.stats {
             ran.count_into(stats);
@@ -195,6 +195,7 @@ impl PartitionState {
             is_full: options.full,
             hits: 0,
             misses: 0,
+            changes: None,
         }
     }
 

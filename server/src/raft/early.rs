@@ -24,7 +24,7 @@ pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [onesho
         };
         if let Some(bytes) = reply {
             let early = std::mem::replace(done, oneshot::channel().0);
-            let replies = Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, slow: None };
+            let replies = Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() };
             let _ = early.send(ShareOutcome::Applied(replies));
         }
     }

@@ -159,7 +159,11 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
             }
             _ if planted(Bug::LostIsAnsweredOk) => self.waiting.answer_all(|| {
                 let bytes = Bytes::from_static(b"+OK\r\n");
-                ShareOutcome::Applied(Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, slow: None })
+                ShareOutcome::Applied(Replies {
+                    ends: [bytes.len() as u32].into_iter().collect(),
+                    bytes,
+                    ..Replies::default()
+                })
             }),
             Some(Err(ClientWriteError::LogEntryDiscarded(_)))
                 if let Some((partition, seed, term)) = self.entry.take() =>

@@ -19,6 +19,8 @@ macro_rules! counters {
         #[derive(Debug)]
         pub struct Stats {
             $($(#[$doc])* pub $name: AtomicU64,)*
+            /// Changes of this node's replicas. RESETSTAT leaves them alone, since the save points go by them.
+            pub changes: AtomicU64,
             /// Rates over the last sample. RESETSTAT leaves them alone, since they do not count up.
             rates: Mutex<Rates>,
             /// Commands per second at the latest samples, oldest first.
@@ -40,6 +42,7 @@ macro_rules! counters {
             pub fn new(commands: usize) -> Self {
                 Self {
                     $($name: AtomicU64::new(0),)*
+                    changes: AtomicU64::new(0),
                     rates: Mutex::default(),
                     recent: Mutex::default(),
                     sampled: Mutex::default(),

@@ -124,7 +124,7 @@ fn monitors_see_every_command_but_those_of_operators() {
         "0 \"discard\"",
         "0 \"multi\"",
         "0 \"get\" \"c\"",
-        "0 \"EXEC\"",
+        "0 \"exec\"",
         "0 \"echo\" \"end-of-it\"",
         "0 \"eval\" \"return redis.call('get', 'd')\" \"0\"",
         "0 lua \"get\" \"d\"",

@@ -153,6 +153,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let operations = parse(args, context.keyspace.limits().string_bytes)?;
     let writes = operations.iter().filter(|operation| operation.action != Action::Get);
     let Some(needed) = writes.map(Operation::end_bytes).max() else {
+        context.changes = Some(0);
         return answer_gets(context, key, &operations, reply);
     };
     // Operations before the first one that changes something are answered from the stored string. If none changes anything
@@ -177,18 +178,24 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     }
     let length = length.unwrap_or(0);
     if unchanged == operations.len() && length >= needed {
+        context.changes = Some(0);
         context.keyspace.get(key, context.now, context.touch);
         return Ok(());
     }
+    // As in Redis, every write counts if the string grows.
+    let writes = operations.iter().filter(|operation| operation.action != Action::Get).count() as u64;
+    let mut changed = 0;
     context.keyspace.edit_string(key, length.max(needed), context.touch, |bytes| {
         for operation in &operations[unchanged..] {
             let outcome = operation.outcome(bytes);
             answer(reply, outcome.answer);
             if let Some(number) = outcome.change {
                 operation.field.write(bytes, operation.offset, number);
+                changed += 1;
             }
         }
     });
+    context.changes = Some(if length < needed { writes } else { changed });
     Ok(())
 }
 

@@ -39,6 +39,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let (length, was_set) = old.unwrap_or((0, false));
     if at < length && was_set == set {
         // Nothing changes, so only the recency is renewed, and WATCH sees no change.
+        context.changes = Some(0);
         context.keyspace.get(key, context.now, context.touch);
     } else {
         context.keyspace.edit_string(key, length.max(at + 1), context.touch, |bytes| {

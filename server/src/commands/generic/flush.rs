@@ -67,6 +67,7 @@ fn check_mode(args: Args<'_>) -> Result<(), CommandError> {
 fn flush_all(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     check_mode(args)?;
     let keys = context.keyspace.total_len();
+    context.changes = Some(keys as u64);
     reclaim::values_later(context.keyspace.clear_all(), keys);
     FLUSHES.fetch_add(1, Ordering::Release);
     FLUSHED.notify_one();
@@ -77,6 +78,7 @@ fn flush_all(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer)
 fn flush_selected(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     check_mode(args)?;
     let keys = context.keyspace.len();
+    context.changes = Some(keys as u64);
     reclaim::values_later(context.keyspace.clear(), keys);
     reply.ok();
     Ok(())

@@ -123,7 +123,7 @@ fn lrem(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
 
 fn ltrim(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (start, stop) = (number::integer(&args[2])?, number::integer(&args[3])?);
-    context.edit_list(&args[1], OrCreate::No, |list| {
+    let removed = context.edit_list(&args[1], OrCreate::No, |list| {
         let length = list.read().len();
         let kept = number::range(start, stop, length);
         if kept.is_empty() {
@@ -133,8 +133,9 @@ fn ltrim(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             list.remove(0, kept.start);
         }
         list.shrunk();
-        Ok(())
+        Ok(length - kept.len())
     })?;
+    context.changes = Some(removed.unwrap_or(0) as u64);
     reply.ok();
     Ok(())
 }

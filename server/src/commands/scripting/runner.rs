@@ -14,6 +14,7 @@ use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::pubsub::subscriptions::Topic;
 use crate::commands::pubsub::transactional;
 use crate::commands::run::run_one;
+use crate::commands::server::monitor;
 use crate::commands::session::{PortKind, Session};
 use crate::commands::spec::InScripts;
 use crate::commands::{Context, Handler, effort, number};
@@ -220,6 +221,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         counted.end(ran.failed);
         context.hits += ran.hits;
         context.misses += ran.misses;
+        *context.changes.get_or_insert(0) += ran.changes;
         if run.1 {
             self.wrote = true;
             if let Some(run) = &self.run {
@@ -311,7 +313,7 @@ impl Host for Runner<'_, '_> {
                 if self.scripts.is_monitored()
                     && let Some(node) = self.scripts.node()
                 {
-                    node.clients().monitors.show(&*node, "lua", self.database, entry, args);
+                    monitor::note_call(&*node, self.database, entry, args);
                 }
                 if !self.data(entry, args, reply) {
                     self.other(entry, args, reply);

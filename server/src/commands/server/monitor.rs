@@ -12,6 +12,7 @@ use crate::ids::DatabaseNo;
 use bytes::Bytes;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use parking_lot::RwLock;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ pub static MONITOR: CommandSpec = CommandSpec {
     name: "monitor",
     arity: Arity::Exactly(1),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
-    summary: "See every command that clients send from now on.",
+    summary: "See every command that runs from now on.",
     differs: "On the client port, covers all nodes; commands at different nodes come in no certain order.",
     handler: Handler::Connection(monitor),
     ..SERVER
@@ -98,14 +99,12 @@ impl Monitors {
         self.any.load(Ordering::Relaxed)
     }
 
-    /// Shows them a command, unless it is an operator's. `from` is an address, or `lua`.
+    /// Shows them a command that has run, as [`describe`] gave it.
     #[cold]
-    pub fn show(&self, node: &dyn NodePort, from: impl Display, database: DatabaseNo, entry: &Entry, args: Args<'_>) {
-        // Redis hides scripts from its general rule, and then shows them all the same.
-        if entry.has(Flags::ADMIN) || entry.has(Flags::SKIP_MONITOR) && !entry.spec.runs_scripts {
-            return;
-        }
-        let line = line(from, database, &secrets::shown(entry, args));
+    pub fn show(&self, node: &dyn NodePort, command: &[u8]) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let time = format!("+{}.{:06} ", now.as_secs(), now.subsec_micros());
+        let line = Bytes::from([time.as_bytes(), command, b"\r\n"].concat());
         self.show_here(node, &line, false);
         if self.elsewhere.load(Ordering::Relaxed) {
             node.clients().other_nodes.show(&line);
@@ -125,15 +124,49 @@ impl Monitors {
     }
 }
 
+/// A command as MONITOR shows it, without the time; `None` for an operator's. `from` is an address, or `lua`.
+#[cold]
+pub fn describe(from: impl Display, database: DatabaseNo, entry: &Entry, args: Args<'_>) -> Option<Bytes> {
+    // Redis hides scripts from its general rule, and then shows them all the same.
+    let is_hidden = entry.has(Flags::ADMIN) || entry.has(Flags::SKIP_MONITOR) && !entry.spec.runs_scripts;
+    (!is_hidden).then(|| line(from, database, &secrets::shown(entry, args)))
+}
+
+/// Most bytes of calls that wait for the end of their script. Beyond that they are shown at once, ahead of the script's command.
+const CALLS_BYTES_MAX: usize = 1024 * 1024;
+
+thread_local! {
+    /// What the script on this thread has called, and its length. It is shown behind the script's own command, and not at all if the
+    /// script is started again.
+    static CALLS: RefCell<(Vec<Bytes>, usize)> = const { RefCell::new((Vec::new(), 0)) };
+}
+
+/// Notes a command that the script on this thread calls.
+#[cold]
+pub fn note_call(node: &dyn NodePort, database: DatabaseNo, entry: &Entry, args: Args<'_>) {
+    let Some(call) = describe("lua", database, entry, args) else { return };
+    let bytes = CALLS.with_borrow_mut(|(calls, bytes)| {
+        *bytes += call.len();
+        calls.push(call);
+        *bytes
+    });
+    if bytes > CALLS_BYTES_MAX {
+        take_calls().iter().for_each(|call| node.clients().monitors.show(node, call));
+    }
+}
+
+/// What the script that has just run on this thread has called. To be called after every script.
+pub fn take_calls() -> Vec<Bytes> {
+    CALLS.take().0
+}
+
 fn line(from: impl Display, database: DatabaseNo, args: &[&[u8]]) -> Bytes {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut line = format!("+{}.{:06} [{database} {from}]", now.as_secs(), now.subsec_micros());
+    let mut line = format!("[{database} {from}]");
     for arg in args {
         line.push_str(" \"");
         arg.iter().for_each(|byte| quote(*byte, &mut line));
         line.push('"');
     }
-    line.push_str("\r\n");
     line.into()
 }
 
@@ -160,6 +193,6 @@ mod tests {
     fn arguments_are_quoted_as_in_redis() {
         let line = line("lua", DatabaseNo(3), &[b"SET", b"a\"b\\ \r\n\t\x07", b"\xc3\xa9\0"]);
         let line = std::str::from_utf8(&line).unwrap();
-        assert!(line.ends_with(" [3 lua] \"SET\" \"a\\\"b\\\\ \\r\\n\\t\\a\" \"\\xc3\\xa9\\x00\"\r\n"), "{line}");
+        assert_eq!(line, "[3 lua] \"SET\" \"a\\\"b\\\\ \\r\\n\\t\\a\" \"\\xc3\\xa9\\x00\"");
     }
 }

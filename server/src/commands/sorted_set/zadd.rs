@@ -161,6 +161,7 @@ pub(in crate::commands) fn add_members<'a>(
         Ok((added, updated, last))
     })?;
     let (added, updated, last) = done.unwrap_or((0, 0, None));
+    context.changes = Some((added + updated) as u64);
     match (options.increment, last) {
         (true, Some(score)) => reply.double(score),
         (true, None) => reply.null(),

@@ -248,7 +248,7 @@ impl Wanted {
 }
 
 fn one_reply(bytes: Bytes) -> Replies {
-    Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, slow: None }
+    Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() }
 }
 
 /// How a wait begins.

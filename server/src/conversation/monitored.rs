@@ -1,0 +1,67 @@
+//! What MONITOR shows of this connection: each command that has run, once, in the order in which the client sent them, and behind
+//! a script what it has called.
+
+use super::Conversation;
+use super::pending::ReplyPlace;
+use crate::commands::lookup::Entry;
+use crate::commands::server::monitor;
+use crate::dispatch::busy::is_busy_reply;
+use crate::dispatch::route::Settled;
+use bytes::Bytes;
+use larder_protocol::Args;
+
+/// A command that is shown when the pending commands of its batch are answered.
+pub(super) struct Unshown {
+    command: Bytes,
+    /// The position of its reply among the pending ones; `None` if it has run.
+    hole: Option<usize>,
+}
+
+impl Conversation {
+    fn describe(&self, entry: &Entry, args: Args<'_>) -> Option<Bytes> {
+        monitor::describe(self.session.client.address, self.session.database, entry, args)
+    }
+
+    /// Shows a command that has run.
+    #[inline]
+    pub(super) fn show(&mut self, entry: &Entry, args: Args<'_>) {
+        if self.logging.monitored {
+            self.show_all(self.describe(entry, args));
+        }
+    }
+
+    /// Shows commands that have run, behind those that are pending.
+    #[cold]
+    pub(super) fn show_all(&mut self, commands: impl IntoIterator<Item = Bytes>) {
+        let node = &self.dispatcher.node;
+        for command in commands {
+            match self.outstanding.unshown.is_empty() {
+                true => node.clients().monitors.show(&**node, &command),
+                false => self.outstanding.unshown.push(Unshown { command, hole: None }),
+            }
+        }
+    }
+
+    /// Shows the command that became pending last, once it has run.
+    #[cold]
+    pub(super) fn show_later(&mut self, entry: &Entry, args: Args<'_>) {
+        let (command, hole) = (self.describe(entry, args), self.outstanding.pending.holes.len().checked_sub(1));
+        self.outstanding.unshown.extend(command.map(|command| Unshown { command, hole }));
+    }
+
+    /// Shows what has waited for these outcomes.
+    #[cold]
+    pub(super) fn show_settled(&mut self, holes: &[ReplyPlace], settled: &[Settled]) {
+        for Unshown { command, hole } in std::mem::take(&mut self.outstanding.unshown) {
+            let Some(hole) = hole.map(|hole| &holes[hole]) else {
+                self.show_all([command]);
+                continue;
+            };
+            if let Settled::Applied(replies) = &settled[hole.share]
+                && !is_busy_reply(replies.get(hole.index))
+            {
+                self.show_all([command].into_iter().chain(replies.calls_of(hole.index).cloned()));
+            }
+        }
+    }
+}
