@@ -3,7 +3,7 @@
 //! An allotment bounds the items of a database in all copies that this node holds. Upkeep keeps to it as it does to the node's own
 //! limit: who leads a partition evicts from it. A lowered one takes effect gradually, too, by means of a [`Ceiling`].
 
-use super::ceiling::Ceiling;
+use super::ceiling::{Ceiling, next_step};
 use super::room::reserve_of;
 use crate::commands::block::BlockReader;
 use crate::ids::{DatabaseNo, PartitionId};
@@ -75,7 +75,7 @@ impl Allotment {
     /// Lowers the ceiling by a slice, so that the surplus above it is to be evicted. Returns false if the limit itself holds now.
     pub fn lower_ceiling(&self, is_alone: bool) -> bool {
         let reserve = reserve_of(self.quota.limit_bytes, is_alone);
-        self.ceiling.lower(self.used_bytes() + reserve - reserve / 4, self.quota.limit_bytes)
+        self.ceiling.lower(next_step(self.used_bytes(), reserve), self.quota.limit_bytes)
     }
 
     /// To be called if nothing more can be evicted: from now on the limit itself holds.

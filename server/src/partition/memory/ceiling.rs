@@ -26,9 +26,20 @@ impl Ceiling {
     }
 }
 
+/// Where the ceiling goes next. Most of the reserve stays free, so that writes find room meanwhile. A tiny limit has no reserve, and
+/// the ceiling has to fall all the same.
+pub(super) fn next_step(used: usize, reserve: usize) -> usize {
+    (used + reserve).saturating_sub((reserve / 4).max(1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_step_leaves_something_to_evict() {
+        assert_eq!([400, 3, 0].map(|reserve| 1000 + reserve - next_step(1000, reserve)), [100, 1, 1]);
+    }
 
     #[test]
     fn a_ceiling_falls_until_the_limit_holds() {

@@ -13,7 +13,7 @@
 //! A limit that is set below what is used does not hold at once: see [`Ceiling`].
 
 use super::allotment::Allotments;
-use super::ceiling::Ceiling;
+use super::ceiling::{Ceiling, next_step};
 use super::demand::{Demand, Demands};
 use crate::partition::Partition;
 use crate::partition::guarded::ReportedMemory;
@@ -176,9 +176,7 @@ impl Room {
 
     /// Lowers the ceiling by a slice, so that the surplus above it is to be evicted. Returns false if the limit itself holds now.
     pub(in crate::partition) fn lower_ceiling(&self) -> bool {
-        // Most of the reserve stays free, so that writes find room meanwhile.
-        let reserve = self.reserve_bytes();
-        self.ceiling.lower(self.used_bytes() + reserve - reserve / 4, self.limit_bytes())
+        self.ceiling.lower(next_step(self.used_bytes(), self.reserve_bytes()), self.limit_bytes())
     }
 
     /// To be called if nothing more can be evicted: from now on the limit itself holds.
