@@ -13,7 +13,7 @@ pub(super) fn show(
     let container = table::all().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(&args[0]));
     let Some(container) = container else { return Err(CommandError::Syntax) };
     let name = container.name.to_ascii_uppercase();
-    let mut lines = vec![format!("{name} has these subcommands:")];
+    let mut lines = vec![format!("{name} <subcommand> [argument ...] has these forms:")];
     // The row without a name is the container called alone (COMMAND).
     for sub in table::subcommands(container).filter(|sub| !sub.name.is_empty()) {
         let words = [name.as_str(), &sub.name.to_ascii_uppercase(), sub.usage];

@@ -23,7 +23,7 @@ fn keys_of_a_read_are_of_one_slot() {
     wire.ask(&words("XREAD FOO STREAMS a 0"), b"-ERR syntax error\r\n");
     wire.ask(
         &words("XREAD STREAMS a b 0"),
-        b"-ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.\r\n",
+        b"-ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' must be specified.\r\n",
     );
 }
 

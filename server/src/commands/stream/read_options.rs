@@ -11,8 +11,9 @@ const NOACK_HERE: CommandError =
 const CLAIM_HERE: CommandError =
     CommandError::text("ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.");
 const NO_GROUP: CommandError = CommandError::text("ERR Missing GROUP option for XREADGROUP");
-const UNBALANCED: CommandError =
-    CommandError::text("ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.");
+const UNBALANCED: CommandError = CommandError::text(
+    "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' must be specified.",
+);
 const UNBALANCED_GROUP: CommandError = CommandError::text(
     "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be specified.",
 );

@@ -192,7 +192,7 @@ mod tests {
             ("XREAD BLOCK 9223372036854775807 STREAMS s 2", "-ERR timeout is out of range|"),
             (
                 "XREAD STREAMS s t 2",
-                "-ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.|",
+                "-ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' must be specified.|",
             ),
             ("XREAD COUNT 1 BLOCK 2 STREAMS", "-ERR syntax error|"),
             (
