@@ -10,7 +10,6 @@ use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::{Value, encode, read_value};
 use bytes::Bytes;
-use futures::future::join_all;
 use larder::commands::tracking::vigil;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
@@ -34,8 +33,6 @@ const FLOOD: (Range<u64>, usize) = (300..324, 16_000);
 /// The numbers of the keys that are missed and stored at once in the check at rest, and of those that clients store at the same time.
 const MISSED: Range<u64> = 210..213;
 const CONTENDED: Range<u64> = 220..226;
-/// How many other clients store such a key. Some of their writes share a log entry.
-const CONTENDERS: usize = 2;
 /// Clients in the check at rest, and how often each key is read by all of them and changed then.
 const CACHES_AT_REST: u64 = 3;
 const ROUNDS_AT_REST: u64 = 3;
@@ -147,7 +144,7 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
                     stream.pause(100).await;
                 }
             }
-            None => cache = Cache::open(&cluster, &mut stream, false).await,
+            None => cache = Cache::open(&cluster, &mut stream, None).await,
         }
         if cache.as_ref().is_some_and(|cache| cache.is_lost) {
             cache = None;
@@ -161,7 +158,7 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
 pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) {
     let mut caches = Vec::new();
     for _ in 0..CACHES_AT_REST {
-        caches.extend(Cache::open(cluster, &mut stream, false).await);
+        caches.extend(Cache::open(cluster, &mut stream, None).await);
     }
     for _ in 0..ROUNDS_AT_REST {
         read_all(cluster, &mut caches).await;
@@ -175,10 +172,7 @@ pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) 
     let long = |token: Bytes| StringInput::Set([&token[..], &[b'x'; FLOOD.1]].concat().into());
     send_to(cluster, flood, |_, token| (long(token), Some(BULKY_TTL_MS))).await;
     miss_and_store(cluster, &mut caches).await;
-    if let Some(mut cache) = Cache::open(cluster, &mut stream, true).await {
-        contend(cluster, &mut cache).await;
-        caches.push(cache);
-    }
+    caches.extend(contend(cluster, &mut stream).await.into_iter().flatten());
     let all_keys = || all_keys().chain(registers(MISSED)).chain(registers(CONTENDED));
     // What another client finds is proof that a value is not current any more.
     send_to(cluster, all_keys(), |_, _| (StringInput::Get, None)).await;
@@ -206,15 +200,17 @@ async fn miss_and_store(cluster: &Cluster, caches: &mut [Cache]) {
     }
 }
 
-/// Has a client with NOLOOP store keys and keep its values, while others store the same keys.
-async fn contend(cluster: &Cluster, cache: &mut Cache) {
+/// Has two clients of one node store the same keys at the same time, so that their writes often share a log entry. Each keeps its values.
+async fn contend(cluster: &Cluster, stream: &mut Stream) -> Option<[Cache; 2]> {
+    let node = Some(stream.below(u64::from(u32::MAX)));
+    let (mut one, mut other) = (Cache::open(cluster, stream, node).await?, Cache::open(cluster, stream, node).await?);
     for (number, key) in (0..).zip(registers(CONTENDED)) {
-        if cache.is_lost {
-            return;
+        futures::future::join(one.store(cluster, &key, number), other.store(cluster, &key, number)).await;
+        if one.is_lost || other.is_lost {
+            return None;
         }
-        let other = || send_to(cluster, std::iter::once(key.clone()), |_, token| (StringInput::Set(token), None));
-        futures::future::join(cache.store(cluster, &key, number), join_all((0..CONTENDERS).map(|_| other()))).await;
     }
+    Some([one, other])
 }
 
 /// Has clients use every key, and read those that they do not keep.
@@ -256,9 +252,11 @@ struct Cache {
 }
 
 impl Cache {
-    /// Connects a client. One that `stores` keeps what it writes, with BCAST and NOLOOP.
-    async fn open(cluster: &Cluster, stream: &mut Stream, stores: bool) -> Option<Self> {
-        let open = cluster.connect_by(|count| stream.below(count))?;
+    /// Connects a client. One that `stores_at` a given node keeps what it writes, with BCAST and NOLOOP.
+    async fn open(cluster: &Cluster, stream: &mut Stream, stores_at: Option<u64>) -> Option<Self> {
+        let stores = stores_at.is_some();
+        let open =
+            cluster.connect_by(|count| stores_at.map_or_else(|| stream.below(count), |node| node % count.max(1)))?;
         let connection = cluster.next_connection();
         let mut cache = Self { connection, open, target: None, values: BTreeMap::new(), is_lost: false };
         let mut tracking = vec!["CLIENT", "TRACKING", "ON"];
@@ -268,7 +266,7 @@ impl Cache {
             PREFIXES.iter().for_each(|prefix| tracking.extend(["PREFIX", prefix]));
         }
         let id;
-        if stream.below(3) == 0 {
+        if !stores && stream.below(3) == 0 {
             id = read_value(&mut &cache.ask(&["CLIENT", "ID"]).await?[..]).ok()?.integer().to_string();
             cache.ask(&["SUBSCRIBE", "__redis__:invalidate"]).await?;
             tracking.extend(["REDIRECT", &id]);
@@ -326,8 +324,6 @@ impl Cache {
     async fn store(&mut self, cluster: &Cluster, key: &str, number: u64) {
         let (connection, invoked_ns) = (self.connection, current().now_ns());
         let value = format!("{connection}.{number};");
-        // As for the commands of other clients.
-        sleep(cluster.network.delay()).await;
         let reply = self.ask(&["SET", key, &value]).await;
         let (key, value, returned_ns) = (key.to_owned(), Bytes::from(value), current().now_ns());
         let mut outcome = Outcome::Unknown;
