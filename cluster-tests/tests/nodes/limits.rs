@@ -46,6 +46,18 @@ fn no_value_grows_beyond_maxmemory() {
 }
 
 #[test]
+fn no_string_is_padded_beyond_the_limit_of_its_database() {
+    let cluster = Cluster::start(1, &["--maxmemory-databases", "0 4mb allkeys-lru"]);
+    let mut client = cluster[0].connect().unwrap();
+    set(&mut client, "key", 10);
+    for command in ["SETBIT long 40000000 1", "SETRANGE long 5000000 x", "BITFIELD long SET u8 40000000 1"] {
+        assert_error(&client.words(command).unwrap(), "OOM");
+    }
+    assert_eq!(client.words("SETRANGE short 1000 x").unwrap().integer(), 1001);
+    assert_eq!(client.words("DBSIZE").unwrap().integer(), 2);
+}
+
+#[test]
 fn a_full_node_stays_within_the_advised_container() {
     let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--save", ""]);
     let mut client = cluster[0].connect().unwrap();

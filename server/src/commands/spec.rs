@@ -81,6 +81,8 @@ pub struct CommandSpec {
     pub lists_keys: bool,
     /// Whether its reply is one stored value, which may be longer than other replies ([`ReplyBudget`](super::budget::ReplyBudget)).
     pub returns_value: bool,
+    /// The length that it pads a string to, if its arguments name one. Wrong arguments give `None`.
+    pub pads_to: Option<fn(Args<'_>) -> Option<usize>>,
     /// Which of its arguments are secrets, by position. MONITOR, SLOWLOG and their kin do not show them.
     pub secrets: Option<fn(Args<'_>, usize) -> bool>,
     /// The position of the first member or field, if it works on a collection that has some.
@@ -219,6 +221,7 @@ impl CommandSpec {
         stores_pairs: false,
         lists_keys: false,
         returns_value: false,
+        pads_to: None,
         secrets: None,
         member: 2,
         prepares: Prepares::Nothing,

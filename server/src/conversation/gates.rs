@@ -264,7 +264,11 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
     }
     if dispatcher.memory.limits_databases() && state.transaction.is_none() {
         let database = candidate.entry.spec.databases.grown(candidate.args, state.session.database);
-        if !dispatcher.memory.may_grow(database, if is_long { bytes } else { 0 }) {
+        // Log entries carry `maxmemory` for this, but not the limits of databases.
+        let padded = candidate.entry.spec.pads_to.and_then(|pads_to| pads_to(candidate.args));
+        if padded.is_some_and(|bytes| !dispatcher.memory.may_ever_hold_in(database, bytes))
+            || !dispatcher.memory.may_grow(database, if is_long { bytes } else { 0 })
+        {
             return Err(Rejection::OutOfMemory);
         }
     }

@@ -38,7 +38,7 @@ pub trait MemoryGate: Send + Sync + 'static {
         false
     }
 
-    /// Whether any database has a limit of its own. Without one, nobody needs to ask the next two.
+    /// Whether any database has a limit of its own. Without one, nobody needs to ask the next three.
     fn limits_databases(&self) -> bool {
         false
     }
@@ -46,6 +46,11 @@ pub trait MemoryGate: Send + Sync + 'static {
     /// Whether a database may take `bytes` more, after evicting what may be evicted from it. The caller must hold no partition's
     /// lock.
     fn may_grow(&self, _database: DatabaseNo, _bytes: usize) -> bool {
+        true
+    }
+
+    /// [`MemoryGate::may_ever_hold`] for a single database's own limit.
+    fn may_ever_hold_in(&self, _database: DatabaseNo, _bytes: usize) -> bool {
         true
     }
 
@@ -104,6 +109,10 @@ impl MemoryGate for Upkeep {
 
     fn may_grow(&self, database: DatabaseNo, bytes: usize) -> bool {
         !Self::is_beyond_limit_of(self, database, bytes) && Self::admit_to(self, database, bytes) != Admission::Refused
+    }
+
+    fn may_ever_hold_in(&self, database: DatabaseNo, bytes: usize) -> bool {
+        !Self::is_beyond_limit_of(self, database, bytes)
     }
 
     fn has_room_in(&self, database: DatabaseNo) -> bool {

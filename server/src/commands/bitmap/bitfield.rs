@@ -22,6 +22,7 @@ pub static BITFIELD: CommandSpec = CommandSpec {
     complexity: "O(N), N operations",
     reads: Some(&Reading { by: &BITFIELD_RO, options: 2, writes: &["SET", "INCRBY"] }),
     event: Event::Named("setbit"),
+    pads_to: Some(|args| written_bytes(&parse(args, u32::MAX).ok()?)),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };
@@ -120,6 +121,11 @@ fn parse(args: Args<'_>, most: u32) -> Result<Vec<Operation>, CommandError> {
     Ok(operations)
 }
 
+/// Length of the shortest string that contains all fields that are written; `None` if none is.
+fn written_bytes(operations: &[Operation]) -> Option<usize> {
+    operations.iter().filter(|operation| operation.action != Action::Get).map(Operation::end_bytes).max()
+}
+
 fn answer(reply: &mut ReplyBuffer, answer: Option<i64>) {
     match answer {
         Some(number) => reply.integer(number),
@@ -151,8 +157,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let key = &args[1];
     let operations = parse(args, context.keyspace.limits().string_bytes)?;
-    let writes = operations.iter().filter(|operation| operation.action != Action::Get);
-    let Some(needed) = writes.map(Operation::end_bytes).max() else {
+    let Some(needed) = written_bytes(&operations) else {
         context.changes = Some(0);
         return answer_gets(context, key, &operations, reply);
     };

@@ -163,9 +163,12 @@ impl<'c, 'k> Runner<'c, 'k> {
     /// Nothing is evicted or logged while a script runs, so what it writes adds to what the node holds.
     fn has_written_too_much(&mut self, entry: &Entry) -> bool {
         let bytes_max = self.scripts.request_bytes_max();
-        let limits_growth = bytes_max < REPLY_BYTES_MAX && entry.has(Flags::DENYOOM);
-        self.logged_bytes > bytes_max
-            || limits_growth && self.context.keyspace.measure() > self.memory_before + bytes_max
+        if bytes_max == REPLY_BYTES_MAX {
+            return self.logged_bytes > bytes_max;
+        }
+        // A leader holds logged writes twice as often as a reply: as items, in its log, and on their way to each follower.
+        self.logged_bytes > bytes_max / 2
+            || entry.has(Flags::DENYOOM) && self.context.keyspace.measure() > self.memory_before + bytes_max
     }
 
     /// Whether the script's user may run a command; otherwise the text of the error.

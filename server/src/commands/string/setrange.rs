@@ -16,6 +16,10 @@ pub static SETRANGE: CommandSpec = CommandSpec {
     usage: "key offset value",
     summary: "Overwrite a part of a string; a gap is filled with zero bytes.",
     complexity: "O(N), N bytes of the value",
+    pads_to: Some(|args| {
+        let offset = usize::try_from(number::integer(&args[2]).ok()?).ok().filter(|_| !args[3].is_empty())?;
+        offset.checked_add(args[3].len())
+    }),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };
