@@ -6,6 +6,8 @@
 //! keys are spread; where one partition holds all keys, they are part of the share. So are PUBLISH and SPUBLISH
 //! (`pubsub::transactional`), and SUBSCRIBE takes effect before it (`pubsub::reservation`).
 
+mod pubsub;
+
 use super::Conversation;
 use super::gates::{Candidate, Keys};
 use super::replica_reads::redirection;
@@ -15,7 +17,6 @@ use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
 use crate::commands::effort::{self, Effort, LONG};
 use crate::commands::generic::flush::is_flushall;
 use crate::commands::lookup::Entry;
-use crate::commands::pubsub::reservation::Reservation;
 use crate::commands::pubsub::transactional;
 use crate::commands::run::run_one;
 use crate::commands::server::monitor;
@@ -114,20 +115,6 @@ impl Transaction {
         self.entries.push(Queued { entry, shared });
         self.longest_bytes = self.longest_bytes.max(candidate.args.span_bytes());
         self.commands.push(candidate.args.iter());
-    }
-
-    /// Moves the commands that publish into the share, if there is one, but not past a command that has to run before or after it.
-    fn share_messages(&mut self, port: PortKind) {
-        let Some(first) = self.entries.iter().position(|queued| queued.shared) else { return };
-        let last = self.entries.iter().rposition(|queued| queued.shared).unwrap_or(first);
-        let start = self.entries[..first].iter().rposition(Queued::comes_first).unwrap_or(0);
-        let end = self.entries[last..].iter().position(Queued::comes_first).map_or(self.entries.len(), |at| last + at);
-        for queued in &mut self.entries[start..end] {
-            if transactional::command_for(queued.entry.spec, port).is_some() {
-                (queued.shared, self.writes) = (true, true);
-                self.data += 1;
-            }
-        }
     }
 
     /// Whether all commands are in the share.
@@ -345,26 +332,6 @@ impl Conversation {
             reclaim::later_telling(transaction, passing);
         }
         result
-    }
-
-    /// [`Conversation::exec_queued`] for a transaction that works on keys and may publish or subscribe.
-    async fn exec_with_pubsub(
-        &mut self,
-        transaction: &Transaction,
-        watch: Option<&Watch>,
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        let commands = transaction.commands().map(|(entry, args)| (entry.spec, args));
-        let reservation = Reservation::new(&self.dispatcher.node, &self.session.client, commands);
-        if let Some(reservation) = &reservation {
-            self.meter.stop();
-            reservation.attach().arrived().await;
-            self.read_clocks();
-        }
-        self.exec_queued(transaction, watch, out).await?;
-        // As for PUBLISH, the reply says that the messages are at the other nodes.
-        self.dispatcher.node.clients().other_nodes.committed_messages().arrived().await;
-        Ok(())
     }
 
     async fn exec_queued(
