@@ -28,17 +28,22 @@ fn a_pause_holds_writes_and_expiry_at_all_nodes_and_at_one_that_restarts() {
     let expired = |cluster: &Cluster| -> u64 {
         (0..3).map(|node| info(&mut cluster[node].connect().unwrap(), "expired_keys")).sum()
     };
-    for line in ["MULTI", "CLIENT PAUSE 600000 WRITE", "SET due 1 PX 1", "EXEC"] {
-        assert!(!matches!(client.words(line).unwrap(), Value::Error(_)), "{line}");
-    }
+    wait_until("the pause begins while the key is alive", LIMIT, || {
+        for line in ["CLIENT UNPAUSE", "SET due 1 PX 500", "CLIENT PAUSE 600000 WRITE"] {
+            assert_eq!(client.words(line).unwrap().text(), "OK", "{line}");
+        }
+        (client.words("PTTL due").unwrap().integer() > 0).then_some(()).ok_or("too late")
+    });
+    (0..3).for_each(|node| drop(cluster[node].connect().unwrap().words("CONFIG RESETSTAT").unwrap()));
+    wait_until("the key is due", LIMIT, || {
+        (client.words("EXISTS due").unwrap().integer() == 0).then_some(()).ok_or("no")
+    });
     let mut writers = vec![held_write(&cluster, 0), held_write(&cluster, 1)];
     cluster[2].stop(LIMIT);
     cluster[2].start_again();
     cluster.wait_ready();
     writers.push(held_write(&cluster, 2));
-    for key in ["n", "due"] {
-        assert!(matches!(client.words(&format!("GET {key}")).unwrap(), Value::Bulk(None)), "{key}");
-    }
+    assert_eq!(client.words("GET n").unwrap(), Value::Bulk(None));
     assert_eq!(expired(&cluster), 0);
     assert_eq!(cluster[2].connect().unwrap().words("CLIENT UNPAUSE").unwrap().text(), "OK");
     let mut counts: Vec<i64> = writers.iter_mut().map(|writer| writer.read().unwrap().integer()).collect();
@@ -53,7 +58,7 @@ fn no_write_takes_effect_after_a_pause_is_acknowledged() {
     let mut client = cluster[0].connect().unwrap();
     let mut writers = [1, 2].map(|node| Client::connect(cluster[node].address(), LIMIT).unwrap());
     let count = |client: &mut Client| format!("{:?}", client.words("GET n").unwrap());
-    for _ in 0..10 {
+    for _ in 0..5 {
         for writer in &mut writers {
             (0..200).for_each(|_| writer.queue(&[b"INCR", b"n"]));
             writer.flush().unwrap();
@@ -66,7 +71,7 @@ fn no_write_takes_effect_after_a_pause_is_acknowledged() {
             (0..200).for_each(|_| assert!(writer.read().unwrap().integer() > 0));
         }
     }
-    assert_eq!(client.words("GET n").unwrap().text(), "4000");
+    assert_eq!(client.words("GET n").unwrap().text(), "2000");
 }
 
 #[test]

@@ -250,6 +250,8 @@ async fn serve(
     saving::apply(&node);
     node.apply_key_use();
     upkeep.obey(&node.clients.pause);
+    // This node may lead already, and must not expire keys while the cluster is paused.
+    pause::synchronize(&*node).await;
     core.spawn(Arc::clone(&upkeep).run());
     let port = Arc::clone(&node) as Arc<dyn NodePort>;
     core.spawn(pause::follow(Arc::downgrade(&port)));
@@ -277,7 +279,7 @@ async fn serve(
     let routes = Arc::clone(cluster.routes());
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
     core.spawn(cluster.member().messages.serve(&port));
-    // The cluster may be paused.
+    // From here on it hears of a pause; it may have missed one until now.
     pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher), Arc::clone(&node))));
     let (rejoin, rejoined) = watch::channel(None);

@@ -186,7 +186,11 @@ fn unsaved_changes(connect: Connect<'_>) -> Vec<String> {
     const FIELD: &str = "rdb_changes_since_last_save";
     let mut client = connect();
     let mut seen = Vec::new();
-    // A follower applies a write a moment after it is acknowledged. So each group ends with a change, and has its known total.
+    // A follower applies a write a moment after it is acknowledged. So this waits for all earlier ones, and each group below ends
+    // with a change and has a known total.
+    let before = info(&mut client, FIELD);
+    client.ask(&format!("RPUSH earlier{}", " 1".repeat(1000)));
+    until("earlier writes are applied", || info(&mut client, FIELD) >= before + 1000);
     for (lines, total) in [
         ("SET a 1|SET a 2 NX|SET new 1 GET|MSET a 1 b 2 c 3|MSETNX a 1 y 2|MSETNX x 1 y 2|DEL none|DEL a b none", 9),
         ("RPUSH l 1 2 3 4 5 6 7 8|LPUSHX none 1|LPOP none|LPOP l 2|LTRIM l 0 3|LREM l 0 3|LSET l 0 x", 14),
