@@ -7,6 +7,9 @@
 //! (`pubsub::transactional`), and SUBSCRIBE takes effect before it (`pubsub::reservation`).
 
 mod pubsub;
+mod queue;
+
+pub(super) use queue::Transaction;
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
@@ -14,174 +17,30 @@ use super::replica_reads::redirection;
 use crate::commands::block::CommandOptions;
 use crate::commands::budget::{self, ReplyBudget};
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
-use crate::commands::effort::{self, Effort, LONG};
-use crate::commands::generic::flush::is_flushall;
+use crate::commands::effort::{self, LONG};
 use crate::commands::lookup::Entry;
-use crate::commands::pubsub::transactional;
 use crate::commands::run::run_one;
 use crate::commands::server::monitor;
 use crate::commands::session::PortKind;
 use crate::commands::spec::Prepares;
-use crate::commands::{CommandSpec, Control, Family, Handler, block, number};
-use crate::dispatch::arguments::Commands;
+use crate::commands::{Control, Handler, block, number};
 use crate::dispatch::busy::is_busy;
-use crate::dispatch::key_positions;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{Failure, RoutedBlock, Settled};
-use crate::dispatch::run::{self, Block, answers_alone};
+use crate::dispatch::run::{Block, answers_alone};
 use crate::dispatch::watch::{Place, Watch};
 use crate::ids::DatabaseNo;
 use crate::keyspace::reclaim;
 use crate::level::Level;
 use crate::limits;
-use crate::partition::{ANY_TERM, PartitionState, Replies, Role};
+use crate::partition::{ANY_TERM, Replies, Role};
 use crate::planted::{Bug, planted};
 use bytes::BytesMut;
-use larder_protocol::{Args, Flags, ReplyBuffer, Slot, slot_of};
+use larder_protocol::{Args, Flags, ReplyBuffer};
+use queue::Queued;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// A queued command.
-#[derive(Clone, Copy)]
-struct Queued {
-    entry: &'static Entry,
-    /// Whether it is part of the share, which is carried out as a whole. Others run beside it.
-    shared: bool,
-}
-
-impl Queued {
-    /// Whether the share may need what it does, if it comes before: it removes keys, or loads scripts.
-    fn comes_first(&self) -> bool {
-        !self.shared && (self.entry.is_everywhere() || self.entry.spec.family == Family::Scripting)
-    }
-
-    /// The command that stands for it in the share.
-    fn spec(&self, port: PortKind) -> &'static CommandSpec {
-        transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)
-    }
-}
-
-/// The commands queued between MULTI and EXEC.
-#[derive(Default)]
-pub(super) struct Transaction {
-    /// Whether a command was refused: then EXEC will be refused, too.
-    pub aborted: bool,
-    /// The slot of all its keys, once a command with keys was queued.
-    pub slot: Option<Slot>,
-    /// Whether one of its commands may need memory.
-    pub denyoom: bool,
-    pub writes: bool,
-    /// Whether it has a command of pub/sub.
-    uses_pubsub: bool,
-    /// Whether it has a FLUSHALL.
-    flushes: bool,
-    entries: Vec<Queued>,
-    commands: Commands,
-    /// Length of its longest command, which does not count against the limit of a request.
-    longest_bytes: usize,
-    /// How many of the commands are in the share.
-    data: usize,
-    /// Whether a command on all partitions came after one on the slot.
-    closed: bool,
-    /// Whether keys were together when one of its commands was queued, so that it may need several.
-    together: bool,
-    /// Whether it needs keys of several slots, watched ones included.
-    needs_several: bool,
-    /// The version of the users when it began.
-    pub users_version: u64,
-}
-
-impl Transaction {
-    /// Whether commands on the slot are refused from now on, since a command on all partitions would be in the middle of them.
-    pub fn is_closed_to_data(&self) -> bool {
-        self.closed
-    }
-
-    fn push(&mut self, candidate: &Candidate<'_>, together: bool) {
-        self.together |= together;
-        self.needs_several |= candidate.needs_several;
-        let entry = candidate.entry;
-        self.flushes |= is_flushall(entry.spec);
-        self.uses_pubsub |= entry.spec.family == Family::PubSub;
-        let shared = candidate.keys != Keys::None;
-        if let Keys::OnePartition(slot) = candidate.keys {
-            self.slot = Some(slot);
-            self.data += 1;
-            self.writes |= entry.is_write();
-            self.denyoom |= entry.has(Flags::DENYOOM);
-        }
-        self.closed |= !shared && entry.is_everywhere() && self.data > 0;
-        self.entries.push(Queued { entry, shared });
-        self.longest_bytes = self.longest_bytes.max(candidate.args.span_bytes());
-        self.commands.push(candidate.args.iter());
-    }
-
-    /// Whether all commands are in the share.
-    fn is_all_data(&self) -> bool {
-        self.data == self.entries.len()
-    }
-
-    /// Whether it is nothing but commands on keys that are together, as far as is known.
-    pub fn is_plain(&self, together: bool) -> bool {
-        !self.aborted
-            && !self.flushes
-            && !self.entries.is_empty()
-            && self.is_all_data()
-            && !self.needs_several
-            && (together || !self.together)
-            && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts)
-    }
-
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.commands.memory_bytes()
-    }
-
-    /// Whether its share needs keys of several slots, and was queued while it could have them.
-    fn needs_joined_keys(&self) -> bool {
-        let mut slots = self
-            .iter()
-            .filter(|(queued, _)| queued.shared && queued.entry.spec.family != Family::PubSub)
-            .flat_map(|(Queued { entry, .. }, args)| {
-                let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
-                keys.map(Some).chain(entry.is_everywhere().then_some(None))
-            });
-        let first = slots.next().flatten();
-        self.together && slots.any(|slot| slot != first)
-    }
-
-    /// Estimates how long it will take.
-    fn effort(&self, state: &mut PartitionState, options: CommandOptions) -> Effort {
-        let commands = self.entries.len() as Effort * effort::COMMAND;
-        let needs_estimate = self.iter().filter(|(queued, args)| queued.entry.needs_estimate(*args));
-        needs_estimate.fold(commands, |sum, (Queued { entry, .. }, args)| {
-            sum.saturating_add(run::effort(state, entry.spec, options, args))
-        })
-    }
-
-    /// The databases for which its commands may need memory, one for each such command. It begins with this one selected.
-    pub fn growing_databases(&self, mut selected: DatabaseNo) -> impl Iterator<Item = DatabaseNo> {
-        self.commands().filter_map(move |(entry, args)| {
-            if entry.spec.prepares == Prepares::Database {
-                selected = number::database(&args[1], u16::MAX).unwrap_or(selected);
-            }
-            entry.has(Flags::DENYOOM).then(|| entry.spec.databases.grown(args, selected))
-        })
-    }
-
-    /// Its commands, in order.
-    pub fn commands(&self) -> impl Iterator<Item = (&'static Entry, Args<'_>)> {
-        self.iter().map(|(queued, args)| (queued.entry, args))
-    }
-
-    fn iter(&self) -> impl Iterator<Item = (Queued, Args<'_>)> {
-        self.entries.iter().enumerate().map(|(at, queued)| (*queued, self.commands.get(at)))
-    }
-}
 
 impl Conversation {
     /// Queues a command after MULTI, or refuses it.
