@@ -118,3 +118,22 @@ fn a_transaction_without_memory_takes_no_others_along() {
         assert!(answer(6).starts_with("EXECABORT"), "{answers:?}");
     }
 }
+
+/// After many short replies, a node forwards many commands at once. Their replies together exceed the limit of one request.
+#[test]
+fn long_replies_behind_short_ones_arrive_at_every_node() {
+    const SHORT: usize = 3000;
+    const LONG: usize = 60;
+    let cluster = Cluster::start(3, &["--maxmemory", "32mb"]);
+    let value = vec![b'x'; 1 << 20];
+    assert_eq!(cluster[0].connect().unwrap().command(&[b"SET", b"{t}long", &value]).unwrap().text(), "OK");
+    for node in 0..3 {
+        let mut client = Client::connect(cluster[node].address(), LIMIT).unwrap();
+        (0..SHORT).for_each(|_| client.queue(&[b"GET", b"{t}none"]));
+        client.queue(&[b"SET", b"{t}written", b"1"]);
+        (0..LONG).for_each(|_| client.queue(&[b"GET", b"{t}long"]));
+        client.flush().unwrap();
+        let replies = (0..SHORT + 1 + LONG).map(|_| client.read().unwrap());
+        assert_eq!(replies.filter(|reply| reply.text().len() == value.len()).count(), LONG, "node {node}");
+    }
+}

@@ -26,6 +26,8 @@ const ALL_KEYS: u8 = 16;
 const OWN_KEYS_ONLY: u8 = 32;
 /// Memory is full ([`CommandOptions::full`]).
 const FULL: u8 = 64;
+/// The same bit for commands other than scripts: see [`BlockCommand::continues`]. Version 0.2 ignores it there.
+const CONTINUES: u8 = FULL;
 /// The command runs scripts for a user who may not do everything; the user's number follows.
 const USER: u8 = 128;
 /// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
@@ -129,6 +131,15 @@ pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, a
     }
 }
 
+/// [`encode`] for a command that belongs to the transaction of the command before it.
+pub fn encode_continued(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
+    let start = out.len();
+    encode(out, spec, options, args);
+    if !spec.runs_scripts {
+        out[start + 2] |= CONTINUES;
+    }
+}
+
 /// Writes the flags and the optional fields that they announce.
 fn put_optional(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions) {
     let database = options.database != DatabaseNo::FIRST;
@@ -154,6 +165,8 @@ pub struct BlockCommand<'a> {
     pub options: CommandOptions,
     /// The arguments; argument 0, the name, is empty.
     pub args: Args<'a>,
+    /// Whether it belongs to the transaction of the command before it. Not known of scripts.
+    pub continues: bool,
     /// Length of the command in the block.
     pub bytes: usize,
 }
@@ -230,7 +243,6 @@ impl<'a> BlockReader<'a> {
             version: if flags & RESP3 != 0 { ProtocolVersion::Resp3 } else { ProtocolVersion::Resp2 },
             no_touch: flags & NO_TOUCH != 0,
             scope: scope_of_flags(flags),
-            full: flags & FULL != 0,
             ..CommandOptions::default()
         };
         if flags & DATABASE != 0 {
@@ -256,7 +268,15 @@ impl<'a> BlockReader<'a> {
         if !spec.arity.allows(argc + 1) {
             return Err(BlockError::Malformed);
         }
-        Ok(Some(BlockCommand { spec, options, args: Args::new(self.block, &self.ranges), bytes: self.at - start }))
+        options.full = flags & FULL != 0 && spec.runs_scripts;
+        let continues = flags & CONTINUES != 0 && !spec.runs_scripts;
+        Ok(Some(BlockCommand {
+            spec,
+            options,
+            args: Args::new(self.block, &self.ranges),
+            continues,
+            bytes: self.at - start,
+        }))
     }
 
     fn varint(&mut self) -> Result<usize, BlockError> {

@@ -24,14 +24,15 @@ pub fn request_bytes_max(live: &Live) -> usize {
     }
 }
 
-/// What is left for the replies of a transaction or a sub-batch.
+/// What is left for the reply of a command, or for the replies of a transaction.
 ///
 /// Two kinds of replies may pass the limit. Whatever was stored can be read back, so one single value may be longer. And the reply
 /// of a write is not given up for it, since it may hold all that is left of what the write has removed.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplyBudget {
+    bytes_max: usize,
     left: usize,
-    /// What is left of [`REPLY_BYTES_MAX`], which holds without exception.
+    /// What is left of [`REPLY_BYTES_MAX`], which holds for the whole sub-batch, without exception.
     left_at_most: usize,
     /// Whether a reply has passed the limit.
     is_passed: bool,
@@ -39,7 +40,15 @@ pub struct ReplyBudget {
 
 impl ReplyBudget {
     pub fn new(bytes_max: usize) -> Self {
-        Self { left: bytes_max, left_at_most: REPLY_BYTES_MAX, is_passed: false }
+        Self { bytes_max, left: bytes_max, left_at_most: REPLY_BYTES_MAX, is_passed: false }
+    }
+
+    /// To be called before each command of a sub-batch. A pipelined command has the whole limit, as it has at the leader's node.
+    #[inline]
+    pub fn begin(&mut self, continues_transaction: bool) {
+        if !continues_transaction {
+            (self.left, self.is_passed) = (self.bytes_max, false);
+        }
     }
 
     /// How long the reply to the next command may be.
@@ -116,6 +125,10 @@ mod tests {
         assert_eq!((budget.bytes_for(&MGET, false), budget.bytes_for(&GET, false)), (70, REPLY_BYTES_MAX - 30));
         budget.spend(500);
         assert_eq!((budget.bytes_for(&GET, false), budget.bytes_for(&LPOP, true)), (70, REPLY_BYTES_MAX - 530));
+        budget.begin(true);
+        assert_eq!(budget.bytes_for(&GET, false), 70);
+        budget.begin(false);
+        assert_eq!((budget.bytes_for(&MGET, false), budget.bytes_for(&GET, false)), (100, REPLY_BYTES_MAX - 530));
     }
 
     #[test]

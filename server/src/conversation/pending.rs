@@ -144,7 +144,10 @@ impl Pending {
         });
         let share = &mut self.shares[position];
         share.divide(part);
-        block::encode(&mut share.bytes, entry.spec, options, args);
+        match part {
+            Part::Next => block::encode_continued(&mut share.bytes, entry.spec, options, args),
+            Part::Alone { .. } | Part::First(_) => block::encode(&mut share.bytes, entry.spec, options, args),
+        }
         let index = share.count as usize;
         share.count += 1;
         share.writes |= entry.is_write();

@@ -399,7 +399,7 @@ impl Conversation {
         let mut options = self.options();
         for (queued, args) in transaction.iter() {
             if queued.shared {
-                block::encode(&mut bytes, queued.spec(self.session.port), options, args);
+                block::encode_continued(&mut bytes, queued.spec(self.session.port), options, args);
                 count += 1;
             } else {
                 options.database = selected_after(queued.entry, args, options);

@@ -168,6 +168,7 @@ impl Block {
                     context.is_full |= self.is_full;
                     context.by = self.by;
                     let mark = out.len();
+                    budget.begin(command.continues);
                     let room = reply_max.saturating_sub(mark).min(budget.bytes_for(command.spec, run.1));
                     let may_take_long = command.spec.runs_scripts || effort::depends_on_keys(command.spec);
                     let begun = timing.begin(may_take_long || command.args.len() > effort::ARGUMENTS_MANY);

@@ -247,6 +247,7 @@ impl Applying {
                             context.hot_keys = context.hot_keys.filter(|_| reply);
                             context.sample = context.sample.filter(|_| reply);
                             context.by = by;
+                            budget.begin(command.continues);
                             let room = budget.bytes_for(command.spec, run.1);
                             let may_be_cut = !run.1 && effort_max != Effort::MAX && room > effort::REPLY_BYTES_MAX;
                             let room = if may_be_cut { effort::REPLY_BYTES_MAX } else { room };
