@@ -60,8 +60,8 @@ thread_local! {
     static NODE: Cell<Option<u16>> = const { Cell::new(None) };
 }
 
-/// One seed in so many runs at a node, where each command takes a round trip through the cluster.
-const NODE_SEEDS_RATIO: u64 = 25;
+/// So many seeds run at a node, where each command takes a round trip through the cluster: one for each protocol version.
+const NODE_SEEDS: u64 = 2;
 
 #[test]
 fn a_follower_of_three_nodes_answers_alike() {
@@ -95,7 +95,7 @@ fn rounds(count: u64, mut round: impl FnMut(&mut RedisServer, &mut Subject, u64)
         return left_out::miss("redis-server");
     };
     let variable = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let count = if NODE.get().is_some() { (count / NODE_SEEDS_RATIO).max(2) } else { count };
+    let count = if NODE.get().is_some() { NODE_SEEDS } else { count };
     let count = variable("GOLDEN_ROUNDS").unwrap_or(count);
     let seeds = match variable("GOLDEN_SEED") {
         Some(seed) => seed..seed + 1,
