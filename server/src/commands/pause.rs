@@ -81,7 +81,7 @@ impl Pause {
     /// Whether a pause may be in force.
     #[inline]
     pub fn is_set(&self) -> bool {
-        self.is_set.load(Ordering::Acquire)
+        self.is_set.load(Ordering::SeqCst)
     }
 
     /// Whether a command that writes, or one that does not, is held. While writes are, no key is expired or evicted either.
@@ -118,16 +118,26 @@ impl Pause {
         }
     }
 
-    /// Counts writes as in flight until the result is dropped.
-    pub fn in_flight(&self) -> InFlight<'_> {
-        self.in_flight.fetch_add(1, Ordering::AcqRel);
-        InFlight(self)
+    /// Counts writes as in flight until the result is dropped. If a pause has begun since they passed the gates, it may not have
+    /// waited for them: then they wait here, provided that `is_held` says so. Also returns whether they have waited.
+    pub async fn admit(&self, is_held: impl Fn() -> bool) -> (InFlight<'_>, bool) {
+        let mut has_waited = false;
+        loop {
+            self.in_flight.fetch_add(1, Ordering::SeqCst);
+            let in_flight = InFlight(self);
+            if !(self.holds(true) && is_held()) {
+                return (in_flight, has_waited);
+            }
+            drop(in_flight);
+            Box::pin(self.until_over(true)).await;
+            has_waited = true;
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
-        self.is_set.store(state.own.writes.max(state.cluster.writes) > clock::unix_ms(), Ordering::Release);
+        self.is_set.store(state.own.writes.max(state.cluster.writes) > clock::unix_ms(), Ordering::SeqCst);
         drop(state);
         self.changed.notify_waiters();
     }
@@ -198,19 +208,22 @@ pub(super) fn answer(node: &dyn NodePort, request: &Bytes) -> Option<Bytes> {
     let (pause, mut reply) = (&node.clients().pause, BytesMut::new());
     pause.merge(&mut numbers(request.slice(1..)))?;
     pause.encode(&mut reply);
-    reply.put_u64_le(pause.in_flight.load(Ordering::Acquire));
+    reply.put_u64_le(pause.in_flight.load(Ordering::SeqCst));
     Some(reply.freeze())
 }
 
 /// CLIENT PAUSE, first part: no more commands of this kind are admitted.
 pub(super) async fn begin(node: &dyn NodePort, port: PortKind, kind: PauseKind, ms: u64) {
-    let everywhere = is_everywhere(node, port);
-    if everywhere {
-        // This node may have missed an epoch.
-        synchronize(node).await;
+    let (pause, everywhere) = (&node.clients().pause, is_everywhere(node, port));
+    let epoch = pause.state.lock().epoch;
+    pause.hold(everywhere, kind, ms);
+    if !everywhere {
+        return;
     }
-    node.clients().pause.hold(everywhere, kind, ms);
-    if everywhere {
+    synchronize(node).await;
+    if pause.state.lock().epoch != epoch {
+        // This node had missed an epoch, so the others have ignored the pause.
+        pause.hold(everywhere, kind, ms);
         synchronize(node).await;
     }
 }
@@ -220,7 +233,7 @@ pub async fn drain(node: &dyn NodePort, port: PortKind) -> bool {
     let (pause, everywhere, begun) = (&node.clients().pause, is_everywhere(node, port), Instant::now());
     while pause.holds(true) {
         let elsewhere = if everywhere { synchronize(node).await } else { 0 };
-        if elsewhere == 0 && pause.in_flight.load(Ordering::Acquire) == 0 {
+        if elsewhere == 0 && pause.in_flight.load(Ordering::SeqCst) == 0 {
             if everywhere {
                 pause.change(|state| state.cluster.forwarded = state.cluster.writes);
                 synchronize(node).await;

@@ -13,11 +13,17 @@ use std::sync::Arc;
 impl Conversation {
     /// Runs a command that needs everything before it to be answered, and that may have to wait itself.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
-        let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
-        let in_flight = writer.as_ref().map(|dispatcher| dispatcher.node.clients().pause.in_flight());
         let together = self.seen.together;
         self.flush(out).await;
         self.seen.together = together;
+        let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
+        let in_flight = match &writer {
+            Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),
+            None => None,
+        };
+        if let Some((_, true)) = in_flight {
+            self.read_clocks();
+        }
         let mark = out.len();
         let (entry, args) = (candidate.entry, candidate.args);
         let is_connection = matches!(entry.spec.handler, Handler::Connection(_));

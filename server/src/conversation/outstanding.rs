@@ -98,7 +98,11 @@ impl Conversation {
             })
             .collect();
         let writes = routed_blocks.iter().any(|routed| routed.block.writes);
-        let _in_flight = writes.then(|| dispatcher.node.clients().pause.in_flight());
+        let is_held = || routed_blocks.iter().any(|routed| dispatcher.is_held_by_pause(&routed.block));
+        let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
+        if let Some((_, true)) = in_flight {
+            self.read_clocks();
+        }
         let mut settled = dispatcher.deliver_independent(&routed_blocks, self.seen.moment).await;
         for (share, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
             if is_divisible(&settled[share]) {

@@ -102,7 +102,10 @@ impl Dispatcher {
         from: NodeNo,
         moment: Moment,
     ) -> ShareOutcome {
-        if matches!(kind, ForwardKind::Run | ForwardKind::Exec { .. }) && self.is_paused(&block) {
+        if matches!(kind, ForwardKind::Run | ForwardKind::Exec { .. })
+            && self.node.clients().pause.refuses_forwarded()
+            && self.is_held_by_pause(&block)
+        {
             // The other node has missed the pause, or is ahead with its end. It tries again.
             return ShareOutcome::Refused(Refusal::NotLeader(None));
         }
@@ -144,12 +147,9 @@ impl Dispatcher {
         outcome
     }
 
-    /// Whether CLIENT PAUSE keeps a forwarded block from running.
-    fn is_paused(&self, block: &Block) -> bool {
+    /// Whether CLIENT PAUSE for writes holds a block.
+    pub(crate) fn is_held_by_pause(&self, block: &Block) -> bool {
         let clients = self.node.clients();
-        if !block.writes || !clients.pause.refuses_forwarded() {
-            return false;
-        }
         let mut reader = BlockReader::new(&block.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             let writes = command.spec.handler.data().is_some_and(|(_, writes)| writes);
