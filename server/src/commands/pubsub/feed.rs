@@ -26,6 +26,8 @@ pub type Receipt = Shared<oneshot::Receiver<()>>;
 #[derive(Debug)]
 struct Batch {
     bytes: BytesMut,
+    /// How many of these are key events.
+    event_bytes: usize,
     /// There if somebody waits for it.
     awaited: Option<(oneshot::Sender<()>, Receipt)>,
 }
@@ -57,6 +59,8 @@ pub enum Sender {
 struct State {
     batches: VecDeque<Batch>,
     bytes: usize,
+    /// How many of these are key events.
+    event_bytes: usize,
     /// Whether the batch that is under way has taken too long. Nobody waits for the node until it has answered.
     is_silent: bool,
     is_closed: bool,
@@ -85,22 +89,19 @@ impl Feed {
         if state.is_closed {
             return Added::Dropped;
         }
-        if state.bytes > BACKLOG_BYTES_MAX && (state.is_silent || sender == Sender::Floods) {
-            state.lacks_table |= !matches!(
-                news,
-                News::Message { .. }
-                    | News::Command(_)
-                    | News::Invalidate { .. }
-                    | News::KeyEvents(_)
-                    | News::LegacyKeyEvents(_)
-            );
+        // Long messages and the lines of MONITOR must not crowd out key events while the node answers.
+        let is_event = matches!(news, News::KeyEvents(_) | News::LegacyKeyEvents(_));
+        let backlog = if is_event && !state.is_silent { state.event_bytes } else { state.bytes };
+        if backlog > BACKLOG_BYTES_MAX && (state.is_silent || sender == Sender::Floods) {
+            state.lacks_table |=
+                !is_event && !matches!(news, News::Message { .. } | News::Command(_) | News::Invalidate { .. });
             state.losses += 1;
             return Added::Dropped;
         }
         if state.batches.is_empty() {
             self.wake.notify_one();
         }
-        let State { batches, bytes, is_silent, of_commits, begun, .. } = &mut *state;
+        let State { batches, bytes, event_bytes, is_silent, of_commits, begun, .. } = &mut *state;
         let batch = match batches.back_mut() {
             Some(batch) if batch.bytes.len() < BATCH_BYTES && batch.bytes[0] == news.request() => batch,
             _ => {
@@ -108,12 +109,17 @@ impl Feed {
                 first.put_u8(news.request());
                 *begun += 1;
                 *bytes += first.len();
-                batches.push_back_mut(Batch { bytes: first, awaited: None })
+                batches.push_back_mut(Batch { bytes: first, event_bytes: 0, awaited: None })
             }
         };
         let before = batch.bytes.len();
         news.write(&mut batch.bytes);
-        *bytes += batch.bytes.len() - before;
+        let added = batch.bytes.len() - before;
+        *bytes += added;
+        if is_event {
+            batch.event_bytes += added;
+            *event_bytes += added;
+        }
         if matches!(sender, Sender::GoesOn | Sender::Floods) || *is_silent {
             return Added::Queued;
         }
@@ -151,8 +157,9 @@ impl Feed {
     /// Takes the first batch, and what tells those who wait that it has arrived.
     pub fn take(&self) -> Option<(Bytes, Option<oneshot::Sender<()>>)> {
         let mut state = self.state.lock();
-        let Batch { bytes, awaited } = state.batches.pop_front()?;
+        let Batch { bytes, event_bytes, awaited } = state.batches.pop_front()?;
         state.bytes -= bytes.len();
+        state.event_bytes -= event_bytes;
         Some((bytes.freeze(), awaited.map(|(done, _)| done)))
     }
 
@@ -254,6 +261,18 @@ mod tests {
         feed.take().unwrap();
         feed.answers();
         assert_eq!([2, 9].map(|periods| feed.losses(periods * LAG_NS_MAX)), [2, 2]);
+    }
+
+    #[test]
+    fn key_events_have_a_backlog_of_their_own() {
+        let (feed, long) = (Feed::default(), vec![7; BACKLOG_BYTES_MAX]);
+        let is_queued = |events: &[u8]| matches!(feed.add(News::KeyEvents(events), Sender::Floods), Added::Queued);
+        feed.add(message(&long), Sender::Commit);
+        assert!(is_queued(&long) && !is_queued(b"a"));
+        feed.take().unwrap();
+        assert!(!is_queued(b"a"));
+        feed.take().unwrap();
+        assert!(is_queued(b"a"));
     }
 
     #[test]
