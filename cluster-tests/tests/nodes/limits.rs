@@ -36,6 +36,9 @@ fn no_value_grows_beyond_maxmemory() {
         }
         let script = b"return redis.call('SETRANGE', KEYS[1], 50000000, 'x')";
         assert_error(&client.command(&[b"EVAL", script, b"1", b"long"]).unwrap(), "OOM");
+        // OOM would say that nothing was written.
+        let script = b"redis.call('SETBIT', KEYS[1], 0, 1) return redis.call('SETRANGE', KEYS[1], 50000000, 'x')";
+        assert_error(&client.command(&[b"EVAL", script, b"1", b"short"]).unwrap(), "ERR the value would be longer");
         assert_eq!(client.words("SETBIT short 8000000 1").unwrap().integer(), 0);
         assert_eq!(client.words("DBSIZE").unwrap().integer(), 101);
         // No replica has made the value, either.
@@ -93,7 +96,7 @@ fn a_full_node_stays_within_the_advised_container() {
              for i = 1, 500 do redis.call('SETRANGE', KEYS[1], 0, i) t[i] = redis.call('GET', KEYS[1]) end",
             "not enough memory",
         ),
-        ("for i = 1, 500 do redis.call('SET', KEYS[1] .. i, ARGV[1]) end", "OOM"),
+        ("for i = 1, 500 do redis.call('SET', KEYS[1] .. i, ARGV[1]) end", "ERR the script has written more"),
     ] {
         refused(&mut client, &[b"EVAL", script.as_bytes(), b"1", b"{a}v", &value], error);
     }
@@ -117,7 +120,8 @@ fn a_full_node_stays_within_the_advised_container() {
 
 #[test]
 fn what_was_stored_can_be_read() {
-    let cluster = Cluster::start(1, &["--maxmemory", "100mb", "--save", ""]);
+    // Unread replies count as memory, so the value could be evicted for its own reply.
+    let cluster = Cluster::start(1, &["--maxmemory", "100mb", "--maxmemory-policy", "noeviction", "--save", ""]);
     let mut client = cluster[0].connect().unwrap();
     // More than a request may take besides one value.
     set(&mut client, "long", 70 * MIB);

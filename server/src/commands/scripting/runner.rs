@@ -35,7 +35,9 @@ const LUA: Effort = 50_000;
 const AGAIN: &str = "AGAIN";
 const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
 const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
-const TOO_MUCH: &str = "OOM the script has written more than one request may; see maxmemory-clients";
+/// OOM tells a client that nothing was written, so a script that has written fails with these instead.
+const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
+const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
 const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
 /// A script may publish no more once its messages take this much memory: they wait for its end.
 const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -220,6 +222,9 @@ impl<'c, 'k> Runner<'c, 'k> {
         if ran.cut {
             reply.truncate(0);
             reply.error("ERR the reply is longer than the memory that a script may have");
+        } else if ran.failed && self.wrote && reply.as_slice().starts_with(b"-OOM ") {
+            reply.truncate(0);
+            reply.error(TOO_LONG);
         }
         counted.end(ran.failed);
         context.hits += ran.hits;
