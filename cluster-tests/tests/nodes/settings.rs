@@ -28,6 +28,8 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("notify-keyspace-stream-max-len", "77", &[], ""),
     ("slowlog-log-slower-than", "0", &["SLOWLOG RESET", "SET k slow", "SLOWLOG GET"], "slow"),
     ("slowlog-max-len", "77", &[], ""),
+    ("slowlog-entry-max-argc", "77", &[], ""),
+    ("slowlog-entry-max-string-len", "77", &[], ""),
     ("commandlog-request-larger-than", "1", &["SET k long", "COMMANDLOG GET 9 LARGE-REQUEST"], "long"),
     ("commandlog-large-request-max-len", "77", &[], ""),
     ("commandlog-reply-larger-than", "1", &["LRANGE k 0 1", "COMMANDLOG GET 9 LARGE-REPLY"], "LRANGE"),
@@ -107,9 +109,15 @@ fn every_setting_that_is_set_at_a_follower_is_in_force_at_the_leader_also_after_
 #[test]
 fn an_edited_flag_acts_as_config_set_and_status_names_the_other_nodes() {
     let mut cluster = Cluster::start(3, &["--timeout", "100"]);
+    let mut early = cluster[2].connect().unwrap();
+    assert_eq!(early.words("SELECT 0").unwrap().text(), "OK");
     restart(&mut cluster, 1, &["--timeout", "200", "--databases", "20", "--maxmemory", "1gb"]);
     assert_eq!(everywhere(&cluster, "timeout"), ["200"; 3]);
-    assert_eq!(cluster[2].connect().unwrap().words("SELECT 19").unwrap().text(), "OK");
+    for command in ["MULTI", "SELECT 19", "SET key 19", "EXEC"] {
+        early.words(command).unwrap();
+    }
+    assert_eq!(early.words("GET key").unwrap().text(), "19", "an open connection has the new databases");
+    assert_eq!(early.words("MOVE key 18").unwrap().integer(), 1);
     let [first, second, third] = [0, 1, 2].map(|node| cluster[node].address());
     wait_for_status(&cluster, "timeout is \"200\" for the cluster; the file or flags say \"100\" at ");
     wait_for_status(&cluster, &format!("maxmemory differs: 1.0 GiB at {second}; no limit at "));

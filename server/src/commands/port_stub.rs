@@ -69,7 +69,9 @@ impl StubNode {
     pub fn connect(&self, port: PortKind) -> Session {
         let (address, local) = ("127.0.0.1:50000".parse().unwrap(), "127.0.0.1:6379".parse().unwrap());
         let client = self.clients.register(address, local, 1);
-        Session::new(client, port, true)
+        let mut session = Session::new(client, port, true);
+        session.databases = self.settings().live().databases();
+        session
     }
 
     /// Runs the words of `line` as a command of `session` and returns its reply.

@@ -33,6 +33,8 @@ pub struct Session {
     pub version: ProtocolVersion,
     /// The database chosen by SELECT.
     pub database: DatabaseNo,
+    /// The setting `databases` when the current batch began. SELECT and the transaction around it must go by the same value.
+    pub databases: u16,
     /// Whether AUTH has succeeded, or is not required.
     pub authenticated: bool,
     /// Its user, unless that is `default` as it is before anybody changes it.
@@ -86,6 +88,7 @@ impl Session {
             port,
             version: ProtocolVersion::Resp2,
             database: DatabaseNo::FIRST,
+            databases: 1,
             authenticated,
             user: None,
             is_limited: false,

@@ -99,7 +99,6 @@ pub struct Conversation {
     own_changes: OwnChanges,
     /// Partitions that it has written to, for WAIT.
     written: Written,
-    databases: u16,
     /// Whether memory was full when its last script came.
     is_full: bool,
     dice: Dice,
@@ -164,7 +163,6 @@ impl Conversation {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
         let dice = Dice(dispatcher.next_seed());
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.world.boot_ns);
-        let databases = dispatcher.node.settings().live().databases();
         let seen = Seen { moment: dispatcher.moment(), together: false, keeps_events: false, scripts_run: false };
         let by = u64::from(dispatcher.routes.topology().me.0) << 40 | session.client.id;
         Self {
@@ -184,7 +182,6 @@ impl Conversation {
             last: None,
             own_changes: OwnChanges::default(),
             written: Written::default(),
-            databases,
             is_full: false,
             dice,
             by,
@@ -227,6 +224,7 @@ impl Conversation {
         self.meter.set_time(self.seen.moment.boot_ns);
         self.seen.together = self.dispatcher.routes.is_together();
         self.seen.keeps_events = self.dispatcher.keeps_key_events(self.seen.moment);
+        self.session.databases = self.dispatcher.node.settings().live().databases();
         self.tried = Tried::default();
         let clients = self.dispatcher.node.clients();
         self.seen.scripts_run = clients.scripts.running.may_be_busy();
@@ -471,10 +469,10 @@ impl Conversation {
     }
 
     fn options(&self) -> CommandOptions {
-        let Session { version, no_touch, database, .. } = self.session;
+        let Session { version, no_touch, database, databases, .. } = self.session;
         let scope = if self.seen.together { Scope::All } else { Scope::Own };
         let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
-        CommandOptions { version, no_touch, database, databases: self.databases, scope, full: self.is_full, user }
+        CommandOptions { version, no_touch, database, databases, scope, full: self.is_full, user }
     }
 
     /// Reads the clocks again after a wait, since leases are checked against them, and where keys are. Nothing may be pending.

@@ -20,8 +20,7 @@ pub static SELECT: CommandSpec = CommandSpec {
 };
 
 fn select(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let databases = context.node.settings().live().databases();
-    context.session.select(number::database(&args[1], databases)?);
+    context.session.select(number::database(&args[1], context.session.databases)?);
     reply.ok();
     Ok(Flow::Done)
 }
