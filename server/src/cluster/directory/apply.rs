@@ -5,10 +5,10 @@ use super::command::{Applied, DirectoryCommand, DirectoryResponse, Refused, Regi
 use super::state::{Cluster, ClusterId, DirectoryState, MembershipId, NodeRecord, PartitionRecord, Settings, quorum};
 use crate::ids::{CopyId, Incarnation, NodeNo};
 use crate::level::Level;
-use crate::libraries::Libraries;
+use crate::libraries::{Libraries, LibrariesChange};
 use crate::planted::{Bug, planted};
 use crate::topology::NodeState;
-use crate::users::Users;
+use crate::users::{Users, UsersChange};
 use std::collections::BTreeSet;
 
 pub const NODES_MAX: usize = 1000;
@@ -75,15 +75,9 @@ impl DirectoryState {
             C::RaiseLevel { to } => self.raise_level(to),
             C::Keys(order) => self.change_keys(order),
             C::SetLibraries(libraries) => self.set_libraries(libraries),
-            C::ChangeLibraries(change) => {
-                self.require(Level::LIBRARY_CHANGES)?;
-                self.libraries.apply(change).then(|| Applied::Revision(self.revision())).ok_or(Refused::Outdated)
-            }
+            C::ChangeLibraries(change) => self.change_libraries(change),
             C::SetUsers(users) => self.set_users(users),
-            C::ChangeUsers(change) => {
-                self.require(Level::ACCESS_CHANGES)?;
-                self.users.apply(change).then_some(Applied::Done).ok_or(Refused::Outdated)
-            }
+            C::ChangeUsers(change) => self.change_users(change),
             C::RenewCopies { number, over, lost } => self.renew_copies(number, &over, &lost),
         }
     }
@@ -478,6 +472,32 @@ impl DirectoryState {
             return Err(Refused::Outdated);
         }
         self.users = users;
+        Ok(Applied::Done)
+    }
+
+    fn change_libraries(&mut self, change: LibrariesChange) -> DirectoryResponse {
+        self.require(Level::LIBRARY_CHANGES)?;
+        let entries = change.texts.len();
+        let is_rival = change.version == self.libraries.version && entries != self.last_changes.libraries;
+        if is_rival || !self.libraries.apply(change) {
+            return Err(Refused::Outdated);
+        }
+        self.last_changes.libraries = entries;
+        Ok(Applied::Revision(self.revision()))
+    }
+
+    fn change_users(&mut self, change: UsersChange) -> DirectoryResponse {
+        self.require(Level::ACCESS_CHANGES)?;
+        let entries = change.records.len() + usize::from(change.password.is_some());
+        let is_next = change.version != self.users.version;
+        // A command that changes nothing only has its version confirmed.
+        let is_rival = !is_next && entries != 0 && entries != self.last_changes.users;
+        if is_rival || !self.users.apply(change) {
+            return Err(Refused::Outdated);
+        }
+        if is_next {
+            self.last_changes.users = entries;
+        }
         Ok(Applied::Done)
     }
 

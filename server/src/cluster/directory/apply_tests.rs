@@ -561,3 +561,24 @@ fn the_level_rises_once_all_nodes_know_it_and_shuts_older_programs_out() {
     let answer = state.apply(Command::RegisterNode(old(1, 2)));
     assert_eq!(answer, Err(Refused::ProgramTooOld { version: "0.1.0".to_owned(), level: Level::NEWEST }));
 }
+
+#[test]
+fn a_part_of_the_last_change_is_no_repetition_of_it() {
+    use crate::text::Text;
+    let mut state = DirectoryState { level: Level::NEWEST, ..running(3) };
+    let (text, last) = (|text: &str| Text(text.into()), crate::ids::UserNo(2));
+    let libraries = |names: &[&str]| {
+        let texts = names.iter().map(|name| (text(name), Some(text("code")))).collect();
+        Command::ChangeLibraries(crate::libraries::LibrariesChange { version: 1, texts })
+    };
+    let users = |names: &[&str]| {
+        let records = names.iter().map(|name| (text(name), None)).collect();
+        Command::ChangeUsers(crate::users::UsersChange { version: 1, last, records, password: None })
+    };
+    for (whole, part) in [(libraries(&["a"]), libraries(&[])), (users(&["a", "b"]), users(&["a"]))] {
+        state.apply(whole.clone()).unwrap();
+        assert_eq!(state.apply(part), Err(Refused::Outdated));
+        state.apply(whole).unwrap();
+    }
+    assert_eq!(state.apply(users(&[])), Ok(Applied::Done));
+}

@@ -49,6 +49,22 @@ pub struct DirectoryState {
     pub shared_settings: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Declarations::is_default")]
     pub declarations: Declarations,
+    #[serde(default, skip_serializing_if = "LastChanges::is_default")]
+    pub last_changes: LastChanges,
+}
+
+/// How many entries the last change of each had. That tells its repetition from a concurrent change which is only a part of it, and
+/// whose proposer would take another content for this version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LastChanges {
+    pub libraries: usize,
+    pub users: usize,
+}
+
+impl LastChanges {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// What is fixed, or rarely changed, for the whole cluster.

@@ -99,12 +99,13 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
     let next = || {
         let mut users = node.users();
         if users.is_pristine() {
+            let before = users.clone();
             let password = access::first(&*node, &users).passwords().first().cloned();
             replace(&*node, &mut users, &text)?;
             if let Some(password) = password {
                 close(&mut users, &password, node.level());
             }
-            users.version += 1;
+            users.version += u64::from(users != before);
         }
         Ok(users)
     };
