@@ -155,12 +155,20 @@ impl Scripts {
         if heard.version <= current.source.version {
             return;
         }
-        let changes = heard.change_from(&current.source).texts;
+        let mut changes = heard.change_from(&current.source).texts;
         let mut next = Functions { source: heard.clone(), ..Functions::clone(&current) };
         // All removals come first, since a function may have moved to another library.
         for (name, _) in &changes {
             next.remove(&name.0);
             next.repeats.changed(&name.0);
+        }
+        // One that has run out of time here, as on a busy machine, gets another try.
+        if current.libraries.len() < current.source.texts.len() {
+            let is_missing = |name: &[u8], text| {
+                current.libraries.get(name).is_none() && current.source.texts.get(name) == Some(text)
+            };
+            let missing = heard.texts.iter().filter(|(name, text)| is_missing(&name.0, *text));
+            changes.extend(missing.map(|(name, text)| (name, Some(text.clone()))));
         }
         for (name, text) in changes.iter().filter_map(|(name, text)| Some((name, text.as_ref()?))) {
             match Library::read(self, &text.0) {
@@ -209,6 +217,15 @@ mod tests {
         let unchanged = library(b"h").number;
         scripts.hear(&libraries(3, &[("a", &g), ("b", &f), ("c", &h)]));
         assert_eq!((&*library(b"f").name, &*library(b"g").name, library(b"h").number), ("b", "a", unchanged));
+    }
+
+    #[test]
+    fn a_library_that_did_not_load_is_tried_again_with_the_next_version() {
+        let scripts = Scripts::default();
+        let texts = [("a", "redis.register_function('f', function() end)")];
+        *scripts.functions.write() = Arc::new(Functions { source: libraries(1, &texts), ..Functions::default() });
+        scripts.hear(&libraries(2, &texts));
+        assert!(scripts.functions().find(b"f").is_some());
     }
 
     #[test]
