@@ -170,7 +170,14 @@ impl Asked {
         let Some(cluster) = state.cluster.clone() else {
             return ControlReply::Later("this node has no cluster yet".into());
         };
+        // The founder may have a checkpoint to begin with, so no partition may begin empty on another node.
+        let is_being_founded = || {
+            state.nodes.len() == 1 && state.partitions.iter().any(|one| one.generation == 1 && one.voters.is_empty())
+        };
         match request {
+            ControlRequest::Register(registration) if registration.cluster.is_none() && is_being_founded() => {
+                ControlReply::Later("this node is founding the cluster".into())
+            }
             ControlRequest::Register(registration) => {
                 match self.directory.propose(DirectoryCommand::RegisterNode(registration.clone())).await {
                     Ok(Applied::Registered { no }) => {
