@@ -46,6 +46,9 @@ pub struct Password {
     pub chosen: Option<String>,
     /// The password in the file or flags of each node at its last start.
     pub configured: BTreeMap<NodeNo, String>,
+    /// What CONFIG REWRITE has made of it since; empty for no password. The next start does not take that for an edit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rewritten: BTreeMap<NodeNo, String>,
 }
 
 impl Password {

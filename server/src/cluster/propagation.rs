@@ -88,7 +88,9 @@ impl ClusterNode {
             return is_needed.then_some(DirectoryCommand::ShareSettings { settings: configured, only_new: true });
         }
         let (node, before) = (self.member.me, state.declarations.by_node.get(&self.no()));
-        let edits = before.map(|one| Edits::between(&one.configured, &configured, default_of)).unwrap_or_default();
+        // CONFIG REWRITE stores what was in force at this node. That is no edit, and may be outdated by now.
+        let edited = before.filter(|_| !settings.is_rewritten());
+        let edits = edited.map(|one| Edits::between(&one.configured, &configured, default_of)).unwrap_or_default();
         let declaration = Declaration { configured, own: settings.own() };
         (before != Some(&declaration)).then_some(DirectoryCommand::DeclareSettings { node, declaration, edits })
     }

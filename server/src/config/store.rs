@@ -61,6 +61,8 @@ pub struct Settings {
     pub(super) cluster: RwLock<Vec<Option<String>>>,
     /// The cluster-wide settings that the next start would find in the file and flags.
     pub(super) configured: RwLock<Values>,
+    /// The `requirepass` that the next start would find, once CONFIG REWRITE has replaced the file.
+    rewritten_password: RwLock<Option<String>>,
     pub(super) is_limited_elsewhere: AtomicBool,
     /// Held while `live` is brought up to date, so that the last change wins.
     refreshing: Mutex<()>,
@@ -82,6 +84,7 @@ impl Default for Settings {
             values: RwLock::new(vec![None; SETTINGS.len()]),
             cluster: RwLock::new(vec![None; SETTINGS.len()]),
             configured: RwLock::default(),
+            rewritten_password: RwLock::default(),
             is_limited_elsewhere: AtomicBool::new(false),
             refreshing: Mutex::new(()),
             flags: Vec::new(),
@@ -309,8 +312,21 @@ impl Settings {
         let _one_at_a_time = self.rewrite.lock();
         let path = self.file.as_deref().ok_or(ConfigFileError::None)?;
         file::write(path, &self.given())?;
-        *self.configured.write() = Self::load(Some(path), &self.flags)?.configured();
+        let next = Self::load(Some(path), &self.flags)?;
+        // In this order: whoever sees the new values knows that they are no edit.
+        *self.rewritten_password.write() = Some(next.get(setting!("requirepass")));
+        *self.configured.write() = next.configured();
         Ok(())
+    }
+
+    /// Whether this process has rewritten the file.
+    pub fn is_rewritten(&self) -> bool {
+        self.rewritten_password.read().is_some()
+    }
+
+    /// The `requirepass` of the rewritten file and the flags; empty if they have none.
+    pub fn rewritten_password(&self) -> Option<String> {
+        self.rewritten_password.read().clone()
     }
 
     pub(super) fn refresh(&self) {

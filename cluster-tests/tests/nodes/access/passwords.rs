@@ -161,3 +161,22 @@ fn logs_and_status_warn_of_a_short_secret_and_show_text_as_text() {
     let status = String::from_utf8(status.stdout).unwrap();
     assert!(status.contains(r"a\u001b[2J\nb"), "{status}");
 }
+
+#[test]
+fn a_rewritten_file_does_not_bring_a_replaced_password_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("larder.toml");
+    std::fs::write(&file, "requirepass = \"first\"\n").unwrap();
+    let flags = ["--config", file.to_str().unwrap()];
+    let mut cluster = Cluster::start(1, &flags);
+    let mut admin = log_in(&cluster[0], "first");
+    for command in ["CONFIG SET requirepass second", "CONFIG REWRITE", "CONFIG SET requirepass third"] {
+        assert_eq!(say(&mut admin, command), "OK");
+    }
+    restart(&mut cluster[0], &flags);
+    assert!(say(&mut connect(&cluster[0]), "AUTH second").starts_with("WRONGPASS"));
+    log_in(&cluster[0], "third");
+    std::fs::write(&file, "requirepass = \"first\"\n").unwrap();
+    restart(&mut cluster[0], &flags);
+    log_in(&cluster[0], "first");
+}

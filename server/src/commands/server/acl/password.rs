@@ -56,11 +56,13 @@ impl Start {
     /// Records the node's password. One that differs from that of its last start acts as CONFIG SET. `is_member` says which nodes
     /// still belong to the cluster.
     fn apply(&self, users: &mut Users, level: Level, is_member: impl Fn(NodeNo) -> bool) {
+        let rewritten = users.password.rewritten.remove(&self.node);
         let Some(password) = &self.password else {
             // The password goes with the last node that was configured with it. A record of `default` stays as it is.
-            if let Some(before) = users.password.configured.remove(&self.node) {
+            if let Some(before) = rewritten.or(users.password.configured.remove(&self.node)) {
                 users.password.configured.retain(|no, _| is_member(*no));
-                if users.password.configured.is_empty() {
+                users.password.rewritten.retain(|no, _| is_member(*no));
+                if users.password.configured.is_empty() && users.password.rewritten.values().all(String::is_empty) {
                     users.password.chosen.take_if(|chosen| *chosen == before);
                 }
             }
@@ -71,7 +73,7 @@ impl Start {
             return;
         }
         let (default, in_force) = (recorded(users), users.password.in_force(None).map(str::to_owned));
-        let is_changed = match users.password.configured.insert(self.node, password.clone()) {
+        let is_changed = match rewritten.or(users.password.configured.insert(self.node, password.clone())) {
             Some(before) => before != *password,
             None => self.is_restart && default.is_none() && in_force.is_some_and(|other| other != *password),
         };
@@ -126,6 +128,25 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
         });
     }
     Ok(())
+}
+
+/// Has the cluster record the password that CONFIG REWRITE has stored. Otherwise the next start of this node would take it for an edit,
+/// and bring it back after it was replaced.
+pub async fn rewritten(node: &Arc<dyn NodePort>) {
+    let Some(text) = node.settings().rewritten_password() else { return };
+    let (me, known) = (node.topology().me, node.users().password);
+    let password = if text.is_empty() { text } else { digest(text.as_bytes()) };
+    let is_known = known.rewritten.get(&me).or(known.configured.get(&me)).map_or("", String::as_str) == password;
+    if is_known || node.is_waiting() || node.level() < Level::ACCESS_CHANGES {
+        return;
+    }
+    let change: Change = Box::new(move |_, users, _| {
+        users.password.rewritten.insert(me, password.clone());
+        Ok(())
+    });
+    if let Err(error) = record(node, ProtocolVersion::Resp2, &change).await {
+        tracing::warn!(%error, "the next start may set the rewritten requirepass for all nodes: repeat CONFIG REWRITE");
+    }
 }
 
 /// Puts `users` into force on a node that waits for its place, and cannot have the cluster record its password yet.

@@ -2,7 +2,7 @@
 
 mod set;
 
-use super::SERVER;
+use super::{SERVER, acl};
 use crate::commands::glob::Glob;
 use crate::commands::port::{ConnectionContext, Flow};
 use crate::commands::session::PortKind;
@@ -124,7 +124,7 @@ fn rewrite(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBu
         let writer = Arc::clone(&node);
         let written = tokio::task::spawn_blocking(move || writer.settings().rewrite()).await;
         // The next start must not take the new file for an edit.
-        node.configuration_rewritten().await;
+        futures::join!(node.configuration_rewritten(), acl::password::rewritten(&node));
         let mut reply = ReplyBuffer::new(version);
         match written {
             Ok(Ok(())) => reply.ok(),
