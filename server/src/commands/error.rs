@@ -59,10 +59,12 @@ pub enum CommandError {
     #[error("ERR value is out of range")]
     OutOfRange,
     /// The reply needs more memory than one reply may take.
-    #[error("ERR the reply is longer than 1 GiB, or than maxmemory-clients allows")]
+    #[error("ERR the reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow")]
     ReplyTooLong,
     /// The same for a command that changes data: the change was made.
-    #[error("ERR the command was carried out, but its reply is longer than 1 GiB, or than maxmemory-clients allows")]
+    #[error(
+        "ERR the command was carried out, but its reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow"
+    )]
     DoneReplyTooLong,
     /// Nothing was done: the command has to begin again on another thread. No client sees this.
     #[error("ERR the command takes too long here")]

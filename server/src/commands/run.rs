@@ -159,7 +159,10 @@ mod tests {
             run_one(&MGET, (run, writes), context, Args::new(b"MGETk", &ranges), out, room)
         };
         assert_eq!(mget(&mut out, 100, false), Ran { failed: true, cut: true, hits: 3, ..Ran::default() });
-        assert_eq!(out.as_slice(), b"-ERR the reply is longer than 1 GiB, or than maxmemory-clients allows\r\n");
+        assert_eq!(
+            out.as_slice(),
+            b"-ERR the reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow\r\n"
+        );
         assert!(!mget(&mut out, 300, false).failed);
         assert!(out.as_slice().ends_with(b"x\r\n"));
         // A command that changes data says that it did.

@@ -346,7 +346,7 @@ impl Host for Runner<'_, '_> {
             Some(run) => run,
             None => {
                 // Commands travel without their names.
-                let name = |word: &[u8]| if word.is_empty() { b"FCALL".to_vec() } else { word.to_vec() };
+                let name = |word: &[u8]| if word.is_empty() { b"fcall".to_vec() } else { word.to_vec() };
                 let command = |args: Args<'_>| {
                     args.iter().take(1).map(name).chain(args.iter().skip(1).map(<[u8]>::to_vec)).collect()
                 };

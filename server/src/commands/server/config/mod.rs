@@ -67,7 +67,7 @@ static REWRITE: CommandSpec = CommandSpec {
     flags: ADMIN,
     since: "2.8.0",
     summary: "Write changed settings to the configuration file.",
-    differs: "The file is TOML; comments are kept.",
+    differs: "Only the file of the node that is asked, which may also be TOML. Comments are kept.",
     handler: Handler::Connection(rewrite),
     ..SERVER
 };
