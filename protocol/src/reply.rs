@@ -128,7 +128,7 @@ impl ReplyBuffer {
         self.raw_owned(encoded);
     }
 
-    /// [`ReplyBuffer::raw`], which takes over the memory of long replies if nobody else refers to it, so that they are held once.
+    /// [`ReplyBuffer::raw`], which takes over the memory of long replies if it is not shared, so that they are held once.
     pub fn raw_owned(&mut self, encoded: Bytes) {
         let (before, length) = (self.bytes.len(), encoded.len());
         if length < MOVED_BYTES_MIN.max(before) || !self.fits(length) {

@@ -1,6 +1,6 @@
 //! What nodes prove to each other where no cluster secret is configured.
 //!
-//! Whoever passes the handshake on the peer port can read and change all data. So if clients have to log in, a node has to know a
+//! A process that passes the handshake on the peer port can read and change all data. So if clients have to log in, a node has to know a
 //! password of the user `default` to get in. Members also know the cluster's hash seed, by which they get back in after the
 //! password was changed in their absence.
 

@@ -313,7 +313,7 @@ impl Settings {
         let path = self.file.as_deref().ok_or(ConfigFileError::None)?;
         file::write(path, &self.given())?;
         let next = Self::load(Some(path), &self.flags)?;
-        // In this order: whoever sees the new values knows that they are no edit.
+        // In this order: a task that sees the new values knows that they are no edit.
         *self.rewritten_password.write() = Some(next.get(setting!("requirepass")));
         *self.configured.write() = next.configured();
         Ok(())

@@ -52,7 +52,7 @@ impl Conversation {
         let mut budget = HOLD_ARGUMENTS_MAX;
         // A read with a longer reply is run again on another thread, as part of a share.
         let room = if writes { limits::REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
-        // Set if the command has run while somebody monitors: what it has called.
+        // Set if the command has run under MONITOR: what it has called.
         let mut to_show = None;
         if let Some(mut guard) = if joins { None } else { partition.enter() } {
             while answers_alone(&guard, partition, (options.scope, writes), self.seen.moment) {

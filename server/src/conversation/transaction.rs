@@ -316,7 +316,7 @@ impl Conversation {
             let ran = run_one(spec, run, context, args, out, room);
             budget.spend(out.len() - mark);
             if entry.spec.runs_scripts {
-                // Nobody monitored when the batch began.
+                // No client ran MONITOR when the batch began.
                 drop(monitor::take_calls());
             }
             if ran.cut && !transaction.writes {

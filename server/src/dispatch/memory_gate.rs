@@ -38,7 +38,7 @@ pub trait MemoryGate: Send + Sync + 'static {
         false
     }
 
-    /// Whether any database has a limit of its own. Without one, nobody needs to ask the next three.
+    /// Whether any database has a limit of its own. Without one, the next three need not be called.
     fn limits_databases(&self) -> bool {
         false
     }

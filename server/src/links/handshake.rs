@@ -56,7 +56,7 @@ impl PeerIdentity {
     }
 }
 
-/// The key of a cluster that anybody on the machine may join.
+/// The key of a cluster that any process on the machine may join.
 pub const NO_KEY: Vec<u8> = Vec::new();
 
 /// The key by which a node proves that it knows the password with this digest.

@@ -192,7 +192,7 @@ impl Partition {
             (receipts::sign(&commands.blocks, changes, &applied), applied, (seed, clock))
         };
         let ran = applying.run(&mut state, LONG);
-        // Key events and messages are published only once the entry is committed.
+        // Keyspace notifications and messages are published only once the entry is committed.
         let outbox = state.take_outbox();
         state.append_outbox(before);
         match ran {

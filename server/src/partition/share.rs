@@ -76,7 +76,7 @@ pub struct Replies {
     pub slow: Slow,
     /// The node of the client counts these.
     pub lookups: Lookups,
-    /// What scripts have called while somebody monitors, with the positions of the scripts. The node of the client shows it.
+    /// What scripts have called under MONITOR, with the positions of the scripts. The node of the client shows it.
     pub calls: Option<Box<Vec<(u32, Bytes)>>>,
 }
 

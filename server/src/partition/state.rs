@@ -65,7 +65,7 @@ pub struct PartitionState {
     pub(crate) senders: VecDeque<(u64, Vec<u64>)>,
     /// Key events that were noted since the lock was taken. They are published when it is released.
     pub(crate) events: Vec<KeyEvent>,
-    /// Messages of transactions and scripts, which are sent together with the key events.
+    /// Messages of transactions and scripts, which are sent together with the keyspace notifications.
     pub(crate) messages: Vec<PendingMessage>,
     /// The stats of the databases before this leader's last speculative execution.
     pub(super) committed_figures: Option<Vec<(DatabaseNo, DatabaseFigures)>>,
@@ -77,7 +77,7 @@ pub struct PartitionState {
     pub(crate) scripts: Option<Arc<Scripts>>,
 }
 
-/// Key events and messages that were taken from a partition until their log entry is committed.
+/// Keyspace notifications and messages that were taken from a partition until their log entry is committed.
 #[derive(Debug)]
 pub(super) struct Outbox {
     events: Vec<KeyEvent>,
@@ -131,7 +131,7 @@ impl PartitionState {
         self.observers.events
     }
 
-    /// Publishes the key events and messages of the commands that have run.
+    /// Publishes the keyspace notifications and messages of the commands that have run.
     #[inline]
     pub(super) fn publish_events(&mut self) {
         if !self.events.is_empty() || !self.messages.is_empty() {

@@ -125,7 +125,7 @@ pub fn read(name: &[u8], no: UserNo, rules: &[u8]) -> User {
     user
 }
 
-/// The users of a node by name: those of the cluster, and `default` even if nobody has changed it.
+/// The users of a node by name: those of the cluster, and `default` even if it has no record.
 pub fn all(node: &dyn NodePort) -> Vec<Arc<User>> {
     let mut all = node.clients().access.users.read().names.clone();
     all.extend(named(node, DEFAULT).map(|user| (DEFAULT.to_vec(), user)));

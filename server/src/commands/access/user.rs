@@ -50,7 +50,7 @@ impl User {
         }
     }
 
-    /// `default` as it is before anybody changes it: it may do everything. `password` is a digest.
+    /// `default` as it is before any change: it may do everything. `password` is a digest.
     pub fn first(password: Option<&str>) -> Self {
         Self {
             is_on: true,

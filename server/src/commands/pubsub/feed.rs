@@ -26,7 +26,7 @@ pub type Receipt = Shared<oneshot::Receiver<()>>;
 #[derive(Debug)]
 struct Batch {
     bytes: BytesMut,
-    /// How many of these are key events.
+    /// How many of these are keyspace notifications.
     event_bytes: usize,
     /// There if somebody waits for it.
     awaited: Option<(oneshot::Sender<()>, Receipt)>,
@@ -59,7 +59,7 @@ pub enum Sender {
 struct State {
     batches: VecDeque<Batch>,
     bytes: usize,
-    /// How many of these are key events.
+    /// How many of these are keyspace notifications.
     event_bytes: usize,
     /// Whether the batch that is under way has taken too long. Nobody waits for the node until it has answered.
     is_silent: bool,
@@ -89,7 +89,7 @@ impl Feed {
         if state.is_closed {
             return Added::Dropped;
         }
-        // Long messages and the lines of MONITOR must not crowd out key events while the node answers.
+        // Long messages and the lines of MONITOR must not crowd out keyspace notifications while the node answers.
         let is_event = matches!(news, News::KeyEvents(_) | News::LegacyKeyEvents(_));
         let backlog = if is_event && !state.is_silent { state.event_bytes } else { state.bytes };
         if backlog > BACKLOG_BYTES_MAX && (state.is_silent || sender == Sender::Floods) {

@@ -47,7 +47,7 @@ pub enum News<'a> {
     Gone { client: u64 },
     /// Keys have changed.
     KeyEvents(&'a [u8]),
-    /// The same for a cluster below feature level 3, where key events are a request of their own.
+    /// The same for a cluster below feature level 3, where keyspace notifications are a request of their own.
     LegacyKeyEvents(&'a [u8]),
     /// Nothing: the batch only shows whether the node answers.
     Probe,

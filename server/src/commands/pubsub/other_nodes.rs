@@ -152,7 +152,7 @@ impl OtherNodes {
         sum
     }
 
-    /// Passes encoded key events on to the nodes that have subscribers for them, or `to_all`.
+    /// Passes encoded keyspace notifications on to the nodes that have subscribers for them, or `to_all`.
     pub(super) fn send_key_events(&self, events: &[u8], to_all: bool, level: Level) {
         let news = if level >= Level::TRANSACTIONAL_MESSAGES {
             News::KeyEvents(events)

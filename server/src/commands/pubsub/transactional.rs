@@ -4,7 +4,7 @@
 //! PUBLISH in MULTI --> an internal command in the sub-batch --+
 //! PUBLISH in a script ----------------------------------------+--> PendingMessage --commit--> feeds and inboxes
 //! ```
-//! Like key events, messages are recorded only by the replica that answers the command, and are sent under the partition's lock once
+//! Like keyspace notifications, messages are recorded only by the replica that answers the command, and are sent under the partition's lock once
 //! the log entry is committed. So they leave in log order, at most once, and never for a transaction that is lost.
 
 use super::feed::Sender;
@@ -56,7 +56,7 @@ pub struct PendingMessage {
     topic: Topic,
     channel: Box<[u8]>,
     payload: Box<[u8]>,
-    /// Number of the partition's pending key events that come before it.
+    /// Number of the partition's pending keyspace notifications that come before it.
     pub events_before: usize,
 }
 
@@ -108,7 +108,7 @@ pub(in crate::commands) fn record(
     Some([here, elsewhere])
 }
 
-/// Sends the key events and messages of committed commands, in the order in which they were recorded.
+/// Sends the keyspace notifications and messages of committed commands, in the order in which they were recorded.
 pub fn send(node: &dyn NodePort, level: Level, events: &[KeyEvent], messages: &[PendingMessage]) {
     let mut sent = 0;
     for PendingMessage { topic, channel, payload, events_before } in messages {

@@ -2,7 +2,7 @@
 //!
 //! While any client tracks, the node asks all others again and again whether they still tell it of changes. Each answers with a token
 //! that stays the same as long as nothing was lost on its side. All values are dropped if other tokens come than before, if a link was
-//! made or lost, if the question took longer than a lease, or if another copy leads a partition now. A node that
+//! made or lost, if the question took longer than a lease, or if another replica leads a partition now. A node that
 //! has stopped answering is left out after a second, provided that it leads no partition.
 
 use crate::commands::port::NodePort;

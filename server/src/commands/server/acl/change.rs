@@ -91,7 +91,7 @@ pub(super) type Applied = Result<Bytes, String>;
 /// Makes a change on all nodes.
 ///
 /// # Errors
-/// If it was not recorded, or nobody knows.
+/// If it was not recorded, or the outcome is unknown.
 pub(super) async fn apply(
     node: &Arc<dyn NodePort>,
     version: ProtocolVersion,
