@@ -135,7 +135,7 @@ fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer
     let replace = !options.is_empty();
     let library = Library::read(&context.node.clients().scripts, &args[args.len() - 1])?;
     let name = library.name.clone();
-    Ok(Edit::Add { libraries: vec![library], replace }.run(context, |reply| reply.bulk(name.as_bytes())))
+    Ok(Edit::Add { libraries: vec![library], replace, quote: b"'" }.run(context, |reply| reply.bulk(name.as_bytes())))
 }
 
 fn delete(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
@@ -185,7 +185,7 @@ fn restore(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuf
         let text = reader.string().map_err(|_| TYPE)?;
         libraries.push(Library::read(&context.node.clients().scripts, &text)?);
     }
-    let edit = if keep { Edit::Add { libraries, replace } } else { Edit::Reset(libraries) };
+    let edit = if keep { Edit::Add { libraries, replace, quote: b"" } } else { Edit::Reset(libraries) };
     Ok(edit.run(context, ReplyBuffer::ok))
 }
 

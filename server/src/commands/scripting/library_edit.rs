@@ -19,6 +19,8 @@ pub(super) enum Edit {
     Add {
         libraries: Vec<Library>,
         replace: bool,
+        /// What surrounds the name in the error for such a library: Redis quotes it for LOAD, and not for RESTORE.
+        quote: &'static [u8],
     },
     /// Deletes all libraries and adds these.
     Reset(Vec<Library>),
@@ -67,14 +69,14 @@ impl Edit {
     /// The code of all libraries after the edit. `is_repeat` says whether a library may already be as the edit leaves it.
     fn applied(&self, before: &Functions, is_repeat: impl Fn(&[u8]) -> bool) -> Result<SharedMap<Text>, CommandError> {
         match self {
-            Self::Add { libraries, replace } => {
+            Self::Add { libraries, replace, quote } => {
                 let may_replace = |new: &Library| {
                     let name = new.name.as_bytes();
                     *replace || is_repeat(name) && before.source.texts.get(name) == Some(&new.text)
                 };
-                add(before, libraries, may_replace)
+                add(before, libraries, quote, may_replace)
             }
-            Self::Reset(libraries) => add(&Functions::default(), libraries, |_| false),
+            Self::Reset(libraries) => add(&Functions::default(), libraries, b"", |_| false),
             Self::Delete(name) => {
                 let mut texts = before.source.texts.clone();
                 let is_found = texts.remove(name).is_some() || is_repeat(name);
@@ -88,13 +90,14 @@ impl Edit {
 fn add(
     before: &Functions,
     added: &[Library],
+    quote: &[u8],
     may_replace: impl Fn(&Library) -> bool,
 ) -> Result<SharedMap<Text>, CommandError> {
     let (mut texts, mut latest) = (before.source.texts.clone(), BTreeMap::new());
     for library in added {
         let name = library.name.as_bytes();
         if texts.get(name).is_some() && !may_replace(library) {
-            return Err(CommandError::repeating(&[b"ERR Library '", name, b"' already exists"]));
+            return Err(CommandError::repeating(&[b"ERR Library ", quote, name, quote, b" already exists"]));
         }
         texts.insert(Text(name.into()), library.text.clone());
         latest.insert(&library.name, library);
