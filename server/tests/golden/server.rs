@@ -1,4 +1,5 @@
-//! What a server does besides answering commands on data: BUSY, CLIENT PAUSE, SLOWLOG, MONITOR and the counters of INFO.
+//! What a server does besides answering commands on data: BUSY, CLIENT PAUSE, SLOWLOG, MONITOR, the counters of INFO,
+//! client-side caching and function libraries.
 //!
 //! A scenario returns what it has observed. That must be the same at redis-server, at a single node and at a follower.
 
@@ -10,7 +11,7 @@ use crate::{left_out, reply, words};
 type Connect<'a> = &'a dyn Fn() -> Connection;
 type Scenario = fn(Connect<'_>) -> Vec<String>;
 
-const SCENARIOS: [(&str, Scenario); 7] = [
+const SCENARIOS: [(&str, Scenario); 10] = [
     ("busy script", busy_script),
     ("paused writes", paused_writes),
     ("slow log", slow_log),
@@ -18,6 +19,9 @@ const SCENARIOS: [(&str, Scenario); 7] = [
     ("lookups", lookups),
     ("unsaved changes", unsaved_changes),
     ("lazy freeing", lazy_freeing),
+    ("client-side caching", client_side_caching),
+    ("libraries", libraries),
+    ("several stores", several_stores),
 ];
 
 fn compare(port: u16) {
@@ -228,4 +232,50 @@ fn lazy_freeing(connect: Connect<'_>) -> Vec<String> {
         format!("{before}, then {}", info(&mut client, "lazyfreed_objects"))
     };
     [(&large[..], 1), ("MSET a 1 b 2 c 3|FLUSHALL ASYNC", 3), ("MSET a 1 b 2|FLUSHDB ASYNC", 2)].map(count).to_vec()
+}
+
+fn client_side_caching(connect: Connect<'_>) -> Vec<String> {
+    let [mut writer, mut client, mut listener] = [(); 3].map(|()| connect());
+    let id = listener.ask("CLIENT ID");
+    let id = id.trim_start_matches(':').trim_end();
+    listener.ask("SUBSCRIBE __redis__:invalidate");
+    let mut seen = Vec::new();
+    for options in ["OPTIN", "OPTOUT NOLOOP", "BCAST PREFIX a"] {
+        ask_all(&mut client, &format!("CLIENT TRACKING OFF|CLIENT TRACKING ON REDIRECT {id} {options}"));
+        seen.push(client.ask("CLIENT TRACKINGINFO").replace(&format!(":{id}\r\n"), ":ID\r\n"));
+    }
+    writer.ask("MSET a1 1 b 2 a2 3");
+    seen.push(read(&mut listener));
+    seen
+}
+
+fn libraries(connect: Connect<'_>) -> Vec<String> {
+    const VERSIONED: &str = "#!lua name=one\nlocal known = redis.REDIS_VERSION_NUM > 0\n\
+        redis.register_function('known', function() return known end)";
+    let mut client = connect();
+    let mut seen =
+        ask_all(&mut client, "FUNCTION FLUSH|CONFIG SET list-compress-depth 1|CONFIG SET list-compress-depth 0");
+    let mut run = |line: &str, last: &[u8]| {
+        let reply = client.call(&[words(line), vec![last.to_vec()]].concat());
+        seen.push(String::from_utf8_lossy(&reply).into_owned());
+    };
+    for code in
+        [VERSIONED, VERSIONED, &VERSIONED.replace("one", "two"), "#!js name=a\n", "#!lua\n", "#!lua name=a\nlocal b"]
+    {
+        run("FUNCTION LOAD", code.as_bytes());
+    }
+    let dump = connect().call(&words("FUNCTION DUMP"));
+    let start = dump.iter().position(|byte| *byte == b'\n').expect("a header") + 1;
+    run("FUNCTION RESTORE", &dump[start..dump.len() - 2]);
+    for (line, last) in [("FCALL known", "0"), ("FUNCTION FLUSH sync", "a"), ("FUNCTION RESTORE a b", "c")] {
+        run(line, last.as_bytes());
+    }
+    seen
+}
+
+fn several_stores(connect: Connect<'_>) -> Vec<String> {
+    ask_all(
+        &mut connect(),
+        "RPUSH l 2 1|SORT l STORE a STORE b|EXISTS a|LRANGE b 0 -1|COMMAND GETKEYS SORT l STORE a STORE b",
+    )
 }
