@@ -48,9 +48,7 @@ fn read(args: &MultiValue) -> Result<(Registered, Function), &'static str> {
     let flags = ScriptFlags { declared: true, ..ScriptFlags::default() };
     match (args.len(), args.front(), args.get(1)) {
         (1, Some(Value::Table(named)), _) => read_named(named, flags),
-        (1, ..) => Err(
-            "calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).",
-        ),
+        (1, ..) => Err("calling redis.register_function with a single argument is only applicable to Lua table"),
         (2, Some(given), Some(callback)) => {
             let name = name(given).ok_or("first argument to redis.register_function must be a string")??;
             let Value::Function(callback) = callback else {
