@@ -29,7 +29,7 @@ Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG 
 
 Settings about a machine (addresses, files, `maxmemory`, `maxclients`, logging) belong to a *node*: `CONFIG SET` changes the node that is
 asked, until it restarts. Every setting that changes what clients see belongs to the *cluster*. The metadata group keeps one value for it,
-also over restarts.
+also over restarts. `replicas` and `partitions` are read only by the node that founds a cluster.
 
 | What happens | Effect on a cluster-wide setting |
 |-|-|
