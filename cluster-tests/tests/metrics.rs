@@ -1,4 +1,4 @@
-//! `docs/metrics.md`, written from what a node answers at `/metrics`. `UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics`
+//! `docs/reference/metrics.md`, written from what a node answers at `/metrics`. `UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics`
 //! writes it. The files in `docker/` that use metrics know them by their names.
 
 use cluster_tests::process::{Authority, Cluster, leave_out};
@@ -55,12 +55,15 @@ fn the_page_of_metrics_is_fresh() {
     client.words("SET key value").unwrap();
     client.words("NONSENSE").unwrap();
     let page = page(&node.http("/metrics").unwrap().1);
-    let path = file("docs/metrics.md");
+    let path = file("docs/reference/metrics.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, &page).unwrap();
     }
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(stored == page, "docs/metrics.md is stale: run UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics");
+    assert!(
+        stored == page,
+        "docs/reference/metrics.md is stale: run UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics"
+    );
 }
 
 /// The expressions that Grafana sends, with a time in place of its variable.
@@ -74,7 +77,7 @@ fn expressions(dashboard: &str) -> Vec<String> {
 #[test]
 fn dashboard_and_alerts_use_metrics_that_exist() {
     let read = |path: &str| std::fs::read_to_string(file(path)).unwrap();
-    let (known, alerts) = (read("docs/metrics.md"), read("docker/alerts.yml"));
+    let (known, alerts) = (read("docs/reference/metrics.md"), read("docker/alerts.yml"));
     let expressions = expressions(&read("docker/grafana-dashboard.json"));
     let text = format!("{alerts}\n{}", expressions.join("\n"));
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("larder_"));

@@ -10,7 +10,7 @@
 //! The decoder never copies an argument and allocates nothing for a command that arrives in one piece. For a command that is
 //! still arriving it remembers its position between calls, so the time for a large command is proportional to its length, however
 //! small the reads are. Limits are checked as soon as a length is read, before anybody reserves memory for it.
-//! `docs/decisions/0001-request-decoder.md` says why this is not `redis-protocol`'s decoder.
+//! `docs/internals/decisions/0001-request-decoder.md` says why this is not `redis-protocol`'s decoder.
 
 mod batch;
 mod error;

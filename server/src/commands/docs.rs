@@ -1,4 +1,4 @@
-//! Generates `docs/commands.md` from the command table.
+//! Generates `docs/reference/commands.md` from the command table.
 //!
 //! A test compares the two; `UPDATE_DOCS=1 cargo test -p larder docs::` writes the page.
 
@@ -65,11 +65,11 @@ fn write_family(page: &mut String, family: &str, rows: &[(String, &CommandSpec)]
 
 #[test]
 fn the_page_of_commands_is_fresh() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/commands.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md");
     let page = page();
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&path, &page).expect("docs/commands.md is written");
+        std::fs::write(&path, &page).expect("docs/reference/commands.md is written");
     }
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(stored == page, "docs/commands.md is stale: run UPDATE_DOCS=1 cargo test -p larder docs::");
+    assert!(stored == page, "docs/reference/commands.md is stale: run UPDATE_DOCS=1 cargo test -p larder docs::");
 }

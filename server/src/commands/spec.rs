@@ -12,7 +12,7 @@ use crate::ids::DatabaseNo;
 use crate::level::Level;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// One command, or one subcommand of a container. COMMAND, HELP, routing, metric labels and `docs/commands.md` derive from these
+/// One command, or one subcommand of a container. COMMAND, HELP, routing, metric labels and `docs/reference/commands.md` derive from these
 /// rows.
 pub struct CommandSpec {
     /// In lower case; only its own part of a subcommand's name (`list` of `client|list`).

@@ -1,4 +1,4 @@
-//! `docs/configuration.md`, written from the table of settings. `UPDATE_DOCS=1 cargo test -p larder docs::` writes it.
+//! `docs/reference/configuration.md`, written from the table of settings. `UPDATE_DOCS=1 cargo test -p larder docs::` writes it.
 
 use super::setting::{Change, Kind, Setting};
 use super::table::SETTINGS;
@@ -131,11 +131,11 @@ fn values(setting: &Setting) -> String {
 
 #[test]
 fn the_page_of_settings_is_fresh() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
     let page = page();
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(&path, &page).expect("docs/configuration.md is written");
+        std::fs::write(&path, &page).expect("docs/reference/configuration.md is written");
     }
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(stored == page, "docs/configuration.md is stale: run UPDATE_DOCS=1 cargo test -p larder docs::");
+    assert!(stored == page, "docs/reference/configuration.md is stale: run UPDATE_DOCS=1 cargo test -p larder docs::");
 }

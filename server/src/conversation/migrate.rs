@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Redis blocks its whole server meanwhile; Larder goes on serving the keys. So a key that changes after it was read stays here,
-//! and the reply says so. See `docs/decisions/0013-migrate.md`.
+//! and the reply says so. See `docs/internals/decisions/0013-migrate.md`.
 
 use super::Conversation;
 use super::gates::Candidate;

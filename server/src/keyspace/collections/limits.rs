@@ -1,7 +1,7 @@
 //! The sizes up to which collections are small, and strings may grow. These are Redis's thresholds, which are settings.
 //!
 //! They affect the order of elements, from which SPOP and the like choose, so every copy must use the same. Therefore each entry
-//! contains the thresholds under which it is to be applied. See `docs/decisions/0012-thresholds-as-settings.md`.
+//! contains the thresholds under which it is to be applied. See `docs/internals/decisions/0012-thresholds-as-settings.md`.
 
 use crate::level::Level;
 use crate::limits::BULK_BYTES_MAX;
