@@ -1,35 +1,36 @@
-//! What the directory wants of one node for one partition.
+//! The assignment of a partition to a node: the part of the metadata state that drives the node's replica.
 
 use super::directory::DirectoryState;
 use crate::ids::{CopyId, NodeNo, PartitionId};
 use crate::layout::Layout;
 use crate::level::Level;
 
-/// What the directory records about one partition, as far as one node needs it.
+/// One partition's metadata, from the point of view of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
-    /// The partition's generation: it grows when the group is begun anew.
+    /// The partition's generation. It increases each time the Raft group is recreated.
     pub generation: u32,
-    /// The id of this node's copy, whether it exists already or not. It is that of an earlier start if the replica resumes.
+    /// The id of this node's replica, whether or not it exists yet. A resumed replica has the id of an earlier
+    /// incarnation.
     pub copy: CopyId,
-    /// The cluster's level.
+    /// The cluster's feature level.
     pub level: Level,
-    /// The voters, as last settled.
+    /// The voters of the last recorded membership.
     pub voters: Vec<CopyId>,
-    /// Whether so many of the voters are dead that the partition has to be begun anew.
+    /// Whether a majority of the voters is dead, so that the partition needs a new generation.
     pub is_lost: bool,
     /// Whether the generation has too few voters yet to acknowledge a write.
     pub is_rebuilding: bool,
-    /// Copies that may have become voters since, by a change that is under way.
+    /// The planned voters of a membership change in progress. They may be voters already.
     pub planned: Vec<CopyId>,
-    /// The nodes that should hold copies.
+    /// The nodes that should hold replicas.
     pub target: Vec<NodeNo>,
-    /// The last layout that all partitions had, as far as the directory knows.
+    /// The latest partition map epoch that all partitions are known to have reached.
     pub layout: Layout,
 }
 
 impl Assignment {
-    /// The assignments of all partitions, for the node that has started as `me`. The state must know of that start.
+    /// Returns the assignments of all partitions for the incarnation `me`, which must be registered in `state`.
     pub fn all(state: &DirectoryState, me: CopyId) -> impl Iterator<Item = (PartitionId, Self)> {
         state.partitions.iter().enumerate().map(move |(index, record)| {
             let assignment = Self {

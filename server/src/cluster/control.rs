@@ -1,6 +1,6 @@
-//! Messages of the control service: the only service that also answers nodes that are not members, for instance to let them join.
+//! Messages of the control service, the only service that also answers non-members, for instance to let them join.
 //!
-//! Requests that were renamed keep their earlier names on the wire, so that nodes of different versions understand each other.
+//! Renamed requests keep their old names on the wire, for compatibility between versions.
 
 use super::directory::{ClusterId, Generation, Registration, Settings};
 use super::figures::Figures;
@@ -11,25 +11,25 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Registers a new node, or a new start of a known one.
+    /// Registers a new node, or a new incarnation of a known one.
     Register(Registration),
     /// Asks whether the node holds data, and which cluster it belongs to.
     Describe,
-    /// Asks which entry of the directory's log the node `no` has confirmed to the receiver.
+    /// Asks for the last metadata log entry that node `no` has acknowledged to the receiver.
     Recall { no: NodeNo },
     /// Asks the receiver to join the cluster of the node at this peer address: the other half of CLUSTER MEET.
     Join(crate::topology::HostPort),
-    /// Announces that a member has started again, with its current address, and asks for the addresses of all others. The
-    /// handshake identifies the sender, except for its number, which is in here.
+    /// Announces a restarted member's current address, and asks for the addresses of all other members. The handshake
+    /// identifies the sender except for its node number, which the request carries.
     #[serde(rename = "Back")]
     Returned(Place),
-    /// Asks a member to save its items, and to answer when that is done if `wait` is set.
+    /// Asks a member to write a checkpoint. With `wait`, the reply comes when it is complete.
     Save { wait: bool },
-    /// Asks a member for its figures. Known from [`Level::REPAIRS`](crate::level::Level::REPAIRS) on.
+    /// Asks a member for its stats. Known from [`Level::REPAIRS`](crate::level::Level::REPAIRS) on.
     Figures,
-    /// Asks a member to answer once it has put this revision of the metadata in force. Known from level 3 on.
+    /// Asks a member to reply once it has applied this metadata revision. Requires feature level 3.
     AwaitRevision(u64),
-    /// Asks a member whether it is about to stop.
+    /// Asks a member whether it is shutting down.
     #[serde(rename = "DoYouStop")]
     IsStopping,
     /// Asks whether the receiver, too, has no cluster yet.
@@ -47,10 +47,10 @@ pub enum ControlReply {
         /// Number of nodes in that cluster.
         nodes: usize,
         has_data: bool,
-        /// The generation of the directory that the node follows.
+        /// The generation of the metadata group that the node follows.
         #[serde(default)]
         generation: Generation,
-        /// Term and index of the node's last entry of the directory's log.
+        /// Term and index of the last entry in the node's metadata log.
         #[serde(default)]
         last_log: (u64, u64),
         /// The other nodes that it reaches.
@@ -59,7 +59,7 @@ pub enum ControlReply {
     },
     /// Answers `Recall`.
     Recalled {
-        /// Index of the last committed entry of the directory's log that the node has confirmed; 0 if unknown.
+        /// Index of the last committed metadata log entry that the node has acknowledged; 0 if unknown.
         confirmed: u64,
     },
     /// Answers `Returned`: the addresses of all members that the node knows.
@@ -68,8 +68,7 @@ pub enum ControlReply {
         /// The other nodes that it reaches.
         hears: BTreeSet<NodeNo>,
     },
-    /// Answers `Returned` if that member is already running at another address: one of the two has a copy of the other's data
-    /// directory.
+    /// Answers `Returned` if the member already runs at another address: its data directory was cloned.
     Running { at: crate::topology::HostPort },
     /// Answers `Returned` if that node has left the cluster or was removed from it.
     Gone(String),
@@ -80,10 +79,10 @@ pub enum ControlReply {
     },
     /// Answers `Figures`.
     Figures(Box<Figures>),
-    /// The request is being carried out.
+    /// The request was accepted.
     Accepted,
-    /// Refused for good: asking again does not help.
+    /// Permanent failure: do not retry.
     Refused(String),
-    /// Not possible now: ask again later.
+    /// Temporary failure: retry later.
     Later(String),
 }

@@ -1,8 +1,8 @@
-//! The copies that this node holds: starts, stops and changes them.
+//! The replica manager: starts, stops and reconfigures the replicas of this node.
 //!
-//! [`Copies::follow`] applies what the directory records; [`Copies::order`] carries out orders of the directory's leader. A
-//! partition is solo, and has no Raft group, while this node is its only voter and it never had another copy. The first order
-//! that adds a second copy makes it a group. (Where each change is synced to the disk, it is a group from the beginning.)
+//! [`Copies::follow`] applies the metadata state; [`Copies::order`] executes orders of the metadata leader. A partition
+//! is solo (it has no Raft group) while this node is its only voter and it never had another replica. The first order
+//! that adds a second replica turns it into a group. (If every write is synced to disk, it is a group from the start.)
 
 use super::assignment::Assignment;
 use super::resuming::Resuming;
@@ -34,62 +34,64 @@ pub type Hint = Arc<dyn Fn(&Bytes) + Send + Sync>;
 
 /// Period of the lease samples.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(25);
-/// Upper bound of the recently used items that a node reports to its followers in one upkeep period. At some tenths of a
-/// microsecond an item, on both ends, that costs a few hundredths of a core.
+/// Maximum number of recently used items that a node reports to its followers per maintenance period. At a few tenths
+/// of a microsecond per item on both ends, this costs a few percent of a core.
 const RECENCY_ITEMS_MAX: usize = 3072;
-/// Period of the reports of recently used items. Logs are checked four times as often, and leaders are announced again after
-/// about five periods.
+/// Period of the reports of recently used items. Logs are checked four times as often, and leaders are announced again
+/// after about five periods.
 const UPKEEP_PERIOD: Duration = Duration::from_millis(100);
 /// Difference between the boot clock and the monotonic clock, in nanoseconds, that reveals a suspension of the machine.
 const JUMP_NS: u64 = 5_000_000;
 
-/// In announcements of leaders, stands for the keys of all partitions, which are together. No partition has this number, and
-/// programs of the first level read no further.
+/// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
+/// has this number, and nodes at the first feature level stop parsing at it.
 const ALL_KEYS: u16 = u16::MAX;
 
 pub(super) struct Slot<RT: AsyncRuntime> {
     group: RwLock<Option<Arc<Group<RT>>>>,
-    /// Held while the copy is started, stopped or sealed, so that only one such change runs at a time.
+    /// Serializes starting, stopping and sealing the replica.
     pub(super) turn: tokio::sync::Mutex<()>,
     generation: AtomicU64,
-    /// The cluster's level that the partition was last given.
+    /// The feature level last applied to the partition.
     level: AtomicU8,
-    /// The last copy that this node began, and the partition's generation at that time.
+    /// The generation and id of the last replica that this node started.
     pub(super) begun: Mutex<Option<(u32, CopyId)>>,
-    /// The copy whose items are being loaded from the disk, with the generation that it begins.
+    /// The generation and id of the replica that is being loaded from disk.
     pub(super) loading: Mutex<Option<(u32, CopyId)>>,
     pub(super) resuming: Mutex<Resuming>,
 }
 
-/// All copies that this node holds.
+/// All replicas that this node holds.
 pub struct Copies<RT: AsyncRuntime = BeatRuntime> {
     pub(super) me: CopyId,
     pub(super) host: Arc<GroupHost>,
     pub(super) routes: Arc<Routes>,
     pub(super) slots: Vec<Slot<RT>>,
     pub(super) cores: Vec<Spawn>,
-    /// What this node had on disk when it started.
+    /// The state that this node found on disk at startup.
     pub(super) kept: OnceLock<Arc<Kept>>,
-    /// Whether a gentle save is to end at once.
+    /// Whether a background checkpoint must abort.
     pub(super) save_gives_way: AtomicBool,
-    /// How many partitions are loaded at the same time.
+    /// Limits the number of partitions that load concurrently.
     pub(super) loads: Semaphore,
-    /// The highest directory term of any order so far. Orders of earlier terms are refused.
+    /// The highest metadata term seen in any order. Orders with a lower term are refused.
     pub(super) directory_term: AtomicU64,
-    /// Copies that have ended although this node should hold their partitions. Each needs a new id before it can begin again.
+    /// Replicas that have ended although this node should hold their partitions. Each needs a new id before it can
+    /// restart.
     over: Mutex<BTreeMap<PartitionId, CopyId>>,
     ended_changed: Notify,
-    /// The last number that the node has taken from its sequence.
+    /// The last number allocated from this node's incarnation sequence.
     pub(super) last_number: Mutex<Incarnation>,
     /// Whether the node is stopping, so that no replica may start.
     is_stopped: AtomicBool,
 }
 
-/// Starts a task on a certain core.
+/// Spawns a task on a specific core.
 pub type Spawn = Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
 
 impl<RT: AsyncRuntime> Copies<RT> {
-    /// Starts without any copy. `me` is this node and its incarnation; groups are spread over `cores` in turn.
+    /// Creates the manager with no replicas. `me` is this node's incarnation; groups are assigned to `cores`
+    /// round-robin.
     pub fn new(me: CopyId, host: Arc<GroupHost>, routes: Arc<Routes>, cores: Vec<Spawn>) -> Arc<Self> {
         let slots = routes.partitions().iter().map(|_| Slot {
             group: RwLock::new(None),
@@ -142,7 +144,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         result.await.ok()
     }
 
-    /// The partition's Raft group, if this node holds a copy that belongs to one.
+    /// The partition's Raft group, if this node holds a replica that belongs to one.
     pub fn group(&self, id: PartitionId) -> Option<Arc<Group<RT>>> {
         self.slots.get(id.index())?.group.read().clone()
     }
@@ -151,7 +153,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.slots.iter().filter_map(|slot| slot.group.read().clone()).collect()
     }
 
-    /// Brings this node's copy of one partition in line with the directory.
+    /// Reconciles this node's replica of one partition with its assignment.
     pub async fn follow(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
         let slot = &self.slots[id.index()];
         let _turn = slot.turn.lock().await;
@@ -160,7 +162,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
         let known = slot.generation.swap(u64::from(assignment.generation), atomic::Ordering::AcqRel);
         if known > u64::from(assignment.generation) {
-            // An older state of the directory.
+            // Stale metadata state.
             slot.generation.store(known, atomic::Ordering::Release);
             return;
         }
@@ -170,7 +172,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             self.call_off_loading(id);
         }
         if assignment.voters.is_empty() {
-            // Nobody has been chosen yet to begin the partition.
+            // The partition's first replica has not been chosen yet.
             return;
         }
         self.configure(id, assignment);
@@ -197,9 +199,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
                     && group.copy() == copy
                     && (!planted(Bug::EndedCopyBeginsAgain) || group.is_running() || group.is_sealed()) => {}
             Some(old) => {
-                // Either the partition was begun anew, and its only survivor keeps its items, or this copy was replaced. The
-                // group's own generation is compared, not `slot.generation`: that one may have risen before it was known who
-                // begins the partition.
+                // Either the partition has a new generation, whose sole survivor keeps its items, or this replica was
+                // replaced. Compare the group's own generation, not `slot.generation`, which may have risen before the
+                // first replica was chosen.
                 let survivor = (alone && old.copy() == copy).then_some(old);
                 self.stop(id, survivor.is_none()).await;
                 match survivor {
@@ -207,12 +209,12 @@ impl<RT: AsyncRuntime> Copies<RT> {
                         survivor.apply_rest().await;
                         let last = self.partition(id).last_applied();
                         let mut origin = match self.partition(id).locked().await.has_uncommitted() {
-                            // The effects of a script are in no entry.
+                            // The script's effects are not in any log entry.
                             true => Origin::Elsewhere,
                             false => Origin::earlier(survivor.generation(), last),
                         };
                         if last.is_none() {
-                            // It had not got anything yet.
+                            // The survivor has not applied any entry.
                             let shape = self.shape(id, assignment);
                             if self.load(id, assignment, shape) {
                                 return;
@@ -236,7 +238,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 }
             }
             None if self.partition(id).role() == Role::Solo => {}
-            // Under an id of an earlier start, a replica resumes or does not run at all.
+            // A replica with the id of an earlier incarnation either resumes or does not run at all.
             None if copy < self.me => self.give_up(id, copy),
             None if alone => {
                 *slot.begun.lock() = Some((assignment.generation, copy));
@@ -245,8 +247,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
                     self.begin_first(id, (assignment.generation, copy), shape, None).await;
                 }
             }
-            // This generation is about to end, and the next one begins with copies of its own. One that began now would have to be
-            // replaced at once.
+            // This generation is about to end, and the next one creates its own replicas. A replica started now would
+            // be replaced immediately.
             None if assignment.is_lost && !assignment.voters.contains(&copy) && !assignment.planned.contains(&copy) => {
                 *slot.resuming.lock() = Resuming::Over;
             }
@@ -255,7 +257,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Gives a partition the cluster's level, and says whether it may acknowledge writes.
+    /// Applies the feature level to a partition, and sets whether it may acknowledge writes.
     pub(super) fn configure(&self, id: PartitionId, assignment: &Assignment) {
         let (partition, level) = (self.partition(id), assignment.level);
         partition.set_rebuilding(assignment.is_rebuilding);
@@ -268,7 +270,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Begins a partition of which this is the only copy, with these items and their clock, which came from there.
+    /// Starts a partition with this node as its only replica. `items` is the initial keyspace with its clock and
+    /// origin.
     pub(super) async fn begin_first(
         &self,
         id: PartitionId,
@@ -304,18 +307,19 @@ impl<RT: AsyncRuntime> Copies<RT> {
         tracing::debug!(partition = id.0, generation, "solo");
     }
 
-    /// Which keys a partition holds if it begins with none.
+    /// The key range of a partition that starts empty.
     fn shape(&self, id: PartitionId, assignment: &Assignment) -> Shape {
         let layout = assignment.layout.max(self.routes.layout());
         Shape::of(layout, id == PartitionId(0), self.slots.len() as u16)
     }
 
-    /// Starts an empty copy, unless this node began one under the same id before. With its predecessor's vote and log gone, the
-    /// new copy could vote a second time in a term, for a candidate that lacks entries which the first one had acknowledged.
+    /// Starts an empty replica, unless this node has used the same id before. Without its predecessor's vote and log,
+    /// the new replica could vote twice in one term, for a candidate that lacks entries the predecessor had
+    /// acknowledged.
     pub(super) async fn begin_empty(&self, id: PartitionId, assignment: &Assignment) {
         let renewable = assignment.level >= Level::RENEWED_COPIES;
         let before = *self.slots[id.index()].begun.lock();
-        // Below that level a node has no other id to use. There, another generation is enough of a difference, since messages of
+        // Below that feature level a node has no other id. A different generation then suffices, since messages of
         // other generations are refused.
         let was_here = before.is_some_and(|(generation, copy)| match assignment.copy.cmp(&copy) {
             Ordering::Less => true,
@@ -336,28 +340,28 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.start(id, assignment.generation, assignment.copy, Start::Empty).await;
     }
 
-    /// The id of this node's copy of a partition, or of the last copy that it had.
+    /// The id of this node's replica of a partition, or of the last replica that it had.
     pub fn copy(&self, id: PartitionId) -> CopyId {
         self.slots[id.index()].begun.lock().map_or(self.me, |(_, copy)| copy)
     }
 
-    /// Copies that have ended although the directory wants this node to hold their partitions.
+    /// Replicas that have ended although their partitions are still assigned to this node.
     pub fn over(&self) -> Vec<(PartitionId, CopyId)> {
         self.over.lock().iter().map(|(id, copy)| (*id, *copy)).collect()
     }
 
-    /// Asks for a new id in the place of one that the directory has kept, but whose state is not here.
+    /// Requests a new id for a replica whose id the metadata group has kept, but whose state is not on this disk.
     pub(super) fn give_up(&self, id: PartitionId, copy: CopyId) {
         self.over.lock().insert(id, copy);
         self.ended_changed.notify_one();
     }
 
-    /// Resolves when there may be more copies in [`Copies::over`].
+    /// Resolves when there may be more replicas in [`Copies::over`].
     pub async fn until_ended(&self) {
         self.ended_changed.notified().await;
     }
 
-    /// Adds the copies that a fault has ended to `over`.
+    /// Adds the replicas that have failed to `over`.
     fn look_for_faults(&self) {
         if planted(Bug::EndedCopyBeginsAgain) {
             return;
@@ -370,7 +374,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Begins a generation with what this node's copy holds now, which came from there.
+    /// Starts a new generation from the current contents of this node's replica, whose provenance is `origin`.
     async fn begin_group(&self, id: PartitionId, generation: u32, copy: CopyId, origin: Origin) {
         if let Some(journal) = self.host.journal.get() {
             Recorder::new(Arc::clone(journal), id, generation, copy).begin(origin);
@@ -394,7 +398,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Stops all replicas for good. They keep their items and logs, for the last checkpoint.
+    /// Stops all replicas permanently. They keep their items and logs for the final checkpoint.
     pub async fn stop_all(&self) {
         self.is_stopped.store(true, atomic::Ordering::SeqCst);
         for (slot, partition) in self.slots.iter().zip(self.routes.partitions().iter()) {
@@ -416,7 +420,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.is_stopped.load(atomic::Ordering::SeqCst)
     }
 
-    /// Has a value once a group lacks entries that this node has committed: see [`GroupHost::diverged`].
+    /// Set once a group lacks entries that this node has committed: see [`GroupHost::diverged`].
     pub fn diverged(&self) -> &SetOnce<PartitionId> {
         &self.host.diverged
     }
@@ -438,7 +442,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Answers a Raft message of another copy.
+    /// Answers a Raft message of another replica.
     pub async fn handle(&self, body: Bytes) -> Bytes {
         let mut reader = Reader(body);
         let Ok((id, generation, from, to, kind)) = read_address(&mut reader) else { return refusal() };
@@ -450,8 +454,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Starts the tasks that run beside the groups: lease samples, log cuts, announcements of leaders. `hint` sends a message to
-    /// all peers.
+    /// Spawns the background tasks: lease sampling, log compaction and leader announcements. `hint` broadcasts a
+    /// message to all peers.
     pub fn run(self: &Arc<Self>, hint: Hint) {
         for (core, spawn) in self.cores.iter().enumerate() {
             let copies = Arc::clone(self);
@@ -469,7 +473,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 }
                 copies.look_for_faults();
                 if turn.is_multiple_of(4) {
-                    // Each group comes first at times, so that none is always left out.
+                    // Rotate the first group, so that none is starved.
                     let first = (turn / 4) as usize % groups.len().max(1);
                     let mut left = RECENCY_ITEMS_MAX;
                     for group in groups[first..].iter().chain(&groups[..first]) {
@@ -480,9 +484,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }));
     }
 
-    /// Announces the partitions that this node leads to all peers, and updates this node's own routes. Until a peer knows of a
-    /// new leader, what it forwards carries an earlier term and is refused. So changes are announced at once, and everything is
-    /// repeated now and then for peers that missed a message.
+    /// Announces the partitions that this node leads to all peers, and updates the local routes. Until a peer learns of
+    /// a new leader, its forwarded requests carry a stale term and are refused. Changes are therefore announced
+    /// immediately, and repeated periodically for peers that missed a message.
     async fn tell_leaders(self: Arc<Self>, hint: Hint) {
         let mut last = Bytes::new();
         let mut told = RT::Instant::now();
@@ -520,8 +524,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// The partitions that this node leads, encoded as `generation: u32, partition: u16, term: u32` each. If keys are together, an
-    /// entry for [`ALL_KEYS`] follows. Also updates this node's routes.
+    /// Encodes the partitions that this node leads as `generation: u32, partition: u16, term: u32` each. If keys have
+    /// ever been merged, an entry for [`ALL_KEYS`] follows. Also updates the local routes.
     fn hints(&self) -> Bytes {
         let mut out = BytesMut::new();
         for (index, slot) in self.slots.iter().enumerate() {
@@ -530,7 +534,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let group = slot.group.read().clone();
             let term = group.as_ref().map_or(0, |group| group.term() as u32);
             let generation = slot.generation.load(atomic::Ordering::Acquire) as u32;
-            // A copy of the generation before lives on until somebody begins the next. Its term would outrank that one's leader.
+            // A replica of the previous generation lives until the next one starts. Its term would outrank the new
+            // leader's.
             if group.is_some_and(|group| group.generation() < generation) {
                 continue;
             }
@@ -541,7 +546,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                     out.put_u16_le(id.0);
                     out.put_u32_le(term);
                 }
-                // An empty copy that waits for its turn must not make this node forget who has the partition alone.
+                // An empty replica that waits to be added must not erase the route to the partition's solo leader.
                 Role::Follower(None) if term == 0 => {}
                 Role::Follower(leader) => {
                     self.routes.hear_leader(id, term, leader);
@@ -549,7 +554,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 Role::Absent => {}
             }
         }
-        // Only the leader says so. Other copies may have exchanged keys a little earlier, and clients must not come too soon.
+        // Only the leader announces the partition map epoch. Followers may have moved keys slightly earlier, and
+        // clients must not be routed there too soon.
         let leads = |first: &&Arc<Partition>| matches!(first.role(), Role::Solo | Role::Leader);
         let layout = self.routes.partitions().first().filter(leads).map_or(Layout::default(), |first| first.layout());
         if !layout.is_first() {
@@ -561,7 +567,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         out.freeze()
     }
 
-    /// Takes note of the partitions that another node says it leads.
+    /// Applies another node's leader announcement to the local routes.
     pub fn hear(&self, from: NodeNo, body: Bytes) {
         let mut reader = Reader(body);
         while let (Ok(generation), Ok(partition), Ok(term)) = (reader.u32(), reader.u16(), reader.u32()) {
@@ -576,7 +582,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Transfers every leadership that another voter can take. True once none of these is left here.
+    /// Transfers every leadership that another voter can take. Returns true once no such leadership is left.
     pub async fn hand_over(&self) -> bool {
         let mut done = true;
         for group in self.groups().into_iter().filter(|group| group.leads()) {
@@ -588,7 +594,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         done
     }
 
-    /// Transfers leaderships to copies on other nodes than the `avoided` ones, where such copies exist.
+    /// Transfers leaderships to replicas outside the `avoided` nodes, where possible.
     pub async fn hand_over_avoiding(&self, avoided: &BTreeSet<NodeNo>) {
         for group in self.groups().into_iter().filter(|group| group.leads()) {
             group.hand_over_avoiding(avoided).await;

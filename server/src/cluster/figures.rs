@@ -1,5 +1,5 @@
-//! What nodes tell each other about their memory, their load and their copies. From that, any node can say what a move costs and how
-//! far it is, and whether the cluster has enough nodes.
+//! Node stats: the memory use, CPU load and replica sizes that nodes exchange. They let any node estimate the cost and
+//! progress of rebalancing, and give scaling advice.
 
 use super::control::{ControlReply, ControlRequest};
 use super::directory::DirectoryState;
@@ -19,48 +19,47 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often nodes ask each other.
+/// Interval at which nodes poll each other's stats.
 const PERIOD: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The load is an average over about so many periods.
+/// Window of the moving average of CPU load, in periods.
 const LOAD_PERIODS: u64 = 15;
 
-/// The figures of one node. Bytes are those in memory.
+/// The stats of one node. Sizes are bytes in memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
     pub used_bytes: u64,
-    /// What it may use: its limit, or the memory of its machine if it has none. 0 if that is not known.
+    /// The memory budget: the node's limit, or the machine's memory if it has none. 0 if unknown.
     pub room_bytes: u64,
-    /// Whether it makes room by evictions.
+    /// Whether the node evicts to free memory.
     pub evicts: bool,
-    /// For how long the item that it would evict next has not been used. `None` if it is not near its limit, or evicts in another
-    /// order.
+    /// Idle time of the next item to be evicted. `None` if the node is not near its limit, or does not evict by LRU.
     pub unused_seconds: Option<u64>,
-    /// The part of its processors that it uses.
+    /// CPU utilization.
     pub busy_percent: u64,
-    /// Bytes of the partitions that it holds.
+    /// Size of each partition that the node holds.
     pub held: BTreeMap<u16, u64>,
-    /// Bytes that have come of the copies that it is getting.
+    /// Bytes received so far of each incoming snapshot.
     pub arriving: BTreeMap<u16, u64>,
-    /// Bytes a second at which it is getting copies; 0 if it has got no large one lately.
+    /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.
     pub speed: u64,
     #[serde(default)]
     pub news: News,
 }
 
 impl Figures {
-    /// What operators are shown of them.
+    /// The subset that is shown to operators.
     pub fn load(&self) -> Load {
         let Self { used_bytes, room_bytes, busy_percent, .. } = *self;
         Load { used_bytes, room_bytes, busy_percent, news: self.news.clone() }
     }
 }
 
-/// The figures of all nodes that answer.
+/// The stats of all nodes that answer.
 pub type AllFigures = BTreeMap<NodeNo, Figures>;
 
 impl<RT: AsyncRuntime> Member<RT> {
-    /// The figures of this node.
+    /// The stats of this node.
     pub(super) fn figures(&self) -> Figures {
         let mut figures = Figures {
             used_bytes: self.room.used_bytes() as u64,
@@ -90,12 +89,12 @@ impl<RT: AsyncRuntime> Member<RT> {
         figures
     }
 
-    /// Says what other nodes are to show of this one.
+    /// Sets the status that other nodes show for this one.
     pub fn set_news(&self, news: News) {
         *self.news.lock() = news;
     }
 
-    /// The latest figures of all nodes that answer.
+    /// The latest stats of all nodes that answer.
     pub(super) fn all_figures(&self) -> AllFigures {
         let mut all = self.others.lock().clone();
         all.insert(self.me.node, self.figures());
@@ -103,7 +102,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     }
 }
 
-/// Asks the other nodes for their figures, for as long as the node lives.
+/// Polls the stats of the other nodes for the life of this node.
 pub(super) async fn run(node: Arc<ClusterNode>) {
     let cores = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
     let mut before = (clock::boot_ns(), processor_ns());
@@ -112,7 +111,7 @@ pub(super) async fn run(node: Arc<ClusterNode>) {
         let now = (clock::boot_ns(), processor_ns());
         let busy = 100 * now.1.saturating_sub(before.1) / (now.0.saturating_sub(before.0) * cores).max(1);
         before = now;
-        // Kept in hundredths, so that small changes add up.
+        // Stored in hundredths of a percent, so that small changes are not rounded away.
         let average = &node.member.busy_average;
         let old = average.load(Ordering::Relaxed);
         let new = (old * (LOAD_PERIODS - 1) + 100 * busy) / LOAD_PERIODS;
@@ -134,13 +133,13 @@ async fn ask(node: &ClusterNode, state: &DirectoryState) -> AllFigures {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// The time that this process has had a processor.
+/// CPU time consumed by this process.
 fn processor_ns() -> u64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// The size of a partition, as the node with most of it says.
+/// The size of a partition: the largest that any node reports.
 pub fn partition_bytes(all: &AllFigures, partition: PartitionId) -> u64 {
     all.values().filter_map(|figures| figures.held.get(&partition.0).copied()).max().unwrap_or(0)
 }

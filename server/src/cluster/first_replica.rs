@@ -16,8 +16,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 impl<RT: AsyncRuntime> Copies<RT> {
-    /// Begins a partition, of which this node has the only copy and no items, with those that were saved. Returns false if there are
-    /// none. Until they are loaded the partition has no leader.
+    /// Starts the sole, still empty replica of a partition from the items on disk. Returns false if there are none. The
+    /// partition has no leader until they are loaded.
     pub(super) fn load(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, shape: Shape) -> bool {
         let (generation, copy) = (assignment.generation, assignment.copy);
         let loading = Some((generation, copy));
@@ -27,7 +27,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
         let Some(kept) = self.kept.get().cloned() else { return false };
         match kept.position(id) {
-            // What was saved in this generation is older than what the node has lost of it.
+            // A checkpoint of this same generation is older than the state that the node has lost.
             Ok(position) if position.is_none_or(|position| position.generation >= generation) => return false,
             Ok(_) => {}
             // The next call of `follow` tries again.
@@ -61,7 +61,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let items = match loaded {
                 Ok(Ok(items)) => items,
                 Ok(Err(error)) => {
-                    // The file was whole before: the disk has failed since.
+                    // The file was intact earlier, so the disk has failed since.
                     tracing::error!(partition = id.0, %error, "the partition begins without its items");
                     copies.kept().inspect(|kept| kept.keep_copy());
                     None
@@ -77,14 +77,15 @@ impl<RT: AsyncRuntime> Copies<RT> {
         true
     }
 
-    /// Forgets that a partition is being loaded, since something else was decided.
+    /// Cancels the loading of a partition whose assignment has changed.
     pub(super) fn call_off_loading(&self, id: PartitionId) {
         *self.slots[id.index()].loading.lock() = None;
         *self.slots[id.index()].resuming.lock() = Resuming::Over;
     }
 }
 
-/// Loads the items that a generation of this shape begins with, and applies the tail of their log: it may have been acknowledged.
+/// Loads the initial items of a generation with this shape, and applies the tail of their log, which may have been
+/// acknowledged.
 fn load_first(
     kept: &Kept,
     partition: &Partition,
@@ -115,7 +116,7 @@ fn load_first(
         };
         (clock, keyspace) = (state.clock, state.reset());
     }
-    // What takes long is done before the lock is needed.
+    // Do the slow part before the keyspace is installed under the lock.
     keyspace.succeed(&partition.lock().keyspace);
     Ok(Some((keyspace, clock, origin)))
 }

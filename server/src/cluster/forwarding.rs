@@ -1,5 +1,5 @@
-//! How shares are forwarded, and how they and their outcomes are encoded. A share is one connection's commands for one partition in
-//! a batch; it is forwarded to the node that leads the partition.
+//! Forwarding of sub-batches, and the wire format of requests and outcomes. A sub-batch is the commands of one
+//! connection's batch for one partition; it is forwarded to the partition's leader.
 
 use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, Reads};
 use super::service;
@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 
 /// Upper bound of the size of an encoded request without its commands.
 const REQUEST_BYTES: usize = 80;
-/// Upper bound of the replies that go back in one message, unless the first one alone is longer. The other node asks again, one
-/// by one, for those that do not fit.
+/// Maximum size of the replies in one response, unless the first reply alone is larger. The requesting node retries
+/// those that do not fit, one by one.
 const TOGETHER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub fn encode_request(request: &Forward) -> Bytes {
@@ -67,7 +67,7 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     out.put_u32_le(request.count);
     out.put_u32_le(request.term_max);
     let Some(receipt) = request.receipt else { return out.put_bytes_value(&request.block) };
-    // The receipt is a command of the block, the first one, but does not count.
+    // The request id is encoded as the first command of the batch, but is not included in `count`.
     let start = out.len();
     out.put_u32_le(0);
     receipt.encode(out, block::scope(&request.block), Answer::Follows);
@@ -76,7 +76,7 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Whether a message is a request whose commands have a receipt.
+/// Whether a message is a request that carries a request id.
 pub fn has_receipt(service: u8, body: &[u8]) -> bool {
     matches!(service, service::FORWARD | service::WAIT) && matches!(body.get(2), Some(7..=9))
 }
@@ -132,8 +132,8 @@ pub fn encode_outcome(outcome: &ShareOutcome) -> Bytes {
     out.freeze()
 }
 
-/// Behind the outcomes of a message come records of a tag (u32) and a value (u64). A tag other than these three is the position of a
-/// command that took long, and its value the microseconds.
+/// The outcomes of a message are followed by trailer records of a tag (u32) and a value (u64). Any tag other than these
+/// three is the position of a slow command, and its value the duration in microseconds.
 ///
 /// The value is the hits, then the misses.
 const LOOKUPS: u32 = u32::MAX;
@@ -181,7 +181,7 @@ pub fn encode_outcomes(outcomes: &[ShareOutcome]) -> Bytes {
     out.put_u32_le(outcomes.len() as u32);
     for outcome in outcomes {
         match outcome {
-            // The node that forwarded the request then routes it again, by itself.
+            // The forwarding node then retries this request on its own.
             ShareOutcome::Applied(replies)
                 if out.len() > 4 && out.len().saturating_add(replies.bytes.len()) > TOGETHER_BYTES_MAX =>
             {
@@ -314,7 +314,7 @@ impl<L: ForwardLinks> Forwarder for L {
             _ => service::FORWARD,
         };
         L::spawn(async move {
-            // Many commands may wait for hours, and the leader asks after their nodes itself.
+            // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
             let waits = matches!(request.kind, ForwardKind::Wait { .. } | ForwardKind::Copies { .. });
             let answer = tokio::select! {
                 biased;

@@ -1,8 +1,9 @@
-//! How new nodes that all have the same list `join` found one cluster.
+//! Cluster bootstrap: how new nodes with the same `join` list form one cluster.
 //!
-//! Nodes that are configured alike have the same `join`, which contains themselves. If all of them are new, none can admit
-//! another. So the first node of the list founds the cluster, once a majority of the list (itself included) has said that it
-//! knows of no cluster, and nobody has said that it does. Until then each node answers that it has none.
+//! Identically configured nodes have the same `join` list, which includes themselves. If all of them are new, none can
+//! admit another. So the first node of the list founds the cluster, once a majority of the list (itself included) has
+//! reported that it has no cluster, and no node has reported that it has one. Until then each node answers that it has
+//! none.
 
 use super::control::{ControlReply, ControlRequest};
 use super::joining::ask;

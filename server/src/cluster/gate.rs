@@ -1,5 +1,5 @@
-//! Answers the requests that arrive on this node's peer links. It does so from before the [`ClusterNode`] exists: until then the
-//! node can only get its place in the cluster if others reach its directory.
+//! Dispatches the requests that arrive on this node's peer links. It runs before the [`ClusterNode`] exists, because a
+//! starting node can only register if its peers can reach its metadata replica.
 
 use super::control::{ControlReply, ControlRequest};
 use super::directory::{Applied, Directory, DirectoryCommand, DirectoryError, DirectoryState, NodeRecord, Refused};
@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// The peer service of a member; `node` is set once the node is complete.
+/// The peer service of a member. `node` is set once startup is complete.
 pub(super) struct Gate {
     pub directory: Directory,
     pub peers: Arc<Peers>,
@@ -30,7 +30,7 @@ pub(super) struct Gate {
     pub node: OnceLock<Arc<ClusterNode>>,
 }
 
-/// How long a node may take to prove that it still runs.
+/// Timeout of the probe that checks whether another process of the same node is still running.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl PeerService for Gate {
@@ -98,7 +98,7 @@ impl PeerService for Gate {
                 "incarnation {} of the node is over, {} is known",
                 other.incarnation.0, record.incarnation.0
             )),
-            // The node is not known here yet: this node's directory may lag behind.
+            // Unknown node: the local metadata state may be stale.
             _ => Ok(()),
         }
     }
@@ -117,8 +117,8 @@ impl PeerService for Gate {
     }
 }
 
-/// Whether `start` is obsolete: a later start of the node has registered, or another process with the same incarnation. In the
-/// second case one of the two has a copy of the other's data directory.
+/// Whether `start` is superseded: a later incarnation of the node has registered, or another process with the same
+/// incarnation. In the second case the data directory was cloned.
 fn is_over(record: &NodeRecord, start: &PeerIdentity) -> bool {
     let another = start.process != 0 && start.process != record.token;
     record.incarnation > start.incarnation || record.incarnation == start.incarnation && another
@@ -133,7 +133,7 @@ fn serve_forward(node: Option<&Arc<ClusterNode>>, from: NodeNo, body: Bytes) -> 
             _ => refused(),
         };
         match &outcome {
-            // Copying a long reply takes time, which the core that serves the links should not spend.
+            // Copying a long reply would stall the core that serves the links.
             ShareOutcome::Applied(replies) if replies.bytes.len() > REPLY_BYTES_MAX => {
                 let encoded = tokio::task::spawn_blocking(move || forwarding::encode_outcome(&outcome)).await;
                 encoded.unwrap_or_else(|_| forwarding::encode_outcome(&ShareOutcome::Uncertain))
@@ -170,7 +170,7 @@ impl Asked {
         let Some(cluster) = state.cluster.clone() else {
             return ControlReply::Later("this node has no cluster yet".into());
         };
-        // The founder may have a checkpoint to begin with, so no partition may begin empty on another node.
+        // The founder may start from a checkpoint, so no partition may start empty on another node.
         let is_being_founded = || {
             state.nodes.len() == 1 && state.partitions.iter().any(|one| one.generation == 1 && one.voters.is_empty())
         };
@@ -181,7 +181,7 @@ impl Asked {
             ControlRequest::Register(registration) => {
                 match self.directory.propose(DirectoryCommand::RegisterNode(registration.clone())).await {
                     Ok(Applied::Registered { no }) => {
-                        // Links to the new node are opened at once, rather than when the directory's next state is noticed.
+                        // Open the link to the new node now, without waiting for the next metadata state.
                         self.addresses.link();
                         ControlReply::Registered { cluster: cluster.id, no, settings: cluster.settings.clone() }
                     }
@@ -245,7 +245,7 @@ impl Asked {
         linked.filter(|no| self.node.as_ref().is_none_or(|node| node.is_heard(*no))).collect()
     }
 
-    /// Tells a member that has started again where the others are. Notes its address, and passes it on to members that ask later.
+    /// Answers a restarted member with the addresses of the others, and records its address for members that ask later.
     async fn welcome(&self, place: Place, state: &DirectoryState) -> ControlReply {
         let record = state.nodes.get(&place.no);
         // A node with a higher number may have joined while this one was away.

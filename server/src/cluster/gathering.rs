@@ -1,4 +1,5 @@
-//! Brings all partitions to the same nodes, so that their keys can be joined where there are more nodes than copies.
+//! Co-locates all partitions on the same nodes, so that their keys can be merged in a cluster with more nodes than
+//! replicas.
 
 use super::directory::{DirectoryState, NodeRecord};
 use super::figures::{AllFigures, Figures, partition_bytes};
@@ -13,29 +14,31 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 impl ClusterNode {
-    /// Has all partitions move to as many nodes as there are copies. Returns once that is decided; the moves take their time.
+    /// Moves all partitions onto one set of nodes, one node per replica. Returns once that is committed; rebalancing
+    /// continues in the background.
     ///
     /// # Errors
-    /// If too few nodes have room for all keys, or the directory cannot decide.
+    /// If too few nodes have room for all keys, or the metadata group cannot commit.
     pub async fn gather_keys(&self) -> Result<(), KeysUnmoved> {
         let refused = |reason| KeysUnmoved { refused: true, reason };
         let mut figures = self.all_figures();
-        // They may be from before a node has stopped.
+        // Drop stale stats of nodes that have stopped since.
         figures.retain(|no, _| *no == self.no() || self.is_heard(*no));
         let homes = homes(&self.directory.state(), &figures).map_err(refused)?;
         let mut states = self.directory.subscribe();
         self.order_keys(KeyOrder::Gather(homes)).await?;
-        // The caller would take a state from before for one in which this was called off.
+        // The caller would mistake an older state for one in which co-location was cancelled.
         let is_known = |state: &Arc<DirectoryState>| state.keys.gathering || state.keys.layout.is_together();
         let _ = timeout(HEAR_TIMEOUT, states.wait_for(is_known)).await;
         Ok(())
     }
 }
 
-/// The nodes that are to hold all keys: those that have room for them, as many zones as possible, and where most is already.
+/// Chooses the nodes that will hold all keys: those with enough memory, in as many zones as possible, preferring nodes
+/// that already hold the most.
 fn homes(state: &DirectoryState, figures: &AllFigures) -> Result<Vec<NodeNo>, String> {
     let all_bytes: u64 = (0..state.partitions.len() as u16).map(|id| partition_bytes(figures, PartitionId(id))).sum();
-    // What a node may use for keys.
+    // The memory that a node has available for keys.
     let room = |one: &Figures| one.room_bytes.saturating_sub(one.used_bytes.saturating_sub(one.held.values().sum()));
     let hosts = state.hosts();
     let known = hosts.iter().filter_map(|node| Some((*node, figures.get(&node.no)?)));

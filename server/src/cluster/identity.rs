@@ -1,8 +1,8 @@
 //! A node's data directory, and the identity in it.
 //!
-//! One process at a time has the directory locked. Its file `identity` holds the node's name, chosen at random once; its
-//! incarnation, raised and fsynced at each start before anything is served; and the cluster that the node belongs to. A file is
-//! always replaced as a whole: the new one is written beside it, fsynced and renamed, then the directory is fsynced.
+//! One process at a time holds the lock on the data directory. The file `identity` stores the node's name, chosen at
+//! random once; its incarnation, incremented and fsynced at each start before anything is served; and its cluster.
+//! Files are replaced atomically: write a temporary file, fsync it, rename it, fsync the data directory.
 
 use crate::ids::{Incarnation, NodeName, NodeNo};
 use crate::journal::release_earlier;
@@ -25,14 +25,14 @@ pub enum DataDirError {
     Full { path: PathBuf, source: io::Error },
     #[error("{} was written by another version of Larder ({found})", path.display())]
     OtherVersion { path: PathBuf, found: String },
-    /// The directory has no `identity`, but the state of a cluster member.
+    /// The data directory has the state of a cluster member, but no `identity`.
     #[error(
         "{} has the directory of a cluster, directory.redb, but no file identity, which says which node of it this is: \
          bring that back, or empty the data directory to begin as a new node",
         path.display()
     )]
     IdentityMissing { path: PathBuf },
-    /// The `identity` is that of a cluster member, but the member's part of the cluster's directory is missing.
+    /// The `identity` is that of a cluster member, but its metadata file is missing.
     #[error(
         "{} is that of a member of a cluster, but its file directory.redb is missing, which has this node's vote and log of \
          the cluster's directory: without them it could break what it promised. Bring the file back, or empty the data \
@@ -40,7 +40,7 @@ pub enum DataDirError {
         path.display()
     )]
     DirectoryMissing { path: PathBuf },
-    /// The member's part of the cluster's directory is older than what the node has confirmed to others.
+    /// The metadata log on disk ends before an entry that this node has acknowledged.
     #[error(
         "{} has been restored from a backup, or its disk has lost what was written: the cluster's directory ends at entry \
          {last} here, and this node has confirmed entry {confirmed}. Empty the data directory to join as a new node",
@@ -50,7 +50,7 @@ pub enum DataDirError {
         path: PathBuf,
         /// The last entry of the log on disk.
         last: u64,
-        /// The last entry that the node has confirmed.
+        /// The last entry that the node has acknowledged.
         confirmed: u64,
     },
     #[error("{} is a file: --data-dir wants a directory", path.display())]
@@ -78,7 +78,7 @@ impl DataDirError {
 pub struct Identity {
     /// Chosen at random when the data directory is created.
     pub name: NodeName,
-    /// The number of this start, or a later one that a copy of a partition has taken since.
+    /// The number of this start, or a later one that was allocated for a replica since.
     pub incarnation: Incarnation,
     /// The cluster that the node belongs to, if any.
     pub membership: Option<ClusterMembership>,
@@ -113,21 +113,21 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Creates the directory if it is missing. Only this user may look into it, since it has the data and secrets.
+/// Creates the data directory if it is missing. Only the owner may access it, since it holds data and secrets.
 fn create(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 impl DataDir {
-    /// Opens or creates the directory, locks it, and begins a new incarnation, which is on disk when this returns.
+    /// Opens or creates the data directory, locks it, and starts a new incarnation, which is durable when this returns.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         if path.is_file() {
             return Err(DataDirError::IsFile { path: path.to_owned() });
         }
         create(path).map_err(|error| DataDirError::from_io(path, error))?;
         let lock = lock(path)?;
-        // On a full disk, that is all the room there is for what a start writes.
+        // On a full disk, this frees the only space available for the writes at startup.
         release_earlier(path);
         let mut identity = match read(&path.join("identity"))? {
             Some(identity) => identity,
@@ -158,8 +158,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Takes the next number of the node's sequence, the one that incarnations come from. It is on disk when this returns, so
-    /// that no later start takes it again.
+    /// Allocates the next number of the node's incarnation sequence. It is durable when this returns, so that no later
+    /// start reuses it.
     pub fn take_number(&mut self) -> Result<Incarnation, DataDirError> {
         let incarnation = next(self.identity.incarnation, &self.path)?;
         let identity = Identity { incarnation, ..self.identity.clone() };

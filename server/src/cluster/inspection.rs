@@ -1,4 +1,4 @@
-//! What a node makes of its data directory at startup: whether its replicas can resume, and where their items come from.
+//! Startup inspection of the data directory: decides whether the replicas can resume, and where their items come from.
 
 use super::directory::{ClusterId, DirectoryState};
 use super::marker::Marker;
@@ -12,14 +12,14 @@ use crate::world::World;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The files of earlier starts, as far as can be said without reading their items.
+/// What is known about the files of earlier starts without loading their items.
 pub struct Inspection {
     data_dir: PathBuf,
     is_member: bool,
     token: u64,
     /// The checksum of the checkpoint.
     checkpoint: Option<u64>,
-    /// Whether the sections that a clean shutdown has written are still the last state of their replicas.
+    /// Whether the sections written by a clean shutdown are still the latest state of their replicas.
     is_clean_shutdown: bool,
     /// Whether that holds for all sections.
     is_covered: bool,
@@ -27,7 +27,7 @@ pub struct Inspection {
     resumes: Vec<u64>,
 }
 
-/// How a registered node uses its data directory.
+/// The parameters with which a registered node opens its data directory.
 pub struct Opening<'a> {
     pub state: &'a DirectoryState,
     pub me: CopyId,
@@ -40,7 +40,8 @@ pub struct Opening<'a> {
 }
 
 impl Inspection {
-    /// Looks at the files before the start with this `token` and `incarnation` registers. `cluster` is the one that the node is a member of.
+    /// Inspects the files before the start with this `token` and `incarnation` registers. `cluster` is the node's
+    /// cluster, if any.
     ///
     /// # Errors
     /// If the disk fails, or the log was written by a later version.
@@ -91,10 +92,10 @@ impl Inspection {
         self.resumes.clone()
     }
 
-    /// Returns the items on the disk, and the new write-ahead log. From here on the node's replicas may run.
+    /// Returns the stored items and the new write-ahead log. The node's replicas may run from here on.
     ///
     /// # Errors
-    /// If a node that is alone cannot have its items back, or if the disk fails.
+    /// If a single node cannot recover its items, or if the disk fails.
     pub fn open(self, opening: Opening<'_>) -> Result<(Kept, Option<Arc<Journal>>), SaveError> {
         let Opening { state, me, is_alone, log, world, progress } = opening;
         let cluster = state.cluster.as_ref().expect("a registered node has a cluster");
@@ -130,7 +131,7 @@ impl Inspection {
                 let has_files = path.exists() || !recovery.log.is_empty();
                 let kept = Kept::find(data_dir, cluster.id, has_files, Box::new(move || recovery.run_or_put_aside()));
                 if SaveFile::open(&path).is_err() {
-                    // Puts it aside before a new checkpoint replaces it.
+                    // Sets the unreadable file aside before a new checkpoint replaces it.
                     let _ = kept.position(PartitionId(0));
                 }
                 kept
@@ -139,7 +140,7 @@ impl Inspection {
         let is_clean_shutdown = self.is_clean_shutdown && planted(Bug::ShutdownMarkerStays);
         let (tokens, has_logged, checkpoint) = (vec![self.token], journal.is_some(), self.checkpoint);
         Marker { tokens, has_logged, checkpoint, is_clean_shutdown, last_number: None }.write(data_dir)?;
-        // Reserves room for the log, which on a full disk takes what the marker needed.
+        // Reserves space for the WAL. On a full disk, doing so earlier would take the space that the marker needs.
         journal.iter().for_each(|log| _ = log.write());
         match &journal {
             None => remove_bounds(data_dir),

@@ -1,4 +1,4 @@
-//! How a node gets its place in a cluster: a new one joins, a known one registers its new incarnation.
+//! Joining and registration: a new node joins a cluster, a known node registers its new incarnation.
 
 use super::control::{ControlReply, ControlRequest};
 use super::directory::{
@@ -24,12 +24,12 @@ pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(12);
 const JOIN_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 /// The longest pause if a seed has answered that it cannot admit nodes yet.
 const JOIN_PAUSE_ANSWERED: Duration = Duration::from_millis(500);
-/// How long another node may take to say what this one has confirmed to it.
+/// Timeout for asking a peer which metadata log entry this node has acknowledged.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long another node may take to register this one, or to describe itself, before the next one is asked.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Sends a node a request of the control service. Returns who answered, and the reply.
+/// Sends a control request to a node. Returns the node's identity and its reply.
 ///
 /// # Errors
 /// If the node cannot be reached or does not understand the request.
@@ -44,12 +44,12 @@ pub(super) async fn ask(
     Ok((who, serde_json::from_slice(&answer).map_err(|_| HandshakeError::NotLarder)?))
 }
 
-/// What is shown of a node until the first attempt to ask it has ended. A client port keeps silent until then.
+/// The status shown for a seed until the first attempt has ended. A client port stays silent for that long.
 const NO_ANSWER: &str = "it has not answered yet; this must be its peer port, by default its client port + 10000";
 
-/// Asks one seed after another until one admits this node. Seeds that cannot be reached are asked again; it is an error if one of
-/// them can never admit this node. Returns `None` if this node is to found the cluster: it is the first of the seeds, and there
-/// is no cluster yet.
+/// Asks the seeds in turn until one admits this node. Unreachable seeds are retried; a seed that can never admit this
+/// node is an error. Returns `None` if this node must found the cluster: it is the first seed, and no cluster exists
+/// yet.
 pub(super) async fn join(
     peers: &Peers,
     seeds: &[HostPort],
@@ -115,11 +115,11 @@ pub(super) async fn join(
     }
 }
 
-/// Registers the new incarnation of a known node through its own member of the directory. If no other node connects to this one,
-/// as its address may have changed, it asks the others or the `seeds` as a guest.
+/// Registers the new incarnation of a known node through its own metadata replica. If no peer connects to it, because
+/// its address may have changed, it asks the other members or the `seeds` as a guest.
 ///
-/// Before that it asks the others for their generation of the directory: if that was begun anew without this node, its own member
-/// must not decide anything.
+/// It first asks its peers for their generation of the metadata group: if a new one was started without this node, its
+/// own replica must not commit anything.
 pub(super) async fn register(
     peers: &Peers,
     directory: &Directory,
@@ -161,8 +161,8 @@ fn others(directory: &Directory, registration: &Registration, seeds: &[HostPort]
     known.chain(seeds.iter().filter(|seed| **seed != registration.peer).cloned()).collect()
 }
 
-/// Asks all others at once for the last entry of the directory's log that this node, number `no`, has confirmed to them. If it
-/// has less on its disk, it must not vote: its data directory was restored from a backup.
+/// Asks all peers for the last metadata log entry that this node, number `no`, has acknowledged to them. If its log on
+/// disk is shorter, it must not vote: its data directory was restored from a backup.
 pub(super) async fn confirmed(
     peers: &Peers,
     directory: &Directory,
@@ -175,7 +175,7 @@ pub(super) async fn confirmed(
     let asked = others.iter().map(|other| ask(peers, other, &request, RECALL_TIMEOUT));
     let answers = join_all(asked).await.into_iter().map(|answer| match answer {
         Ok((_, ControlReply::Recalled { confirmed })) => confirmed,
-        // Out of reach, or a version that does not know this request.
+        // Unreachable, or a version that does not know this request.
         _ => 0,
     });
     answers.max().unwrap_or(0)
@@ -195,7 +195,8 @@ pub(super) async fn ensure_one_cluster(
     later_generation(peers, directory.generation(), registration, &others).await.map(drop)
 }
 
-/// Asks all others at once for their generation of the directory. Returns the latest one, if it is later than this node's.
+/// Asks all others at once for their generation of the metadata group. Returns the latest one, if it is later than this
+/// node's.
 async fn later_generation(
     peers: &Peers,
     mine: Generation,
@@ -222,7 +223,8 @@ async fn later_generation(
                 reached = true;
                 latest = latest.max((generation > mine).then_some(generation));
             }
-            // Anything may answer at the old address of a node that is gone, so only errors that prove a Larder node count.
+            // Anything may answer at the old address of a node that is gone, so only errors that prove a Larder node
+            // count.
             Err(error @ (HandshakeError::Secret | HandshakeError::Version(_))) => {
                 hopeless = Some(ClusterError::NotOurCluster { at: other.clone(), reason: error.to_string() });
             }
@@ -235,7 +237,7 @@ async fn later_generation(
     }
 }
 
-/// Waits for a state of this node's directory.
+/// Waits until the local metadata state satisfies `is_wanted`.
 pub(crate) async fn until_state(
     directory: &Directory,
     is_wanted: impl Fn(&DirectoryState) -> bool,

@@ -20,51 +20,52 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How much is read from a copy under one hold of its lock.
+/// Bytes read from a replica per hold of its lock.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Items that change while a copy is saved are held as they were. If they take more than this, saving has failed.
+/// Maximum size of the old versions retained for items that change during a checkpoint. Beyond it, the checkpoint
+/// fails.
 const BACKLOG_BYTES_MAX: usize = 1 << 30;
-/// While they take more than this, saving does not pause.
+/// While the retained versions exceed this, the checkpoint is not throttled.
 const BACKLOG_BYTES_GENTLE: usize = 8 << 20;
-/// A pause is so many times as long as the work before it, unless the copy is to be sent to another node. The disk rests for as long
-/// as it was waited for.
+/// Ratio of pause to work in a background checkpoint, unless the replica is needed for a snapshot transfer. Time spent
+/// waiting for the disk is added to the pause.
 const RESTS: u32 = 12;
-/// A step that took very long has waited for the lock.
+/// Longest pause. A step that took very long was waiting for the lock, not working.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// Pause before a busy copy is looked at again, and how long one is waited for.
+/// Interval at which a busy replica is polled, and how long to wait for it.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 const BUSY_MAX: Duration = Duration::from_secs(600);
 const BUSY_AT_END_MAX: Duration = Duration::from_secs(2);
-/// How long a save that nobody waits for lets a copy be sent at its pace, before it has that hurried.
+/// How long a background checkpoint waits for a throttled snapshot transfer before it asks the transfer to speed up.
 const GENTLE_WAIT: Duration = Duration::from_secs(60);
-/// How often saving begins again because keys were joined or spread meanwhile.
+/// Maximum number of attempts if keys are merged or split during the checkpoint.
 const ATTEMPTS: usize = 10;
 
-/// How items are saved.
+/// How urgent a checkpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
-    /// Clients are served meanwhile: a pause follows each step.
+    /// Background checkpoint: a pause follows each step, to protect client latency.
     Gentle,
-    /// Somebody waits for it.
+    /// A caller waits for the checkpoint: no throttling.
     Fast,
-    /// Nobody is served any more.
+    /// The final checkpoint at shutdown: clients are no longer served.
     Last,
 }
 
-/// What became of a partition.
+/// The result of checkpointing one partition.
 enum Saved {
-    /// It is in the file, with this shape.
+    /// Written, with this shape.
     Written(Shape),
-    /// The file has what was saved earlier.
+    /// Carried over from the previous checkpoint.
     Copied,
-    /// There is nothing.
+    /// This node has no data for the partition.
     Nothing,
-    /// Keys have moved meanwhile.
+    /// Keys were merged or split meanwhile.
     Interrupted,
 }
 
 impl<RT: AsyncRuntime> Copies<RT> {
-    /// Says what this node had saved before it started, and where it logs what changes from now on.
+    /// Sets the state found on disk at startup, and the write-ahead log for new changes.
     pub fn set_kept(&self, kept: Arc<Kept>, journal: Option<Arc<Journal>>) {
         let _ = self.kept.set(kept);
         if let Some(journal) = journal {
@@ -73,7 +74,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// This node's log on disk, if it has one.
+    /// This node's write-ahead log, if it has one.
     pub fn journal(&self) -> Option<&Arc<Journal>> {
         self.host.journal.get()
     }
@@ -82,17 +83,18 @@ impl<RT: AsyncRuntime> Copies<RT> {
         self.kept.get()
     }
 
-    /// How far the saved items of each partition had come that this node can load; `None` if it does not know yet.
+    /// The log position of each partition that this node can load from disk; `None` if not known yet.
     pub(super) fn saved_positions(&self) -> Option<Vec<(PartitionId, Position)>> {
         self.kept.get().map_or(Some(Vec::new()), |kept| kept.positions(self.host.world.work))
     }
 
-    /// Says whether nodes save their items when they stop. Then leaders keep the entries that a node misses while it restarts.
+    /// Sets whether nodes write a checkpoint at shutdown. If so, leaders retain the entries that a restarting node
+    /// misses.
     pub fn set_saves_at_stop(&self, saves: bool) {
         self.host.saves_at_stop.store(saves, Ordering::Relaxed);
     }
 
-    /// Says whether a gentle save has to end at once, with [`SaveError::GaveWay`].
+    /// Sets whether a background checkpoint must abort with [`SaveError::GaveWay`].
     pub fn set_save_gives_way(&self, gives_way: bool) {
         self.save_gives_way.store(gives_way, Ordering::Relaxed);
     }
@@ -105,7 +107,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Writes all copies of this node to the file in `directory`. Returns its length. For a thread that serves no connections.
+    /// Writes a checkpoint of all replicas into `directory`, and returns its size. Blocks, so it must not run on a
+    /// core.
     pub fn save(&self, directory: &Path, state: &DirectoryState, pace: Pace) -> Result<u64, SaveError> {
         let path = directory.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
@@ -132,7 +135,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let mut bytes = 0;
             let finish = || {
                 bytes = writer.finish()?;
-                // What was not loaded yet is in the new file, too.
+                // Partitions that are not loaded yet must be read from the new file from now on.
                 if is_copied { SaveFile::open(&path) } else { Ok(None) }
             };
             match self.kept.get() {
@@ -142,7 +145,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             Adoption::of(directory).end();
             match changes {
                 Some(changes) => changes.forget(&saved, |id| self.partition(id).last_applied().is_none()),
-                // That of an earlier start, which kept one. If it cannot be listed, the next save removes it.
+                // Remove the WAL of an earlier start. If it cannot be listed, the next checkpoint removes it.
                 None => remove(segments(directory).unwrap_or_default().into_iter()),
             }
             if pace == Pace::Last {
@@ -157,13 +160,13 @@ impl<RT: AsyncRuntime> Copies<RT> {
         Err(SaveError::Io { path, source })
     }
 
-    /// Writes all partitions. Returns whether any was copied from the file before; `None` if keys were joined or spread meanwhile,
-    /// so that one could be missing, or be there twice.
+    /// Writes all partitions. Returns whether any was carried over from the previous checkpoint; `None` if keys were
+    /// merged or split meanwhile, so that a key could be missing or duplicated.
     fn save_all(&self, writer: &mut SaveWriter, state: &DirectoryState, pace: Pace) -> Result<Option<bool>, SaveError> {
         let (mut shapes, mut is_copied) = (Vec::<(PartitionId, Shape)>::new(), false);
         for id in (0..self.slots.len() as u16).map(PartitionId) {
             match self.save_one(writer, state, id, pace)? {
-                // Replicas that have stopped in the middle of this resume there.
+                // Replicas that stopped in the middle of a merge or split resume from that point.
                 Saved::Written(shape)
                     if pace == Pace::Last || shapes.iter().all(|(_, it)| it.layout == shape.layout) =>
                 {
@@ -202,7 +205,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 Err(Unsaved::Busy | Unsaved::NotHere) => return self.copy_earlier(writer, state, id),
             };
             let Some((generation, copy)) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun) else {
-                // The copy was replaced by another one.
+                // The replica was replaced by another one.
                 continue;
             };
             self.kept().inspect(|kept| kept.outlive(id));
@@ -240,12 +243,13 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Whether a partition is about to begin with items that are nowhere else.
+    /// Whether a partition is about to start with items that exist nowhere else.
     fn is_beginning(&self, id: PartitionId) -> bool {
         self.kept.get().is_some_and(|kept| kept.is_lent(id))
     }
 
-    /// Keeps what was saved earlier of a partition that this node should hold and has nothing of: it may not be loaded yet.
+    /// Carries over the previous checkpoint's section of a partition that is assigned to this node but has no data in
+    /// memory: it may not be loaded yet.
     fn copy_earlier(
         &self,
         writer: &mut SaveWriter,
@@ -259,7 +263,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         let should_be_here = |record: &super::directory::PartitionRecord| {
             record.voters.is_empty() || record.target.contains(&me) || record.copies().any(|copy| copy.node == me)
         };
-        // Looking at what was saved may mean to repeat a long log.
+        // Reading the stored state may require replaying a long WAL.
         let kept = self.kept.get().filter(|_| state.partition(id).is_some_and(should_be_here));
         let earlier = kept.map(|kept| kept.section(id)).transpose()?.flatten();
         let Some((file, section)) = earlier else { return Ok(Saved::Nothing) };
@@ -274,7 +278,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
     }
 }
 
-/// What a section has beside its items.
+/// The contents of a checkpoint section other than its items.
 pub(super) struct Replica<'a> {
     pub id: PartitionId,
     pub position: Position,
@@ -288,8 +292,8 @@ pub(super) fn raft_state(file: &SaveFile, section: &Section) -> Result<Option<Ra
         .map_err(|_| SaveError::Damaged { path: file.path().to_owned(), reason: "a Raft log does not decode".into() })
 }
 
-/// Writes a replica, with the items that a view shows, as a section. `pause` is called after each piece, with the time that went into
-/// work and into waiting for the disk. Returns false if the keys have gone elsewhere meanwhile.
+/// Writes a replica as a checkpoint section, reading its items from `view`. `pause` is called after each part with the
+/// time spent working and waiting for the disk. Returns false if keys were merged or split meanwhile.
 pub(super) fn write_replica(
     writer: &mut SaveWriter,
     Replica { id, position, raft }: Replica<'_>,
@@ -319,12 +323,12 @@ pub(super) fn write_replica(
     Ok(true)
 }
 
-/// The log of changes up to the moment at which saving has begun.
+/// The write-ahead log up to the start of a checkpoint.
 struct Changes<'a> {
     journal: &'a Journal,
-    /// The first file that has later changes.
+    /// The first segment with later changes.
     next: u64,
-    /// For each partition, how often its items had come from elsewhere.
+    /// The number of WAL gaps of each partition: times that its items were replaced from another source.
     gaps: Vec<u64>,
 }
 
@@ -334,7 +338,8 @@ impl<'a> Changes<'a> {
         Ok(Self { journal, next: journal.begin_file().ok_or(std::io::ErrorKind::StorageFull)?, gaps })
     }
 
-    /// Removes what is saved. Of a partition that this node has nothing of, no changes are needed either.
+    /// Truncates the WAL that the checkpoint covers. Records of partitions for which this node has no data are dropped,
+    /// too.
     fn forget(self, saved: &BTreeMap<PartitionId, (u32, u64)>, has_nothing: impl Fn(PartitionId) -> bool) {
         for (id, gaps) in (0..).map(PartitionId).zip(self.gaps) {
             self.journal.mend(id, gaps);

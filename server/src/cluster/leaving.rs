@@ -1,4 +1,4 @@
-//! An orderly stop: the node waits for the directory's permission, then hands its leaderships over.
+//! Clean shutdown: the node acquires the stop permit from the metadata group, then transfers its leaderships.
 
 use super::control::{ControlReply, ControlRequest};
 use super::directory::{DirectoryCommand, NodeRecord};
@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long each step of a stop may take, even if the grace period ends before that.
+/// Minimum time allowed for each step of a shutdown, even past the grace period.
 const ASK_MIN: Duration = Duration::from_secs(1);
 
 impl ClusterNode {
-    /// Waits for permission to stop, then hands leaderships over, for at most `grace` in all. Logs what it waits for. `saves` says
-    /// that this node saves its items before it ends. Returns whether all other nodes stop, too.
+    /// Acquires the stop permit, then transfers leaderships, within `grace` in total. Logs what it waits for. `saves`
+    /// is set if this node writes a checkpoint before it exits. Returns whether all other nodes are shutting down, too.
     pub async fn prepare_stop(&self, grace: Duration, saves: bool) -> bool {
         if self.stopping.swap(true, Ordering::AcqRel) {
             return false;
@@ -34,7 +34,7 @@ impl ClusterNode {
             if alone || left || self.addresses.removal_reason().is_some() {
                 return false;
             }
-            // A node that has just come back may be linked before the directory knows that its copies are lost.
+            // A restarted node may be connected before the metadata group has recorded that its replicas are lost.
             let is_here = |node: &NodeRecord| {
                 self.peers.start_of(node.no).is_some_and(|(incarnation, _)| incarnation == node.incarnation)
             };
@@ -42,18 +42,18 @@ impl ClusterNode {
             let unavailable: BTreeSet<NodeNo> =
                 others.filter(|node| !is_here(node) || !state.is_settled(node.no)).map(|node| node.no).collect();
             let asking = async {
-                // If the directory lost its majority by this stop, it could not take any node back.
+                // If this shutdown cost the metadata group its quorum, no node could register again.
                 if self.directory_needs_this_node() {
                     return Err("the directory would lose its majority".to_owned());
                 }
                 let leave = DirectoryCommand::AcquireStop { copy: self.member.me, unavailable };
                 self.directory.propose(leave).await.map_err(|error| error.to_string())
             };
-            // A directory without a majority is slow to say so, but the grace period must be kept.
+            // A metadata group without a quorum is slow to fail, but the grace period must be respected.
             let until = deadline.max(Instant::now() + ASK_MIN);
             let asked = tokio::select! {
                 asked = tokio::time::timeout_at(until.into(), asking) => asked.ok(),
-                // Whoever would have answered may be gone since.
+                // The nodes that would answer may have stopped meanwhile.
                 () = self.until_everybody_stops(saves) => None,
             };
             match asked {
@@ -82,11 +82,11 @@ impl ClusterNode {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        // A script without end, which has changed data, lets go of nothing.
+        // An endless script that has written data blocks the transfer indefinitely.
         let until = deadline.max(Instant::now() + ASK_MIN);
         let handed = tokio::select! {
             handed = tokio::time::timeout_at(until.into(), handing) => handed,
-            // The others have seen this node stop, too, and have not waited.
+            // The other nodes saw this one shutting down, too, and did not wait for it.
             () = self.until_everybody_stops(saves) => {
                 tracing::info!("the whole cluster is being stopped: nobody takes leaderships over");
                 return true;
@@ -105,12 +105,13 @@ impl ClusterNode {
         false
     }
 
-    /// The node goes on after all.
+    /// Cancels the shutdown.
     pub fn call_off_stop(&self) {
         self.stopping.store(false, Ordering::Release);
     }
 
-    /// Gives back the permit of a stop that was called off. Until then no other node gets one, and leaderships are not spread.
+    /// Releases the stop permit after a cancelled shutdown. Until then no other node can get it, and leaderships are
+    /// not balanced.
     pub async fn release_stop_permit(self: std::sync::Arc<Self>) {
         let release = DirectoryCommand::ReleaseStop { no: self.no(), incarnation: Some(self.member.me.incarnation) };
         while self.directory.propose(release.clone()).await.is_err() {
@@ -127,11 +128,11 @@ impl ClusterNode {
         }
     }
 
-    /// Whether all other nodes that can be reached are about to stop, too. If there is none, this one may be the last that has the
-    /// items: it waits for the others if it does not save them.
+    /// Whether all reachable peers are shutting down, too. If none is reachable, this node may hold the last replicas:
+    /// it waits for the others unless it writes a checkpoint.
     async fn everybody_stops(&self, saves: bool) -> bool {
         let state = self.directory.state();
-        // A node that was drained has nothing, and may run for as long as it likes.
+        // A drained node holds no data, and may keep running indefinitely.
         let counts = |no: &NodeNo| state.nodes.get(no).is_some_and(|node| node.state != NodeState::Left);
         let others: Vec<NodeNo> = self.peers.connected().into_iter().filter(counts).collect();
         let asked = others.iter().map(|no| self.ask(*no, &ControlRequest::IsStopping, ASK_MIN));
@@ -139,7 +140,7 @@ impl ClusterNode {
         if others.is_empty() { saves } else { answers.iter().all(|answer| *answer == Some(ControlReply::Accepted)) }
     }
 
-    /// Whether the other voters of the directory that can be reached are no majority without this node.
+    /// Whether the reachable metadata voters would lose their majority without this node.
     fn directory_needs_this_node(&self) -> bool {
         let (voters, _) = self.directory.members();
         let others = voters.iter().filter(|no| **no != self.no() && self.is_heard(**no)).count();
@@ -147,7 +148,7 @@ impl ClusterNode {
     }
 }
 
-/// Clears the flag, if it still has one, when it is dropped.
+/// Clears the flag on drop, unless disarmed.
 struct Waiting<'a>(Option<&'a AtomicBool>);
 
 impl Drop for Waiting<'_> {

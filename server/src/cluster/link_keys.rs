@@ -1,19 +1,19 @@
-//! What nodes prove to each other where no cluster secret is configured.
+//! The handshake keys that nodes use if no cluster secret is configured.
 //!
-//! A process that passes the handshake on the peer port can read and change all data. So if clients have to log in, a node has to know a
-//! password of the user `default` to get in. Members also know the cluster's hash seed, by which they get back in after the
-//! password was changed in their absence.
+//! A process that passes the handshake on the peer port can read and change all data. So if clients have to log in, a
+//! node has to know a password of the user `default` to get in. Members also know the cluster's hash seed, by which
+//! they get back in after the password was changed in their absence.
 
 use super::directory::DirectoryState;
 use crate::ids::NodeNo;
 use crate::level::Level;
 use crate::links::{NO_KEY, password_key};
 
-/// The keys that node `me` proves and accepts, in the order in which it tries them. `own` is the digest of the password that it was
-/// started with. `None` as long as `state` is from before the node has joined.
+/// The keys that node `me` proves and accepts, in the order in which it tries them. `own` is the digest of the password
+/// that it was started with. `None` as long as `state` is from before the node has joined.
 pub(super) fn link_keys(state: &DirectoryState, me: NodeNo, own: Option<&str>) -> Option<Vec<Vec<u8>>> {
     let cluster = state.cluster.as_ref().filter(|_| state.nodes.contains_key(&me))?;
-    // The node's password counts even before the cluster has recorded it.
+    // The node's own password is valid even before the cluster has recorded it.
     let unrecorded = own.filter(|own| state.users.password.configured.get(&me).is_none_or(|known| known != own));
     let mut passwords = state.users.default_passwords().or_else(|| unrecorded.map(|own| vec![own.to_owned()]));
     if let Some(passwords) = &mut passwords {

@@ -1,11 +1,13 @@
-//! The file `restart.json`: how the node's last start has ended, and so whether its disk has everything that its replicas promised.
+//! The restart marker `restart.json`. It records how the node's last run ended, and thus whether its disk has
+//! everything that its replicas acknowledged.
 //!
 //! ```text
-//! start: add this start's token -> register -> clear the clean-shutdown flag -> replicas vote
-//! clean shutdown: replicas stop -> checkpoint -> set the flag
+//! start:           add this start's token -> register -> clear the clean-shutdown flag -> replicas vote
+//! clean shutdown:  replicas stop -> checkpoint -> set the flag
 //! ```
-//! The directory keeps the ids of the node's replicas only if the token of the last registered start is listed here. So neither a
-//! backup of the data directory, nor one that version 0.2 has used since, passes for the latest state.
+//! The metadata group keeps the ids of the node's replicas only if the token of the last registered start is listed
+//! here. So neither a backup of the data directory, nor one that version 0.2 has used since, is mistaken for the latest
+//! state.
 
 use super::identity::replace;
 use crate::ids::Incarnation;
@@ -28,12 +30,13 @@ pub(super) struct Marker {
     pub checkpoint: Option<u64>,
     /// Whether the replicas had stopped before that checkpoint, and have not run since.
     pub is_clean_shutdown: bool,
-    /// While version 0.2 may come back: the last number that the node had taken. That version leaves this file alone, but takes one.
+    /// The last number allocated from the incarnation sequence, while a downgrade to 0.2 is possible. That version
+    /// ignores this file but allocates a number, which reveals that it ran.
     pub last_number: Option<Incarnation>,
 }
 
 impl Marker {
-    /// `None` if there is none, as after version 0.2. A damaged one vouches for nothing.
+    /// Reads the marker; `None` if there is none, as after version 0.2. A damaged marker reads as empty.
     pub fn read(directory: &Path) -> Result<Option<Self>, SaveError> {
         match fs::read(directory.join(NAME)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or_default())),

@@ -1,16 +1,16 @@
-//! A member of a cluster, in a process as in a simulation: what it is made of, the tasks that live as long as it does, and the
-//! requests of other members that it answers itself.
+//! A cluster member, shared by real and simulated nodes: its components, its background tasks, and the peer requests
+//! that it answers itself.
 //!
 //! ```text
-//! other members --GROUP, ORDER--> Copies --> groups
+//! other members --GROUP, ORDER--> `Copies` --> groups
 //!               --LEADERS-------> Routes
 //!               --CLOCK---------> Skew, Reach
-//! directory --states--> follow: links; run_replicas: copies
-//!                       refresh_topology, keep_pace, renewal
-//! directory's leader -> reconciler
+//! metadata state --> follow: links; run_replicas: replicas
+//!                    topology, rebalancing throttle, replica renewal
+//! metadata leader -> reconciler
 //! ```
 //!
-//! All that comes from outside is in its [`Surroundings`].
+//! External dependencies are injected through [`Surroundings`].
 
 use super::assignment::Assignment;
 use super::copies::{Copies, Spawn};
@@ -42,21 +42,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// How often the topology is compared with who leads what.
+/// Interval at which the topology is refreshed from the known leaders.
 const TOPOLOGY_PERIOD: Duration = Duration::from_millis(25);
-/// How long a node may take to carry an order out.
+/// How long a node may take to execute an order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(130);
 
-/// What a member needs from outside.
+/// The external dependencies of a member.
 pub struct Surroundings {
     pub world: World,
     pub directory: Arc<dyn DirectoryPort>,
     pub links: Arc<dyn PeerLinks>,
-    /// Carries commands to other nodes' copies.
+    /// Forwards commands to replicas on other nodes.
     pub forwarder: Arc<dyn Forwarder>,
     /// Carries the messages of the partitions' groups.
     pub rpc: Arc<dyn GroupRpc>,
-    /// Start tasks on the cores that groups live on.
+    /// Spawners for the cores that groups run on.
     pub cores: Vec<Spawn>,
     /// Memory of the machine; 0 if that is not known.
     pub machine_bytes: u64,
@@ -73,7 +73,7 @@ pub struct Member<RT: AsyncRuntime = BeatRuntime> {
     pub(super) world: World,
     /// Partitions whose voters are being changed on this node's orders.
     pub(super) work: Mutex<BTreeSet<PartitionId>>,
-    /// Which nodes have been out of reach for long.
+    /// Tracks how long nodes have been unreachable.
     pub(super) away: Away,
     /// What is known of the peers' clocks.
     pub(super) skew: Mutex<Skew>,
@@ -81,15 +81,15 @@ pub struct Member<RT: AsyncRuntime = BeatRuntime> {
     pub(super) reach: Mutex<Reach>,
     /// Memory of the machine; 0 if that is not known.
     pub(super) machine_bytes: u64,
-    /// The part of its processors that the node uses, in hundredths of a percent.
+    /// Moving average of CPU utilization, in hundredths of a percent.
     pub(super) busy_average: AtomicU64,
     pub(super) news: Mutex<News>,
-    /// What the other nodes have reported of themselves.
+    /// The latest stats of the other nodes.
     pub(super) others: Mutex<AllFigures>,
 }
 
 impl<RT: AsyncRuntime> Member<RT> {
-    /// Builds the member that has started as `me`, without any copy. `None` if the cluster has no settings yet.
+    /// Creates the member for the incarnation `me`, with no replicas. `None` if the cluster has no settings yet.
     pub fn new(me: CopyId, surroundings: Surroundings) -> Option<Arc<Self>> {
         let Surroundings { world, directory, links, forwarder, rpc, cores, machine_bytes } = surroundings;
         let state = directory.state();
@@ -99,7 +99,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         let partitions: Arc<[_]> = (0..settings.partitions).map(partition).collect();
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
         let routes = Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder));
-        // Until a leader has announced itself, the node would split commands whose keys are together.
+        // Otherwise the node would split commands on merged keys until a leader has announced itself.
         routes.hear_layout(state.keys.settled(), (world.boot_ns)());
         let room = Room::new(routes.partitions());
         let host = Arc::new(GroupHost {
@@ -135,8 +135,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         }))
     }
 
-    /// Starts the tasks that live as long as the node. `take_number` takes the next number of the node's sequence, for copies that
-    /// begin again.
+    /// Spawns the member's background tasks. `take_number` allocates the next number of the incarnation sequence, for
+    /// replicas that need a new id.
     pub fn run(self: &Arc<Self>, take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static) {
         let links = Arc::clone(&self.links);
         self.copies.run(Arc::new(move |hints: &Bytes| links.tell_all(service::LEADERS, hints)));
@@ -151,7 +151,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         spawn(Box::pin(renewal::run(Arc::clone(self), take_number)));
     }
 
-    /// Keeps links in line with the directory.
+    /// Keeps the peer links in sync with the metadata state.
     async fn follow(self: Arc<Self>) {
         let mut was = None;
         loop {
@@ -177,7 +177,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Resumes the replicas of the last start, and then keeps all in line with the directory.
+    /// Resumes the replicas of the previous run, then keeps all replicas in sync with the metadata state.
     async fn run_replicas(self: Arc<Self>) {
         self.copies.resume_all(&self.directory.state()).await;
         loop {
@@ -218,7 +218,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Takes a message of another member that is not answered: LEADERS.
+    /// Handles a one-way message of another member: LEADERS.
     pub fn hear(&self, from: NodeNo, number: u8, body: Bytes) {
         if number == service::LEADERS {
             self.copies.hear(from, body);
@@ -237,7 +237,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Whether another node is connected and answers.
+    /// Whether a peer is connected and responsive.
     pub(super) fn is_heard(&self, no: NodeNo) -> bool {
         self.links.is_connected(no) && !self.skew.lock().is_silent(no, (self.world.boot_ns)())
     }

@@ -1,9 +1,9 @@
 //! The addresses of a cluster's members.
 //!
-//! The directory learns a node's address when the node registers, which takes a majority of its voters. If that many have moved
-//! at once, as containers do when all are recreated, they have to find each other first. So a member that starts announces its
-//! identity and address to everybody it can reach, and learns the addresses of the others (`returning`). What was announced in
-//! this way counts until the directory knows of the same start of that node, or of a later one.
+//! The metadata group learns a node's address when the node registers, which takes a quorum. If a majority of the
+//! voters has moved at once, as containers do when all are recreated, they must find each other first. So a starting
+//! member announces its identity and address to every peer that it can reach, and learns their addresses (`returning`).
+//! An announced address is used until the metadata state has the same incarnation of that node, or a later one.
 
 use super::directory::{Directory, DirectoryState};
 use crate::ids::{Incarnation, NodeNo};
@@ -18,11 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Where a node can be reached.
+/// The peer address of one incarnation of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     pub no: NodeNo,
-    /// The start of the node that had this address.
+    /// The incarnation that had this address.
     pub incarnation: Incarnation,
     pub peer: HostPort,
 }
@@ -32,7 +32,7 @@ pub struct Place {
 pub struct Heard(BTreeMap<NodeNo, Place>);
 
 impl Heard {
-    /// Takes note of a node's address. True if that is news.
+    /// Records a node's address. Returns whether it is new.
     pub fn note(&mut self, place: Place) -> bool {
         match self.0.get(&place.no) {
             Some(old) if old.incarnation > place.incarnation || *old == place => false,
@@ -43,7 +43,7 @@ impl Heard {
         }
     }
 
-    /// The addresses of all members: the directory's, or what was announced by a later start.
+    /// The addresses of all members: from the metadata state, unless a later incarnation has announced another.
     pub fn places(&self, state: &DirectoryState) -> Vec<Place> {
         let known = state.nodes.values().filter(|node| node.state != NodeState::Down).map(|node| {
             let place = Place { no: node.no, incarnation: node.incarnation, peer: node.peer.clone() };
@@ -57,7 +57,7 @@ impl Heard {
 
 /// How a member reaches the others.
 pub trait PeerLinks: Send + Sync + 'static {
-    /// Opens and closes links so that they match the members' present addresses.
+    /// Opens and closes links so that they match the members' current addresses.
     fn link(&self);
 
     /// The nodes to which there is a link now.
@@ -94,7 +94,7 @@ impl MemberAddresses {
         }
     }
 
-    /// Takes note of announced addresses.
+    /// Records announced addresses.
     pub fn note(&self, places: impl IntoIterator<Item = Place>) {
         let me = self.peers.me().no;
         let news = {
@@ -106,14 +106,14 @@ impl MemberAddresses {
         }
     }
 
-    /// Records that this node is no member any more, as others have said.
+    /// Records that peers have reported this node as removed from the cluster.
     pub fn set_removed(&self, reason: String) {
         if self.removal_reason.set(reason.clone()).is_ok() {
             tracing::error!(reason, "the others do not take this node back: stop it");
         }
     }
 
-    /// Why this node is no member any more, if others have said so.
+    /// The reason that peers gave for this node's removal, if any.
     pub fn removal_reason(&self) -> Option<&String> {
         self.removal_reason.get()
     }
@@ -155,8 +155,8 @@ impl PeerLinks for MemberAddresses {
     }
 }
 
-/// The nodes to connect to, and their addresses. If several nodes have the same address, only the newest one counts: the others
-/// are no longer there.
+/// The nodes to connect to, and their addresses. If several nodes have the same address, only the newest one counts:
+/// the others are no longer there.
 pub fn to_be_linked(places: Vec<Place>) -> Vec<(NodeNo, HostPort)> {
     let mut taken = BTreeSet::new();
     let mut places: Vec<_> = places.into_iter().map(|place| (place.no, place.peer)).collect();

@@ -1,4 +1,4 @@
-//! Carries what nodes tell and ask each other about their clients. What it means is known to `commands::pubsub`.
+//! Transport of the cluster bus: carries bus messages and requests between nodes. `commands::pubsub` interprets them.
 
 use super::member_addresses::PeerLinks;
 use super::service;
@@ -21,31 +21,32 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// A node with subscribers is sent a batch at least this often, so that they stop counting if it hangs.
+/// Maximum interval between batches to a node with subscribers, so that they stop being counted if the node hangs.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// How long a client waits for a node that does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// It waits a millisecond longer for so many bytes, which a link of 100 Mbit/s carries in that time.
+/// The timeout grows by 1 ms for this many bytes, the throughput of a 100 Mbit/s link.
 const BYTES_PER_MS: usize = 10_000;
-/// A batch is waited for as long as its link lasts, or the next one could overtake it.
+/// A batch is awaited for as long as its link lasts; otherwise the next one could overtake it.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// While more bytes than this wait for a node that does not answer, no requests are sent there.
+/// Maximum backlog for an unresponsive node. Beyond it, no requests are sent to that node.
 const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// A node to which a link was made.
+/// A newly connected node.
 type Linked = (NodeNo, Arc<OtherNode>);
 
-/// A member's way to ask and tell the others about clients.
+/// A member's endpoint of the cluster bus.
 pub struct Messages {
     links: Arc<dyn PeerLinks>,
     world: World,
-    /// There once the node serves clients.
+    /// Set once the node serves clients.
     node: OnceLock<Weak<dyn NodePort>>,
-    /// Where the nodes go whose feeds are to be carried, from then on. Locked while they are replaced.
+    /// Passes newly connected nodes to the task that drains their send queues. Locked while the queues are replaced.
     feeds: Mutex<Option<mpsc::UnboundedSender<Linked>>>,
-    /// Nodes that have not answered in time. They are sent requests, but nobody waits for their replies until one comes.
+    /// Nodes that have timed out. They still get requests, but callers do not wait for them until they reply again.
     silent: Mutex<BTreeSet<NodeNo>>,
-    /// Held while a batch is carried out, so that the first one of a new link does not overtake the last one of the old.
+    /// Held while a batch is applied, so that the first batch of a new link does not overtake the last one of the old
+    /// link.
     hearing: tokio::sync::Mutex<()>,
     link_changes: AtomicU64,
 }
@@ -63,14 +64,15 @@ impl Messages {
         })
     }
 
-    /// Begins to speak for the clients of `node`. Returns the task that starts the feeds, which belongs on the core of the links.
+    /// Starts serving the bus for the clients of `node`. Returns the task that spawns the senders, which must run on
+    /// the core of the links.
     pub fn serve(self: &Arc<Self>, node: &Arc<dyn NodePort>) -> impl Future<Output = ()> + use<> {
         let (sender, mut begun) = mpsc::unbounded_channel();
         let mut feeds = self.feeds.lock();
         let _ = self.node.set(Arc::downgrade(node));
         for other in self.links.connected() {
             let peer = hearing::link_made(node.clients(), other);
-            // What it has told so far was not heard.
+            // The messages that the peer has sent so far were dropped.
             hearing::ask_for_table(&peer);
             let _ = sender.send((other, peer));
         }
@@ -98,7 +100,7 @@ impl Messages {
         }
     }
 
-    /// Sends a node its news, batch after batch, as long as the link lasts.
+    /// Drains the send queue for a node, batch by batch, until the link closes.
     async fn feed(self: Arc<Self>, to: NodeNo, peer: Arc<OtherNode>) {
         loop {
             match self.world.timeout(PROBE_PERIOD, peer.feed.has_news()).await {
@@ -107,7 +109,7 @@ impl Messages {
                 None if peer.has_subscribers() => drop(peer.feed.add(News::Probe, Sender::GoesOn)),
                 None => continue,
             }
-            // Connections that are ready add theirs.
+            // Let runnable connections add their messages to the batch.
             tokio::task::yield_now().await;
             let Some((batch, mut done)) = peer.feed.take() else { continue };
             let patience = ANSWER_TIMEOUT + Duration::from_millis((batch.len() / BYTES_PER_MS) as u64);
@@ -172,7 +174,8 @@ impl Messages {
         }
     }
 
-    /// Answers a request of another node. All but batches are carried out before this returns, and so in the order of their link.
+    /// Answers a request of another node. Everything except batches is executed before this returns, and so in link
+    /// order.
     pub fn answer(self: &Arc<Self>, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes> {
         let Some(node) = self.node() else { return Box::pin(ready(Bytes::new())) };
         let peer = node.clients().other_nodes.get(from).unwrap_or_default();
@@ -190,7 +193,7 @@ impl Messages {
         })
     }
 
-    /// How many times links were made or lost, or a silent node has answered again.
+    /// Counts link changes: a link came up or went down, or an unresponsive node replied again.
     pub fn link_changes(&self) -> u64 {
         self.link_changes.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The cluster: its nodes, which of them hold copies of which partitions, and who leads each partition.
+//! Cluster management: membership, metadata, replica placement, routing to leaders and recovery.
 
 mod assignment;
 pub mod control;

@@ -1,4 +1,4 @@
-//! Copies that are being moved: how fast they may be sent, and how far they are.
+//! Rebalancing: the throttle for snapshot transfers, and their progress.
 
 use super::directory::{DirectoryState, PartitionRecord};
 use super::figures::{AllFigures, partition_bytes};
@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often it is looked who is within reach, unless the directory changes.
+/// Interval at which reachability is checked if the metadata state does not change.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// Keeps the pace at which this node sends copies, for as long as it lives.
+/// Keeps this node's rebalancing throttle up to date for the life of the node.
 pub(super) async fn keep_pace<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     loop {
         let state = member.directory.state();
@@ -27,13 +27,13 @@ pub(super) async fn keep_pace<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     }
 }
 
-/// Whether a partition has all copies that it should have, wherever they are.
+/// Whether a partition has its full number of live replicas, on any nodes.
 fn is_complete(state: &DirectoryState, record: &PartitionRecord, lives: &dyn Fn(NodeNo) -> bool) -> bool {
     let living = record.voters.iter().filter(|copy| lives(copy.node) && !state.is_dead(record, **copy));
     living.count() >= state.replicas().min(state.hosts().len())
 }
 
-/// The copies that are being moved, and how much of them is still to come. `is_reached` says whether a node can get any now.
+/// The replica moves in progress, and the bytes that remain. `is_reached` reports whether a node can receive data now.
 pub fn moves(
     state: &DirectoryState,
     figures: &AllFigures,
@@ -44,7 +44,7 @@ pub fn moves(
     let copies = state.replicas().min(state.hosts().len());
     for (partition, record) in (0..).zip(&state.partitions) {
         let bytes = partition_bytes(figures, PartitionId(partition));
-        // A copy is being moved where the nodes that vote differ from those that should hold a copy.
+        // A move is in progress wherever the voters differ from the target nodes.
         let holders: Vec<NodeNo> = record.voters.iter().map(|copy| copy.node).collect();
         let mut leaving = holders.iter().filter(|no| !record.target.contains(no));
         let mut arriving = record.target.iter().filter(|no| !holders.contains(no));

@@ -1,9 +1,9 @@
-//! A node of a cluster in a process: a [`Member`] with its part of the directory's group, real links to the others, and what
-//! operators and clients ask of it.
+//! A real cluster node: a [`Member`] with its metadata replica, its peer links, and the operations that operators and
+//! clients request.
 //!
 //! ```text
 //! peers --frames--> Gate --GROUP, ORDER, CLOCK, LEADERS--> Member
-//!                     |----DIRECTORY---------------------> Directory
+//!                     |----DIRECTORY---------------------> metadata group
 //!                     |----FORWARD, READS, WAIT----------> dispatch (ForwardServer)
 //!                     |----MESSAGES----------------------> commands::pubsub (ForwardServer)
 //!                     \----CONTROL-----------------------> ClusterNode
@@ -38,7 +38,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// How long other nodes may take to save their items, and to begin with it.
+/// How long other nodes may take to complete a checkpoint, and to start one.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SAVE_BEGINS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,25 +54,25 @@ pub struct ClusterConfig {
     pub join: Vec<HostPort>,
     /// Number of partitions, if this node founds a cluster.
     pub partitions: u16,
-    /// Copies of each partition, if this node founds a cluster.
+    /// Replicas of each partition, if this node founds a cluster.
     pub replicas: u8,
     /// Bytes of memory that the node offers: its weight in placement.
     pub weight: u64,
     pub zone: Option<String>,
     pub secret: ClusterSecret,
-    /// Whether this node logs all changes on its disk, and when they are synced.
+    /// The sync mode of the write-ahead log; `None` if there is no WAL.
     pub log: Option<SyncMode>,
     /// Memory of the machine; 0 if that is not known.
     pub machine_bytes: u64,
     /// For links over TLS.
     pub certificates: Option<PeerCertificates>,
-    /// What clients and operators see while the node has no place in a cluster yet.
+    /// The startup status that clients and operators see until the node has joined its cluster.
     pub waiting: Arc<Waiting>,
-    /// The runtimes of the cores that groups live on. Links and the directory live on the first.
+    /// The runtimes of the cores that groups live on. Links and the metadata group live on the first.
     pub cores: Vec<Handle>,
 }
 
-/// What a node can do that has a file of items which cannot be read.
+/// Advice for an operator whose checkpoint cannot be read.
 fn advice(error: &SaveError) -> &'static str {
     match error {
         SaveError::Damaged { .. } | SaveError::Later { .. } => {
@@ -83,7 +83,7 @@ fn advice(error: &SaveError) -> &'static str {
     }
 }
 
-/// Why a node cannot start, or cannot get a place in a cluster.
+/// Why a node cannot start or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     #[error(transparent)]
@@ -104,7 +104,7 @@ pub enum ClusterError {
         /// The peer address of that process.
         at: HostPort,
     },
-    /// A node that has all items alone does not begin without them.
+    /// The checkpoint or WAL cannot be read. A node that holds the only replicas does not start without them.
     #[error("{0}{advice}", advice = advice(.0))]
     Saved(#[from] SaveError),
     /// The system gives no random numbers.
@@ -114,13 +114,13 @@ pub enum ClusterError {
 
 /// Runs the commands that other nodes forward.
 pub trait ForwardServer: Send + Sync + 'static {
-    /// Runs a share at this node's copy.
+    /// Executes a sub-batch on this node's replica.
     fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, ShareOutcome>;
 
-    /// Runs several read-only shares that came in one message. Returns their outcomes in the same order.
+    /// Executes several read-only sub-batches of one message. Returns their outcomes in the same order.
     fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<ShareOutcome>>;
 
-    /// Saves the items of this node. Resolves when they are on disk if `wait` is set, otherwise when that has begun.
+    /// Writes a checkpoint. Resolves when it is on disk if `wait` is set, otherwise when it has started.
     fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>>;
 
     /// Called when the link to a node is lost: forgets what that node's connections watch.
@@ -128,7 +128,7 @@ pub trait ForwardServer: Send + Sync + 'static {
 }
 
 pub struct ClusterNode {
-    /// What it has in common with a simulated node.
+    /// The part that is shared with simulated nodes.
     pub(super) member: Arc<Member>,
     pub(super) peers: Arc<Peers>,
     pub(super) directory: Directory,
@@ -144,11 +144,11 @@ pub struct ClusterNode {
     /// Whether the node has been ready since it started.
     pub(super) was_ready: AtomicBool,
     pub(super) data_dir: PathBuf,
-    /// The revision of the metadata whose settings, users and libraries are in force here.
+    /// The metadata revision whose settings, users and libraries this node has applied.
     pub(super) in_force: tokio::sync::watch::Sender<u64>,
 }
 
-/// Carries the messages of the directory's Raft group.
+/// Carries the messages of the metadata group.
 pub(super) struct DirectoryLink(pub Arc<Peers>);
 
 impl PeerRpc for DirectoryLink {
@@ -228,7 +228,7 @@ impl ClusterNode {
         &self.peers
     }
 
-    /// The directory's state, as far as this node has it.
+    /// The local metadata state.
     pub fn state(&self) -> Arc<DirectoryState> {
         self.directory.state()
     }
@@ -241,7 +241,7 @@ impl ClusterNode {
         self.member.me.node
     }
 
-    /// Sets what runs forwarded commands.
+    /// Sets the handler of forwarded commands.
     pub fn set_forward_server(&self, server: Arc<dyn ForwardServer>) {
         let _ = self.forward.set(server);
     }
@@ -251,27 +251,27 @@ impl ClusterNode {
         let _ = self.rejoin.set(rejoin);
     }
 
-    /// Whether another node is connected and answers.
+    /// Whether a peer is connected and responsive.
     pub fn is_heard(&self, no: NodeNo) -> bool {
         self.member.is_heard(no)
     }
 
-    /// The latest figures of all nodes that answer.
+    /// The latest stats of all nodes that answer.
     pub fn all_figures(&self) -> AllFigures {
         self.member.all_figures()
     }
 
-    /// Writes what this node holds to its disk. For a thread that serves no connections.
+    /// Writes a checkpoint. Blocks, so it must not run on a core.
     pub fn save(&self, pace: Pace) -> Result<u64, SaveError> {
         self.member.copies.save(&self.data_dir, &self.directory.state(), pace)
     }
 
-    /// The length of the file of saved items.
+    /// The size of the checkpoint file.
     pub fn saved_bytes(&self) -> u64 {
         fs::metadata(self.data_dir.join(FILE_NAME)).map_or(0, |file| file.len())
     }
 
-    /// Looks whether this node logs its changes alone: then it refuses writes while its disk is full.
+    /// Updates whether this node has the only WAL of the cluster. If so, it refuses writes while its disk is full.
     pub fn mind_the_disk(&self) {
         self.member.room.set_logs_alone(self.is_alone());
     }
@@ -282,12 +282,12 @@ impl ClusterNode {
         !self.state().nodes.values().any(|node| node.no != self.no() && is_member(node.state))
     }
 
-    /// Whether a file for so many bytes of items could be written now, as far as that can be said before.
+    /// Checks in advance whether a checkpoint of `bytes` bytes of items could be written.
     pub fn can_save(&self, bytes: u64) -> Result<(), SaveError> {
         SaveWriter::create(&self.data_dir.join(FILE_NAME), self.cluster)?.look_for_room(bytes)
     }
 
-    /// Has all other nodes save their items.
+    /// Asks all other nodes to write a checkpoint.
     pub async fn save_elsewhere(&self, wait: bool) -> Result<(), String> {
         let asked = self.peers.connected().into_iter().map(|no| async move {
             let timeout = if wait { SAVE_TIMEOUT } else { SAVE_BEGINS_TIMEOUT };
@@ -309,7 +309,7 @@ impl ClusterNode {
         serde_json::from_slice(&answer).ok()
     }
 
-    /// Stops the groups and the directory. The process ends after this.
+    /// Stops the groups and the metadata group. The process ends after this.
     pub async fn stop(&self) {
         self.member.copies.stop_all().await;
         if let Err(error) = self.directory.shutdown().await {

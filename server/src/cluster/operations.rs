@@ -1,4 +1,4 @@
-//! Operators' requests to a cluster: to drain or remove a node, to finish an upgrade, to bring two nodes together.
+//! Operator commands: drain or remove a node, finish an upgrade, join two nodes into one cluster.
 
 use super::control::{ControlReply, ControlRequest};
 use super::directory::{Applied, Directory, DirectoryCommand, DirectoryError, Generation};
@@ -16,20 +16,20 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// How long the directory's majority must have been out of reach before it can be given up.
+/// How long the metadata quorum must have been unreachable before a new generation can be forced.
 const LOST_FOR: Duration = Duration::from_secs(3);
 /// How long a node may take to describe itself.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long this node may take to hear what the directory has decided.
+/// How long to wait until the local metadata state has a committed change.
 pub(super) const HEAR_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the majority is looked at in that time.
+/// Interval at which the quorum is checked during `LOST_FOR`.
 const LOOK_PERIOD: Duration = Duration::from_millis(50);
 
 impl ClusterNode {
-    /// Starts to drain a node: its copies move to others.
+    /// Starts to drain a node: its replicas move to others.
     ///
     /// # Errors
-    /// If the node is out of reach or the last one, or the directory refuses.
+    /// If the node is unreachable or the last one, or the metadata group refuses.
     pub async fn drain(&self, no: NodeNo) -> Result<(), String> {
         let state = self.directory.state();
         if no != self.no() && !self.is_heard(no) {
@@ -52,10 +52,10 @@ impl ClusterNode {
         self.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Draining }).await
     }
 
-    /// Calls off the drain of a node, which gets its share of the copies again.
+    /// Cancels the drain of a node, which gets its fair share of replicas again.
     ///
     /// # Errors
-    /// If the node is not being drained, or the directory cannot decide.
+    /// If the node is not being drained, or the metadata group cannot commit.
     pub async fn cancel_drain(&self, no: NodeNo) -> Result<(), String> {
         let state = self.directory.state().nodes.get(&no).map(|node| node.state);
         let node = self.member.label(no);
@@ -70,33 +70,34 @@ impl ClusterNode {
         }
     }
 
-    /// Declares a node dead for good. With `force_quorum` this also works if the directory has lost its majority: this node then
-    /// begins a new generation of it.
+    /// Declares a node permanently dead. With `force_quorum` this works even if the metadata group has lost its
+    /// majority: this node then starts a new generation of the group.
     ///
     /// # Errors
-    /// If the node is still alive, or the directory refuses.
+    /// If the node is still alive, or the metadata group refuses.
     pub async fn remove(&self, no: NodeNo, force_quorum: bool) -> Result<(), String> {
         let is_heard = |no| self.is_heard(no);
         let (me, peers, directory, addresses) = (self.no(), &self.peers, &self.directory, &self.addresses);
         Removal { me, peers, directory, addresses, is_heard: &is_heard }.remove(no, force_quorum).await
     }
 
-    /// Raises the cluster's level to the newest one. From then on no older program can come back.
+    /// Raises the cluster's feature level to the newest one. Older versions cannot rejoin afterwards.
     ///
     /// # Errors
-    /// If a node still runs an older program, or the directory cannot decide.
+    /// If a node still runs an older program, or the metadata group cannot commit.
     pub async fn finish_upgrade(&self) -> Result<(), String> {
-        // The directory would refuse it, but older nodes cannot read the command in its log.
+        // The metadata group would refuse it, but older nodes cannot read the command in its log.
         if let Some(old) = self.state().too_old_for(Level::NEWEST) {
             return Err(format!("node {} runs Larder {}: upgrade it first", self.member.label(old.no), old.version));
         }
         self.propose(DirectoryCommand::RaiseLevel { to: Level::NEWEST }).await
     }
 
-    /// Has the directory decide where keys are. Returns the layout that the partitions are to be brought to, or have.
+    /// Proposes a merge, split or co-location of keys. Returns the partition map epoch that the partitions have or must
+    /// reach.
     ///
     /// # Errors
-    /// If the directory refuses, or cannot decide.
+    /// If the metadata group refuses, or cannot commit.
     pub async fn order_keys(&self, order: KeyOrder) -> Result<Layout, KeysUnmoved> {
         match self.directory.propose(DirectoryCommand::Keys(order)).await {
             Ok(Applied::Arranging(layout)) => Ok(layout),
@@ -159,13 +160,13 @@ impl ClusterNode {
     }
 }
 
-/// Removes a dead node. This works on a member and on a node that is still waiting for its place.
+/// Removes a dead node. Works on a member and on a node that is still waiting to register.
 pub(super) struct Removal<'a> {
     pub me: NodeNo,
     pub peers: &'a Peers,
     pub directory: &'a Directory,
     pub addresses: &'a MemberAddresses,
-    /// Whether another node is connected and answers.
+    /// Whether a peer is connected and responsive.
     pub is_heard: &'a (dyn Fn(NodeNo) -> bool + Send + Sync),
 }
 
@@ -190,7 +191,7 @@ impl Removal<'_> {
                     .into(),
             );
         }
-        // A link that is lost for a moment does not mean a lost majority.
+        // A briefly lost link does not mean a lost majority.
         let looked_since = Instant::now();
         while looked_since.elapsed() < LOST_FOR {
             tokio::time::sleep(LOOK_PERIOD).await;
@@ -209,14 +210,15 @@ impl Removal<'_> {
         propose(self.directory, DirectoryCommand::SetNodeState { no, state: NodeState::Down }).await
     }
 
-    /// Whether the directory has lost its majority: too few of its voters can be reached, `dead` not counted.
+    /// Whether the metadata group has lost its majority: too few of its voters can be reached, `dead` not counted.
     fn directory_is_lost(&self, dead: NodeNo) -> bool {
         let (voters, _) = self.directory.members();
         let here = |no: &&NodeNo| **no != dead && (**no == self.me || self.peers.is_connected(**no));
         2 * voters.iter().filter(here).count() <= voters.len()
     }
 
-    /// Asks every node that may be alive, linked or not, how much of the directory's log it has and whom it reaches.
+    /// Asks every node that may be alive, connected or not, for the end of its metadata log and the nodes that it
+    /// reaches.
     async fn ask_everybody(&self) -> Vec<Survivor> {
         let places = self.addresses.places().into_iter().filter(|place| place.no != self.me);
         let asked = places.map(|place| async move {
@@ -233,7 +235,7 @@ impl Removal<'_> {
         join_all(asked).await.into_iter().filter_map(survivor).collect()
     }
 
-    /// Fails if the node still answers anybody.
+    /// Fails if any node still reaches node `no`.
     fn check_dead(&self, no: NodeNo, others: &[Survivor]) -> Result<(), String> {
         let state = self.directory.state();
         if others.iter().any(|other| other.no == no) {
@@ -252,7 +254,7 @@ impl Removal<'_> {
         }
     }
 
-    /// Fails if another survivor has more of the directory's log than this node.
+    /// Fails if another survivor has a more recent metadata log than this node.
     fn check_foremost(&self, others: &[Survivor]) -> Result<(), String> {
         let mine = (self.directory.generation(), self.directory.last_log());
         let state = self.directory.state();
@@ -273,7 +275,7 @@ impl Removal<'_> {
 /// A node that answered.
 struct Survivor {
     no: NodeNo,
-    /// The generation of the directory that it follows, and term and index of its last entry.
+    /// The generation of the metadata group that it follows, and term and index of its last entry.
     knows: (Generation, (u64, u64)),
     /// The other nodes that it reaches.
     hears: BTreeSet<NodeNo>,

@@ -1,4 +1,4 @@
-//! Executes the orders of the directory's leader on this node's replicas.
+//! Executes the orders of the metadata leader on this node's replicas.
 
 use super::copies::Copies;
 use super::directory::MembershipId;
@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, atomic};
 use std::time::Duration;
 
-/// How long new copies may take to catch up before an order fails (the directory's leader then repeats it).
+/// How long new replicas may take to catch up before an order fails (the metadata leader then repeats it).
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl<RT: AsyncRuntime> Copies<RT> {
-    /// Carries out an order of the directory's leader, wholly, even if that does not wait for the outcome.
+    /// Executes an order of the metadata leader. The order runs to completion even if the leader stops waiting for it.
     pub async fn order(self: Arc<Self>, order: Order) -> OrderReply {
         let id = order.partition;
         if id.index() >= self.slots.len() {
@@ -81,7 +81,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Ends this copy's part in its generation and reports the state of its log.
+    /// Ends this replica's part in its generation and reports the state of its log.
     async fn seal(&self, id: PartitionId, group: Arc<Group<RT>>) -> OrderReply {
         let _turn = self.slots[id.index()].turn.lock().await;
         if !self.group(id).is_some_and(|held| Arc::ptr_eq(&held, &group)) {

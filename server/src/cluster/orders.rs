@@ -1,4 +1,4 @@
-//! Orders of the directory's leader to the nodes that hold copies, mostly to a partition's leader.
+//! Orders of the metadata leader to the nodes that hold replicas, mostly to a partition's leader.
 
 use super::directory::MembershipId;
 use crate::ids::{CopyId, NodeNo, PartitionId};
@@ -6,7 +6,8 @@ use crate::raft::Standing;
 use crate::saves::Position;
 use serde::{Deserialize, Serialize};
 
-/// An order. It carries the directory's term, so that orders of a deposed leader are refused, and the partition's generation.
+/// An order. It carries the metadata term, so that orders of a deposed leader are refused, and the partition's
+/// generation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     pub partition: PartitionId,
@@ -17,23 +18,23 @@ pub struct Order {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderKind {
-    /// Make these copies the voters. The leader that carries this out must be one of them.
+    /// Make these replicas the voters. The leader that executes the order must be one of them.
     Reshape {
-        /// The membership that the change starts from: the last one that the directory has recorded as settled.
+        /// The membership that the change starts from: the last one that the metadata group has recorded as settled.
         expected: MembershipId,
         /// All voters of the new membership.
         target: Vec<CopyId>,
-        /// Commit a membership even if these copies are the voters already. It gets a new log id, so that whatever an earlier
-        /// order began fails.
+        /// Commit a membership even if these replicas are the voters already. Its new log id makes any change that an
+        /// earlier order started fail.
         anew: bool,
     },
-    /// Report the state of the copy's log. Every living copy is asked before a partition is begun anew.
+    /// Report the state of the replica's log. Every live replica is asked before a new generation starts.
     Report,
-    /// Stop taking part in this generation, then report. Nothing changes after that report, so a new generation may begin from
-    /// the copy whose log is furthest, even if copies that hold the group's majority are alive.
+    /// Stop participating in this generation, then report. Nothing changes after that report, so a new generation may
+    /// start from the replica with the most recent log, even if a majority of the group is alive.
     Seal,
-    /// Say which items this node could load that it had saved before it started, of all partitions. Known from
-    /// [`Level::SAVED_ITEMS`](crate::level::Level::SAVED_ITEMS) on.
+    /// Report the log positions of all partitions that this node can load from disk. Requires
+    /// [`Level::SAVED_ITEMS`](crate::level::Level::SAVED_ITEMS).
     Saved,
     /// Hand leadership to this voter.
     Transfer { to: CopyId },
@@ -42,17 +43,17 @@ pub enum OrderKind {
 /// The outcome of an order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderReply {
-    /// What the group has committed, with no change under way. Either the order is carried out, or it was refused since the group
-    /// has another membership than the order expects.
+    /// The group's committed membership, with no change in progress. Either the order was executed, or it was refused
+    /// because the group's membership is not the expected one.
     Settled { membership: MembershipId, voters: Vec<CopyId> },
     /// Answers `Report` and `Seal`.
     Report(Standing),
-    /// Answers `Saved`; `None` while the node is finding out.
+    /// Answers `Saved`; `None` while the node is still reading its disk.
     Saved(Option<Vec<(PartitionId, Position)>>),
     /// This node does not lead the partition. Names the leader, if known.
     NotLeader(Option<NodeNo>),
-    /// Still under way, or failed halfway: repeat the order.
+    /// Still in progress, or failed halfway: repeat the order.
     Again(String),
-    /// Refused for good.
+    /// Permanently refused.
     Refused(String),
 }

@@ -1,4 +1,4 @@
-//! The cluster's topology as clients see it, derived from the directory's state.
+//! The cluster's topology as clients see it, derived from the metadata state.
 
 use super::directory::DirectoryState;
 use crate::ids::{NodeNo, PartitionId};
@@ -13,7 +13,8 @@ pub(super) fn label(state: &DirectoryState, no: NodeNo) -> String {
     }
 }
 
-/// The topology. `leader` says who leads a partition, `connected` who can be reached; `together` is set if keys are together.
+/// Builds the topology. `leader` gives a partition's leader, `connected` whether a node is reachable; `together` is set
+/// if keys are merged.
 pub fn topology(
     state: &DirectoryState,
     me: NodeNo,
@@ -37,7 +38,7 @@ pub fn topology(
         })
         .collect();
     let owners = (0..state.partitions.len()).map(|index| {
-        // The first partition holds the keys of all if they are together.
+        // While keys are merged, the first partition holds all of them.
         let index = if together { 0 } else { index };
         let record = &state.partitions[index];
         let mut copies: Vec<NodeNo> = record.voters.iter().map(|copy| copy.node).collect();

@@ -1,4 +1,4 @@
-//! Computes what a change of the cluster's nodes would move, and how long that would take. It changes nothing.
+//! Dry run of adding or draining a node: estimates how much data would move, and how long that would take.
 
 use super::directory::{DirectoryState, NodeRecord};
 use super::figures::{AllFigures, Figures, partition_bytes};
@@ -10,15 +10,15 @@ use crate::setting;
 use crate::topology::{HostPort, NodeState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes a second at which a copy is expected as long as none has come: at full speed, and if it takes what clients leave, of idle
-/// and of busy nodes (`benches -- operate`).
+/// Assumed transfer rates in bytes per second until one has been measured: unthrottled, and throttled on idle and on
+/// busy nodes (`benches -- operate`).
 const SPEED: u64 = 200 << 20;
 const SPEED_IF_IDLE: u64 = 50 << 20;
 const SPEED_IF_BUSY: u64 = 10 << 20;
-/// From this load on a node counts as busy.
+/// CPU utilization from which a node counts as busy.
 const BUSY_PERCENT: u64 = 5;
 
-/// What `change` would do. `drained` is the node that it names, if it names one.
+/// Estimates the effect of `change`. `drained` is the node that it names, if any.
 ///
 /// # Errors
 /// If the change is impossible.
@@ -94,18 +94,18 @@ pub fn plan(
     Ok(plan)
 }
 
-/// Whether the others can take the copies of a node without refusing writes.
+/// Whether the others can take the replicas of a node without refusing writes.
 pub(super) fn can_spare(state: &DirectoryState, figures: &AllFigures, no: NodeNo) -> bool {
     let without = plan(state, figures, &Change::Drain { node: String::new() }, Some(no));
     without.is_ok_and(|plan| plan.nodes.iter().all(|node| node.evicts || node.has_room()))
 }
 
-/// What a node is to get.
+/// The bytes that a node has to receive.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Coming {
-    /// Bytes of copies that only move.
+    /// Bytes of replicas that are only rebalanced.
     moved: u64,
-    /// Bytes of copies that partitions lack.
+    /// Bytes of replicas for under-replicated partitions.
     missing: u64,
 }
 
@@ -118,19 +118,19 @@ impl Coming {
         self.moved + self.missing
     }
 
-    /// How long it takes a sender at this rate.
+    /// The transfer time at this rate.
     fn seconds_at(&self, rate: u64) -> u64 {
         self.moved.div_ceil(rate).max(self.missing.div_ceil(rate.saturating_mul(MISSING_SHARE)))
     }
 }
 
-/// How long these bytes take. A node gets one copy at a time, at the speed of the present ones. The setting `move-rate` limits what each
-/// node sends.
+/// Estimates the transfer time. A node receives one replica at a time, at its measured rate. The setting `move-rate`
+/// limits what each node sends.
 pub(super) fn seconds(state: &DirectoryState, figures: &AllFigures, coming: &BTreeMap<NodeNo, Coming>) -> u64 {
     let rate = state.shared_number(setting!("move-rate"));
     let moving = match figures.values().any(|one| one.busy_percent >= BUSY_PERCENT) {
         _ if rate > 0 => SPEED,
-        // Nodes that get copies also send some, and both share the time.
+        // Receiving nodes also send, and both directions compete for the same time budget.
         true if coming.len() > 1 => SPEED_IF_BUSY / 2,
         true => SPEED_IF_BUSY,
         false => SPEED_IF_IDLE,
@@ -154,7 +154,7 @@ pub(super) fn seconds(state: &DirectoryState, figures: &AllFigures, coming: &BTr
     arriving.max(all.seconds_at(rate.saturating_mul(senders)))
 }
 
-/// A node that is not there yet.
+/// The record of a hypothetical node.
 fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecord {
     let nowhere = || HostPort { host: String::new(), port: 0 };
     NodeRecord {
@@ -197,7 +197,7 @@ fn notes(
         let wait = if node.copies_then > node.copies { ", and the copies that it is to get wait for it" } else { "" };
         notes.push(format!("{} does not answer, so its memory is not known{wait}", node.client));
     }
-    // Copies on nodes that do not answer protect nobody.
+    // Replicas on unreachable nodes add no redundancy.
     let answers = |node: &&NodeRecord| {
         node.state == NodeState::Up && (figures.contains_key(&node.no) || Some(node.no) == newcomer)
     };
@@ -219,7 +219,7 @@ pub(super) mod tests {
     use super::*;
     use crate::cluster::directory::{DirectoryCommand, Settings};
 
-    /// So many nodes with a limit of 1000 bytes; each of the 12 partitions has 100 bytes.
+    /// `count` nodes with a limit of 1000 bytes; each of the 12 partitions has 100 bytes.
     pub fn cluster(count: u32) -> (DirectoryState, AllFigures) {
         let mut state = DirectoryState::default();
         let settings = Settings { partitions: 12, replicas: 3, hash_seed: [1; 16] };

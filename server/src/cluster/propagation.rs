@@ -1,4 +1,4 @@
-//! How the settings, users and libraries of the metadata group come into force at each node, and how a change waits for that.
+//! Propagation of settings, users and libraries from the metadata group to each node, and waiting for it.
 
 use super::control::ControlRequest;
 use super::directory::{Applied, Declaration, DirectoryCommand, DirectoryError, DirectoryState, Edits, Refused};
@@ -31,12 +31,12 @@ impl ClusterNode {
         }
     }
 
-    /// Resolves when this node has put the metadata of `revision` in force, or has failed to in time.
+    /// Resolves when this node has applied metadata `revision`, or after a timeout.
     pub(super) async fn await_revision(&self, revision: u64) {
         let _ = timeout(APPLY_TIMEOUT, self.in_force.subscribe().wait_for(|in_force| *in_force >= revision)).await;
     }
 
-    /// Proposes a change, and resolves when it is in force at all nodes that answer.
+    /// Proposes a change, and resolves when all responsive nodes have applied it.
     pub(super) async fn change_everywhere(&self, command: DirectoryCommand) -> Result<(), Unset> {
         let revision = match self.directory.propose(command).await {
             Ok(Applied::Revision(revision)) => revision,
@@ -52,7 +52,7 @@ impl ClusterNode {
         Ok(())
     }
 
-    /// Has the metadata group take these libraries, if those of the version before are in force. Only the difference enters its log.
+    /// Replaces the libraries if the previous version is still current. Only the difference enters the metadata log.
     pub async fn set_libraries(&self, libraries: Libraries) -> Result<(), Unset> {
         let state = self.state();
         let command = match state.level >= Level::LIBRARY_CHANGES {
@@ -79,7 +79,7 @@ impl ClusterNode {
         Ok(())
     }
 
-    /// The command that tells the metadata group of this node's file and flags; `None` if it knows them.
+    /// The command that declares this node's configuration file and flags; `None` if they are recorded already.
     fn declaration(&self, settings: &Settings, state: &DirectoryState) -> Option<DirectoryCommand> {
         let mut configured = settings.configured();
         if state.level < Level::CLUSTER_SETTINGS {
@@ -88,14 +88,15 @@ impl ClusterNode {
             return is_needed.then_some(DirectoryCommand::ShareSettings { settings: configured, only_new: true });
         }
         let (node, before) = (self.member.me, state.declarations.by_node.get(&self.no()));
-        // CONFIG REWRITE stores what was in force at this node. That is no edit, and may be outdated by now.
+        // CONFIG REWRITE stores this node's effective values. That is not an edit, and may be stale by now.
         let edited = before.filter(|_| !settings.is_rewritten());
         let edits = edited.map(|one| Edits::between(&one.configured, &configured, default_of)).unwrap_or_default();
         let declaration = Declaration { configured, own: settings.own() };
         (before != Some(&declaration)).then_some(DirectoryCommand::DeclareSettings { node, declaration, edits })
     }
 
-    /// Tells the metadata group of this node's file and flags, and waits until this node's replica of the metadata has the result.
+    /// Declares this node's configuration file and flags to the metadata group, and waits until the local metadata
+    /// state has the result.
     pub async fn declare_settings(&self, settings: &Settings) -> Result<(), DirectoryError> {
         let mut states = self.directory.subscribe();
         let Some(command) = self.declaration(settings, &self.state()) else { return Ok(()) };

@@ -1,12 +1,11 @@
-//! Detects partial partitions of the network: two nodes cannot reach each other, but a third one reaches both (Alfatafta and
-//! others, "Toward a Generic Fault Tolerance Technique for Partial Network Partitioning", OSDI 2020).
+//! Detects partial network partitions: two nodes cannot reach each other, but a third one reaches both (Alfatafta et
+//! al., "Toward a Generic Fault Tolerance Technique for Partial Network Partitioning", OSDI 2020).
 //!
-//! Every partition of the keyspace keeps its majority then and goes on, but clients of one of the two nodes cannot use what the
-//! other one leads. Forwarding by way of the third node is no solution: a write that its sender has given up might arrive late
-//! and out of order. So the leaderships of both nodes move to copies on nodes that reach all others, where there are any, until
-//! the two reach each other again.
+//! Every Raft group then keeps its quorum, but clients of either node cannot use the partitions that the other one
+//! leads. Relaying through the third node is not safe: a write that its sender has abandoned might arrive late and out
+//! of order. So the leaderships of both nodes move to fully connected nodes, if there are any, until the link recovers.
 //!
-//! Nodes report whom they do not reach when a peer asks for their clock, once a second (`skew`).
+//! Nodes report their unreachable peers in the clock probe, once a second (`skew`).
 
 use super::member::Member;
 use crate::ids::NodeNo;
@@ -14,28 +13,28 @@ use crate::topology::NodeState;
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a node's report counts.
+/// How long a node's report is valid.
 const FRESH_NS: u64 = 3_000_000_000;
-/// How long two nodes must have failed to reach each other before leaderships move. A crash that others have not noticed yet
-/// looks the same for a while.
+/// How long two nodes must have failed to reach each other before leaderships move. A crash that others have not
+/// noticed yet looks the same for a while.
 const UNREACHABLE_NS: u64 = 3_000_000_000;
-/// How long the two still count as cut off after they reach each other again, so that an unstable link does not move leaderships
-/// each time.
+/// How long the two still count as cut off after they reach each other again, so that an unstable link does not move
+/// leaderships each time.
 const RECOVERED_NS: u64 = 5_000_000_000;
 
-/// Who reaches whom, as far as nodes have reported it.
+/// The connectivity between nodes, as they have reported it.
 #[derive(Debug, Default)]
 pub struct Reach {
-    /// The nodes that a node, this one included, does not reach, and the boot time of its report.
+    /// For each node, this one included: its unreachable peers, and the boot time of the report.
     said: BTreeMap<NodeNo, (BTreeSet<NodeNo>, u64)>,
-    /// Pairs of nodes of which one did not reach the other, though a third node reached both: boot times of the first and the
-    /// last time that this was seen.
+    /// Pairs of nodes of which one did not reach the other, though a third node reached both: boot times of the first
+    /// and the last time that this was seen.
     pairs: BTreeMap<(NodeNo, NodeNo), (u64, u64)>,
     cut_off: BTreeSet<NodeNo>,
 }
 
 impl Reach {
-    /// Takes the report of a node: whom it does not reach at `boot_ns`.
+    /// Records which peers `node` cannot reach at `boot_ns`.
     pub fn heard(&mut self, node: NodeNo, unheard: BTreeSet<NodeNo>, boot_ns: u64) {
         self.said.insert(node, (unheard, boot_ns));
     }
@@ -66,7 +65,7 @@ impl Reach {
 }
 
 impl<RT: AsyncRuntime> Member<RT> {
-    /// The members that should answer this node and do not.
+    /// The members that this node cannot reach.
     pub(super) fn unheard(&self) -> BTreeSet<NodeNo> {
         let state = self.directory.state();
         let members = state.nodes.values().filter(|one| matches!(one.state, NodeState::Up | NodeState::Draining));
@@ -142,7 +141,8 @@ mod tests {
         let mut reach = Reach::default();
         say(&mut reach, 10..=14, &[(1, &[]), (2, &[3]), (3, &[2])]);
         assert_eq!(*reach.cut_off(), nos(&[2, 3]));
-        // Node 2 reports nothing any more. Its last report has expired, and the other two do not say that one of them reaches it.
+        // Node 2 reports nothing any more. Its last report has expired, and the other two do not say that one of them
+        // reaches it.
         say(&mut reach, 15..=30, &[(1, &[2]), (3, &[2])]);
         assert_eq!(*reach.cut_off(), nos(&[]));
     }

@@ -1,4 +1,4 @@
-//! Whether a node is a full member, as `/readyz` reports it.
+//! Readiness: whether a node is a full member, as `/readyz` reports it.
 
 use super::directory::DirectoryState;
 use super::node::ClusterNode;
@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often a node that has joined looks whether it is ready.
+/// Interval at which a newly joined node checks its own readiness.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
 impl ClusterNode {
-    /// Whether all copies of this node are caught-up voters. If not, the error says why.
+    /// Whether all replicas of this node are caught-up voters. If not, the error says why.
     pub fn readiness(&self) -> Result<(), String> {
         self.check_ready(true)
     }
 
-    /// The same, or with `awaits_copies` unset, whether the copies that the node has already are.
+    /// Checks readiness. Without `awaits_copies`, only the replicas that the node already has are considered.
     fn check_ready(&self, awaits_copies: bool) -> Result<(), String> {
         if let Err(error) = self.directory.check_running() {
             return Err(format!("{error}; mend that, then restart this node"));
@@ -41,8 +41,8 @@ impl ClusterNode {
             NodeState::Left => return Ok(()),
             NodeState::Up | NodeState::Draining => {}
         }
-        // Operators who restart one node after the other go on when this one is ready. So it must not be ready before the cluster
-        // can do without the next one.
+        // A rolling restart proceeds when this node is ready, so it must not be ready before the cluster can tolerate
+        // the loss of the next one.
         if let Some((no, _)) = state.nodes.iter().find(|(no, node)| **no < self.no() && node.peer == record.peer) {
             return Err(format!("this node takes the place of node {}: that is not finished", self.member.label(*no)));
         }
@@ -71,7 +71,7 @@ impl ClusterNode {
             let mut others = state.nodes.iter().filter(|(no, _)| **no != self.no());
             let lost = others.find(|(no, node)| node.state == NodeState::Up && !self.is_heard(**no));
             return Err(match lost {
-                // Nothing moves while placement still counts on a node that does not answer.
+                // Nothing moves while placement still includes an unreachable node.
                 Some((no, _)) => format!("copies wait for node {}, which is out of reach", self.member.label(*no)),
                 None => "copies are still on their way".into(),
             });
@@ -103,7 +103,7 @@ impl ClusterNode {
         Ok(())
     }
 
-    /// Looks whether a node that has joined is ready, until it was: perhaps nobody else asks.
+    /// Polls the readiness of a newly joined node until it is ready, since no external probe may do so.
     pub(super) async fn until_ready(self: Arc<Self>) {
         while self.is_new.load(Ordering::Relaxed) {
             let _ = self.readiness();
@@ -111,8 +111,8 @@ impl ClusterNode {
         }
     }
 
-    /// Whether new clients should come to this node. If not, the error says why. A node that is being drained still serves the
-    /// clients that it has.
+    /// Whether new clients should come to this node. If not, the error says why. A node that is being drained still
+    /// serves the clients that it has.
     pub fn wants_clients(&self) -> Result<(), String> {
         match self.directory.state().nodes.get(&self.no()).map(|record| record.state) {
             Some(NodeState::Draining) => Err("this node is being drained".into()),
@@ -121,15 +121,16 @@ impl ClusterNode {
         }
     }
 
-    /// Whether this node serves as it should. If not, the error says why. One that has been complete since it started does so while it
-    /// gets more copies. Otherwise all nodes would turn clients away at the same time when the copies of a lost one are rebuilt.
+    /// Whether this node is healthy enough to serve. If not, the error says why. A node that has been ready once stays
+    /// so while it receives more replicas. Otherwise all nodes would turn clients away at once while the replicas of a
+    /// lost node are rebuilt.
     pub fn serves(&self) -> Result<(), String> {
         self.check_ready(!self.was_ready.load(Ordering::Relaxed))
     }
 
-    /// A node that was stopped in order, is not back, and whose copies nobody has replaced. A new node may be that one, at another
-    /// address and without its data: then a rolling restart must not go on yet. Where a node is lost without an order, nobody waits
-    /// to stop the next one, and a new node is welcome at once.
+    /// A node that shut down cleanly, has not returned, and whose replicas have not been replaced. A new node may be
+    /// that same node at another address and without its data, so a rolling restart must not proceed yet. After a crash
+    /// no rolling restart is in progress, and a new node may be ready at once.
     fn stopped(&self, state: &DirectoryState) -> Option<NodeNo> {
         let holder = state.stop_permit?.node;
         let is_away = state.nodes.get(&holder).is_some_and(|node| node.away);

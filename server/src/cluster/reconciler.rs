@@ -1,8 +1,8 @@
-//! Brings the cluster into the state that it should have. It runs on the directory's leader, compares the present state with the
-//! wanted one, and orders one step at a time, for a few partitions at once.
+//! The reconciler drives the cluster towards its desired state. It runs on the metadata leader, compares the actual
+//! state with the desired one, and orders one step at a time, for a few partitions at once.
 //!
-//! The reconciler keeps no state that matters: a new leader starts from the directory's state and the groups' answers. So every
-//! step is recorded before it is ordered (PlanVoters) and after it is done (SettlePartition), and may be repeated.
+//! It keeps no essential state: a new leader starts from the metadata state and the groups' replies. So every step is
+//! idempotent, and is recorded before it is ordered (`PlanVoters`) and after it is done (`SettlePartition`).
 
 use super::directory::{
     Applied, DirectoryCommand, DirectoryError, DirectoryPort, DirectoryState, MembershipId, PartitionRecord,
@@ -39,11 +39,11 @@ use homes::Homes;
 use leaderships::Leaderships;
 pub use repair::outlook;
 
-/// Pause between two looks at the state, unless the directory changes.
+/// Interval between reconciliation passes if the metadata state does not change.
 const PERIOD: Duration = Duration::from_millis(100);
 /// Upper bound of partitions whose voters change at the same time.
 const MOVES_MAX: usize = 4;
-/// The membership recorded for a partition without a group, and for the first copy of a generation.
+/// The membership recorded for a partition without a group, and for the first replica of a generation.
 const FIRST_MEMBERSHIP: MembershipId = MembershipId { term: 1, index: 1 };
 
 /// The node that the reconciler runs on, as the reconciler sees it.
@@ -81,28 +81,28 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// Whether there is a link to another node.
     fn is_connected(&self, no: NodeNo) -> bool;
 
-    /// The node that leads a partition, as last heard.
+    /// The last known leader of a partition.
     fn leader_of(&self, partition: PartitionId) -> Option<NodeNo>;
 
     /// The term of that leader.
     fn term_of(&self, partition: PartitionId) -> u32;
 
-    /// Whether a node should lead no partition: it cannot follow its own wall clock, or its disk is full.
+    /// Whether a node must not lead any partition: its wall clock is skewed, or its disk is full.
     fn must_not_lead(&self, no: NodeNo) -> bool;
 
-    /// Whether this node logs all changes on its disk, and so is to keep answered writes through a crash of all nodes.
+    /// Whether this node has a write-ahead log, so that acknowledged writes must survive a crash of all nodes.
     fn logs_changes(&self) -> bool;
 
     /// Whether a node does not reach another node which a third one reaches.
     fn is_cut_off(&self, no: NodeNo) -> bool;
 
-    /// Whether the others can take the copies of a node without refusing writes.
+    /// Whether the others can take the replicas of a node without refusing writes.
     fn can_spare(&self, state: &DirectoryState, no: NodeNo) -> bool;
 
     /// Partitions whose voters are being changed on this node's orders.
     fn work(&self) -> &Mutex<BTreeSet<PartitionId>>;
 
-    /// Which nodes have been out of reach for long.
+    /// Tracks how long nodes have been unreachable.
     fn away(&self) -> &Away;
 
     fn world(&self) -> World;
@@ -166,11 +166,11 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
     }
 }
 
-/// How long all nodes must have run a program that knows the newest level before the cluster's level rises. From then on older
-/// programs cannot come back.
+/// How long all nodes must have supported the newest feature level before it is raised automatically. Older versions
+/// cannot rejoin afterwards.
 const UPGRADE_ENDS_AFTER: Duration = Duration::from_secs(3600);
 
-/// Runs for the life of the node; acts only while it leads the directory.
+/// Runs for the life of the node; acts only while it leads the metadata group.
 pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
     let (mut upgraded_ns, mut leaderships) = (None, Leaderships::default());
     loop {
@@ -189,8 +189,8 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
     }
 }
 
-/// Raises the cluster's level once all nodes have known a higher one for long enough. `upgraded_ns` is the boot time since when
-/// this leader has seen that.
+/// Raises the feature level once all nodes have supported the newest one for long enough. `upgraded_ns` is the boot
+/// time at which this leader first saw that.
 async fn raise_level<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &DirectoryState,
@@ -225,8 +225,8 @@ async fn step<N: ReconcilerNode>(node: &Arc<N>, leaderships: &mut Leaderships) -
     release_stop(node, &state).await
 }
 
-/// For each partition the nodes that should hold it, as placement computes them from the present state. `None` if no node may
-/// hold any.
+/// For each partition the nodes that should hold it, as placement computes them from the current state. `None` if no
+/// node may hold any.
 pub(super) fn wanted_targets(state: &DirectoryState) -> Option<Vec<Vec<NodeNo>>> {
     let cluster = state.cluster.as_ref()?;
     let up: Vec<PlacementNode> = state
@@ -239,7 +239,7 @@ pub(super) fn wanted_targets(state: &DirectoryState) -> Option<Vec<Vec<NodeNo>>>
     let replicas = usize::from(settings.replicas);
     let mut targets = (!up.is_empty()).then(|| place(&up, settings.partitions, replicas, &previous))?;
     if state.keys.is_bound() {
-        // All partitions are where the first one is. Nothing moves as long as its nodes stay.
+        // Co-locate all partitions with the first one. Nothing moves as long as its nodes stay.
         let stay = previous[0].iter().copied().filter(|no| up.iter().any(|node| node.no == *no));
         let mut all = Vec::new();
         for no in stay.chain(targets[0].iter().copied()).chain(up.iter().map(|node| node.no)) {
@@ -262,7 +262,8 @@ async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -
     Ok(())
 }
 
-/// Gives a first copy to partitions that have none, and begins those anew that can never decide anything again.
+/// Assigns a first replica to partitions that have none, and starts a new generation of those that have permanently
+/// lost their quorum.
 async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
     let homes = Homes::look(node, state).await?;
     let (mut first, mut anew) = (Vec::new(), Vec::new());
@@ -310,8 +311,8 @@ fn current_copy(state: &DirectoryState, record: &PartitionRecord, no: NodeNo) ->
     state.copy_on(record, no).filter(|_| alive)
 }
 
-/// The copies that should vote: the current ones of the target nodes. A copy on a node that has been away for long is not added
-/// until the node is back, but it remains if it votes already.
+/// The replicas that should vote: the current ones of the target nodes. A replica on a node that has been away for long
+/// is not added until the node is back, but it remains if it votes already.
 fn desired<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> BTreeSet<CopyId> {
     let copies = record.target.iter().filter_map(|no| current_copy(state, record, *no));
     copies.filter(|copy| record.voters.contains(copy) || !node.away().is_long(node, copy.node)).collect()
@@ -334,7 +335,7 @@ async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<DirectoryStat
     if waiting.is_empty() {
         return Ok(());
     }
-    // Do not always begin with the same partition: some may wait for a node that is away.
+    // Rotate the first partition, since some may be blocked on an unreachable node.
     let turn = (node.boot_ns() / 1_000_000_000) as usize % waiting.len();
     waiting.rotate_left(turn);
     let term = node.confirm_leadership().await?;
@@ -369,14 +370,14 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         None if record.voters.len() == 1 => record.voters[0].node,
         None => return Err("nobody leads the partition".into()),
     };
-    // The copy that leads next, if the leader has to be replaced: preferably one that can be reached.
+    // The replica that leads next, if the leader has to be replaced: preferably one that can be reached.
     let heir = |copies: &BTreeSet<CopyId>| {
         copies.iter().copied().filter(|copy| voters.contains(copy)).min_by_key(|copy| !is_here(&**node, copy.node))
     };
     let leader = record.copies().find(|copy| copy.node == leader_node && !state.is_dead(record, *copy));
     let Some(leader) = leader else { return Err("the leader is not among the voters on record".into()) };
-    // A change that was planned earlier is ended first. It is carried out, or called off if one of its copies has died since, or
-    // is a new one on a node that has been away for long.
+    // Finish an earlier planned change first. It is completed, or cancelled if one of its replicas has died since or is
+    // a new one on a node that has long been unreachable.
     if let Some(planned) = &record.planned
         && planned.iter().any(|copy| is_lost(&**node, &state, record, *copy))
     {
@@ -384,7 +385,8 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
             tracing::info!(partition = id.0, planned = nodes(planned), "calling a change of voters off");
             record.voters.clone()
         } else {
-            // Only voters lead, so the plan is in force, at least in part. It is completed, without waiting for its copies.
+            // Only voters lead, so the plan has taken effect at least in part. Complete it without waiting for its
+            // replicas.
             planned.clone()
         };
         return order_change(node, id, term, record, leader_node, target, true).await;
@@ -392,7 +394,8 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
     let target: BTreeSet<CopyId> = match &record.planned {
         Some(planned) => planned.iter().copied().collect(),
         None if wanted.contains(&leader) => wanted,
-        // The leader has to go. First the new copies are added beside it, then it hands leadership over, then it is removed.
+        // The leader has to go. First the new replicas are added beside it, then it hands leadership over, then it is
+        // removed.
         None if wanted.is_subset(&voters) => {
             return Err(hand_over(node, id, term, record, leader_node, heir(&wanted)).await);
         }
@@ -402,7 +405,7 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         return Err(hand_over(node, id, term, record, leader_node, heir(&target)).await);
     }
     if record.planned.is_none() && target == voters {
-        // The change was completed after `start_moves` had looked.
+        // The change completed after `start_moves` had checked.
         return Ok(());
     }
     let target: Vec<CopyId> = target.into_iter().collect();
@@ -418,7 +421,8 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
     order_change(node, id, term, record, leader_node, target, false).await
 }
 
-/// Orders a leader that is not among the new voters to hand leadership over first. Returns the reason why the change has to wait.
+/// Orders a leader that is not among the new voters to hand leadership over first. Returns the reason why the change
+/// has to wait.
 async fn hand_over<N: ReconcilerNode>(
     node: &Arc<N>,
     id: PartitionId,
@@ -433,12 +437,12 @@ async fn hand_over<N: ReconcilerNode>(
     "leadership is moving".into()
 }
 
-/// The term as the log shows it: none for a partition that never was a group.
+/// The term for log messages: `None` for a partition that never was a group.
 fn known(term: u32) -> Option<u32> {
     (term > 0).then_some(term)
 }
 
-/// Orders a change of voters and records the result.
+/// Orders a membership change and records the result.
 async fn order_change<N: ReconcilerNode>(
     node: &Arc<N>,
     id: PartitionId,
@@ -474,14 +478,14 @@ async fn order_change<N: ReconcilerNode>(
     }
 }
 
-/// Whether a copy of a plan is not waited for any more: it is dead, or it never voted and its node has been away for long, or is to
-/// have none any more.
+/// Whether to stop waiting for a planned replica: it is dead, or it never voted and its node has long been unreachable
+/// or is no longer a target.
 fn is_lost<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord, copy: CopyId) -> bool {
     let is_needless = || node.away().is_long(node, copy.node) || !record.target.contains(&copy.node);
     state.is_dead(record, copy) || !record.voters.contains(&copy) && is_needless()
 }
 
-/// Resolves when one of these copies is lost; never if `does_not_matter`.
+/// Resolves when one of these replicas is lost; never if `does_not_matter`.
 async fn until_one_is_lost<N: ReconcilerNode>(
     node: &Arc<N>,
     id: PartitionId,
@@ -498,7 +502,7 @@ async fn until_one_is_lost<N: ReconcilerNode>(
     }
 }
 
-/// The nodes of some copies, as the log shows them: `1,2,3`.
+/// The nodes of some replicas, as the log shows them: `1,2,3`.
 fn nodes(copies: &[CopyId]) -> String {
     copies.iter().map(|copy| copy.node.to_string()).collect::<Vec<_>>().join(",")
 }

@@ -1,4 +1,4 @@
-//! Replays the write-ahead log on top of the checkpoint, after a node has ended without writing one.
+//! Crash recovery: replays the write-ahead log on top of the last checkpoint.
 
 use super::keeping::{Replica, raft_state, write_replica};
 use crate::ids::PartitionId;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-/// The name of the file while it is not in its place yet.
+/// The temporary name of the checkpoint that recovery writes.
 const RECOVERED: &str = "items.recovered";
 
 /// What is needed to replay the log of earlier starts.
@@ -26,34 +26,34 @@ pub(super) struct Recovery {
     pub partitions: u16,
     pub seed: HashSeed,
     pub log: Vec<Segment>,
-    /// Whether it has every acknowledged record, as far as is known before it is read.
+    /// Whether the WAL has every acknowledged record, as far as is known before it is read.
     pub is_log_complete: bool,
-    /// Whether parts of it are missing that no crash explains.
+    /// Whether parts of the WAL are missing that a crash cannot explain.
     pub is_log_missing: bool,
-    /// Whether a gap in it, without a checkpoint, means that the checkpoint is missing.
+    /// Whether a WAL gap without a checkpoint means that the checkpoint is missing.
     pub needs_checkpoint: bool,
     pub is_clean_shutdown: bool,
     /// Whether replicas of this node keep their ids.
     pub resumes: bool,
     /// Whether no other node has the same items.
     pub is_alone: bool,
-    /// The log of this start.
+    /// The WAL of this start.
     pub journal: Option<Arc<Journal>>,
     pub world: World,
     pub progress: Arc<Progress>,
 }
 
-/// What the first pass over the log finds.
+/// The result of the first pass over the WAL.
 struct Scan {
-    /// Whether it adds anything to the checkpoint.
+    /// Whether the WAL adds anything to the checkpoint.
     is_beyond: bool,
-    /// Whether nothing can be missing that was ever acknowledged.
+    /// Whether no acknowledged write can be missing.
     is_whole: bool,
     is_damaged: bool,
 }
 
 impl Recovery {
-    /// Like [`run`](Self::run). The log that leads to nothing is kept under other names.
+    /// Like [`run`](Self::run), but a WAL that cannot be replayed is set aside under other names.
     pub fn run_or_put_aside(&self) -> Result<Option<SaveFile>, SaveError> {
         self.run().inspect_err(|error| {
             if !error.may_pass() {
@@ -68,7 +68,7 @@ impl Recovery {
         self.log.iter().filter(|segment| segment.path.exists())
     }
 
-    /// Returns the checkpoint, with all changes that this node had logged. `None` if nothing was ever saved.
+    /// Returns the checkpoint with the WAL replayed on top of it. `None` if nothing was ever stored.
     ///
     /// # Errors
     /// If a file cannot be read, or the new one not be written.
@@ -92,7 +92,7 @@ impl Recovery {
             return Ok(file);
         }
         let begun = Instant::now();
-        // Until the end, so that it counts as one load.
+        // Held until the end, so that progress shows a single load.
         let _whole = self.progress.begin(0);
         let (has_file, is_adopted) = (file.is_some(), file.as_ref().is_some_and(SaveFile::is_adopted));
         match file {
@@ -105,7 +105,7 @@ impl Recovery {
         if has_gap && self.is_alone && !has_file && self.needs_checkpoint {
             return Err(SaveError::Missing { path });
         }
-        // What is on the disk leads to the same again, until the next checkpoint.
+        // No new checkpoint is needed: replaying the files on disk gives the same state again.
         let stays_in_memory = self.is_alone && !is_adopted && replay.is_settled();
         let replicas = replay.end().map_err(|error| self.damage(&error))?;
         let file = match stays_in_memory {
@@ -137,7 +137,7 @@ impl Recovery {
         SaveError::Damaged { path: self.data_dir.join("changes.log"), reason: reason.to_string() }
     }
 
-    /// The second pass.
+    /// The second pass: applies the records.
     fn replay(&self, replay: &mut Replay) -> Result<(), SaveError> {
         replay.begin_again().map_err(|error| self.damage(&error))?;
         let bytes = self.log().filter_map(|segment| fs::metadata(&segment.path).ok()).map(|file| file.len()).sum();
@@ -156,7 +156,7 @@ impl Recovery {
 
     /// Loads the file, on all cores.
     fn load(&self, file: &SaveFile, replay: &mut Replay) -> Result<(), SaveError> {
-        // Only this thread knows the time, where that is a simulated one.
+        // In a simulation only this thread can read the clock.
         let tick = (self.world.tick)();
         let (sections, loaded) = (Mutex::new(file.sections().iter()), Mutex::new(Vec::new()));
         let next = || sections.lock().next();
@@ -178,7 +178,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Loads the backup that this node has begun with, as it did then.
+    /// Loads the backup that this node was bootstrapped from, in the same way as then.
     fn load_adopted(&self, file: SaveFile, replay: &mut Replay) -> Result<(), SaveError> {
         let kept = Kept::of_alone(Some(file), self.cluster, false)?;
         for id in (0..self.partitions).map(PartitionId) {
@@ -202,7 +202,7 @@ impl Recovery {
         }
     }
 
-    /// The replicas as they are in memory.
+    /// Wraps the replayed replicas as an in-memory checkpoint.
     fn take(&self, replicas: Vec<Replayed>, scan: &Scan) -> SaveFile {
         let copies = replicas.into_iter().map(|replica| {
             let mut state = replica.partition.lock();
@@ -214,9 +214,10 @@ impl Recovery {
         SaveFile::of_copies(&self.data_dir.join(FILE_NAME), self.cluster, copies.collect())
     }
 
-    /// Returns whether the file has all replicas. One may lack keys that were on their way to it, which other nodes have.
+    /// Writes the replayed replicas as a checkpoint, and returns whether it has all of them. A replica is skipped if
+    /// its WAL ends in the middle of a merge or split; other nodes have its keys.
     fn write(&self, replicas: Vec<Replayed>, scan: &Scan) -> Result<bool, SaveError> {
-        // Under a name of its own, since the node may be saving what it has got from others.
+        // Use a separate name, since the node may concurrently checkpoint replicas that it has received from peers.
         let (path, checkpoint) = (self.data_dir.join(RECOVERED), self.data_dir.join(FILE_NAME));
         let mut writer = SaveWriter::create_with(&path, self.cluster, 0)?;
         writer.set_log_from(self.journal.as_ref().map_or(0, |journal| journal.first()));
@@ -240,14 +241,15 @@ impl Recovery {
             write_replica(&mut writer, written, &mut view, |_, _| Ok(()))?;
         }
         writer.finish()?;
-        // The log is removed next: the new name has to be on the disk before.
+        // The WAL is removed next, so the rename must be durable first.
         fs::rename(&path, checkpoint)
             .and_then(|()| File::open(&self.data_dir)?.sync_all())
             .map_err(|source| SaveError::Io { path, source })?;
         Ok(has_all)
     }
 
-    /// The first pass: whether the log adds anything to the checkpoint, which entries were replaced, and how each segment ends.
+    /// The first pass: whether the log adds anything to the checkpoint, which entries were replaced, and how each
+    /// segment ends.
     fn scan(&self, file: Option<&SaveFile>, replay: &mut Replay) -> Result<Scan, SaveError> {
         let is_beyond = |record: &Record<Vec<u8>>| {
             let section = file.and_then(|file| file.section(record.partition));

@@ -1,9 +1,9 @@
-//! Replaces copies that have ended by new ones with other ids.
+//! Replica renewal: replaces replicas that have ended with new ones under fresh ids.
 //!
-//! Raft's guarantees hold only while a replica has its log and vote. If a node should hold a partition that it gave up before, if a
-//! fault has ended its replica, or if that cannot resume after a restart, a new one begins under an id that was never used.
-//! For that the node takes the next number of its sequence, which is on disk before a peer learns of it, and the directory records which
-//! copies use this number.
+//! Raft is safe only while a replica keeps its log and vote. So a replica gets a never used id if the node is assigned
+//! a partition that it dropped before, if the replica has failed, or if it cannot resume after a restart. The node
+//! allocates the next number of its incarnation sequence, which is durable before any peer sees it, and the metadata
+//! group records which replicas use that number.
 
 use super::directory::{DirectoryCommand, DirectoryError};
 use super::member::Member;
@@ -13,11 +13,11 @@ use openraft::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// First and longest pause between two attempts. It protects the disk if a copy fails again and again, or if the others cannot do
-/// without the old one yet.
+/// First and longest pause between two attempts. It protects the disk if a replica fails again and again, or if the
+/// others cannot do without the old one yet.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// Runs for the life of the node. `take_number` takes the next number of the node's sequence.
+/// Runs for the life of the node. `take_number` allocates the next number of the incarnation sequence.
 pub(super) async fn run<RT: AsyncRuntime>(
     member: Arc<Member<RT>>,
     take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static,
@@ -26,7 +26,7 @@ pub(super) async fn run<RT: AsyncRuntime>(
     loop {
         copies.until_ended().await;
         let mut pause = PAUSE.0;
-        // Repeat until the directory's next state has reached all of these copies.
+        // Repeat until the metadata group's next state has reached all of these replicas.
         while !copies.over().is_empty() && !copies.is_stopped() {
             let state = directory.state();
             if state.level < Level::RENEWED_COPIES {

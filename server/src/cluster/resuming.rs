@@ -1,7 +1,9 @@
-//! After a restart, starts this node's replicas from its disk, so that they need only the entries since (decision 0037).
+//! After a restart, starts this node's replicas from its disk, so that they need only the entries since (decision
+//! 0037).
 //!
-//! A replica whose Raft state is whole resumes as itself, once the directory has kept its id. Any other one gets a new id. It still
-//! begins with the stored items and log if its leader can go on from there, and otherwise empty.
+//! A replica whose Raft state is complete resumes under its old id, provided that the metadata group has kept the id.
+//! Any other replica gets a new id. It still starts from the stored items and log if its leader can continue from
+//! there, and empty otherwise.
 
 use super::assignment::Assignment;
 use super::copies::Copies;
@@ -22,30 +24,31 @@ use std::thread;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a leader is looked for, and the pause between two tries. Links have to come up, and an election may be under way.
+/// How long to search for a leader, and the pause between attempts. Links have to come up, and an election may be in
+/// progress.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 /// Pause before a disk that has failed is read again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// A replica that needs a snapshot holds its items twice for a while. It rather begins empty if they take more than this, and more
-/// than a quarter of the memory limit.
+/// A replica that needs a snapshot holds its items twice for a while. It starts empty instead if they take more than
+/// this, and more than a quarter of the memory limit.
 const DOUBLED_BYTES_MAX: usize = 64 << 20;
 
-/// How much less the system prefers the threads that load items (nice(2)).
+/// The nice(2) value of the threads that load items.
 const NICENESS: i32 = 10;
 
-/// The attempt to begin a replica with a new id from the disk. There is one for each partition in the life of a process.
+/// State of the attempt to start a replica with a new id from disk. Each partition gets one attempt per process.
 #[derive(Default)]
 pub(super) enum Resuming {
     #[default]
     Untried,
-    /// With what the directory has said last.
+    /// In progress, with the latest assignment.
     UnderWay(Assignment),
     Over,
 }
 
-/// Why the disk is of no use to a replica.
+/// Why a replica cannot start from disk.
 #[derive(Debug, thiserror::Error)]
 enum Unfit {
     #[error("none of its items are saved here")]
@@ -76,13 +79,14 @@ struct Loaded {
 }
 
 impl<RT: AsyncRuntime> Copies<RT> {
-    /// Resumes the replicas whose ids the directory has kept, or gives these ids up. No other replica may start meanwhile.
+    /// Resumes the replicas whose ids the metadata group has kept, or gives these ids up. No other replica may start
+    /// meanwhile.
     pub(super) async fn resume_all(&self, state: &DirectoryState) {
         let own: Vec<_> = Assignment::all(state, self.me).filter(|(_, assignment)| assignment.copy < self.me).collect();
         if own.is_empty() {
             return;
         }
-        // A replica may have confirmed a leader's lease just before the restart, and must not vote until that has ended.
+        // A replica may have granted a leader's lease just before the restart, and must not vote until it has expired.
         let votes_from = RT::Instant::now() + Duration::from_millis(self.host.timing.election_ms.1);
         own.iter().for_each(|(id, _)| self.partition(*id).set_loading(true));
         let loaded = join_all(own.iter().map(|(id, assignment)| self.load_whole(*id, assignment, votes_from))).await;
@@ -93,7 +97,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         if self.is_stopped() {
             return reclaim::later(loaded);
         }
-        // Entries that join or spread keys need the replicas beside them, so all are in place before the first one runs.
+        // Entries that merge or split keys need the sibling replicas, so all are installed before the first one runs.
         let mut starts = Vec::new();
         for ((id, assignment), loaded) in own.iter().zip(loaded) {
             self.configure(*id, assignment);
@@ -118,7 +122,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         own.iter().for_each(|(id, _)| self.partition(*id).set_loading(false));
     }
 
-    /// Loads a replica if the disk has everything that it has promised.
+    /// Loads a replica if the disk has every vote and entry that it acknowledged.
     async fn load_whole(
         &self,
         id: PartitionId,
@@ -160,7 +164,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         Ok(loaded)
     }
 
-    /// Sets out to begin a replica with a new id from the disk. Returns false if it has to begin empty now.
+    /// Starts an attempt to load a replica with a new id from disk. Returns false if it must start empty now.
     pub(super) fn resume(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) -> bool {
         let slot = &self.slots[id.index()];
         let is_former = |voter: &CopyId| voter.node == self.me.node && *voter < assignment.copy;
@@ -211,9 +215,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
     }
 
-    /// Loads the stored state of a partition, if its leader can go on behind it.
+    /// Loads the stored state of a partition, if its leader can continue from it.
     async fn load_vouched(&self, id: PartitionId) -> Result<Loaded, Unfit> {
-        // To find out what was saved may mean to replay a long log.
+        // Finding the stored state may require replaying a long WAL, so check for a leader first.
         self.ask_leader(id, None).await?;
         let (file, section) = self.find_section(id).await?;
         let now =
@@ -247,7 +251,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 kept.keep_copy();
             };
             let (mut keyspace, raft) = behind_clients(read)?.inspect_err(failed).ok()?;
-            // What takes long is done before the lock is needed.
+            // Do the slow part before the keyspace is installed under the lock.
             keyspace.succeed(&partition.lock().keyspace);
             let (membership, entries) = Default::default();
             let raft = raft.unwrap_or(RaftState { copy, vote: None, applied, membership, purged: applied, entries });
@@ -280,7 +284,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
         Err(Unfit::NoLeader)
     }
 
-    /// What the directory wants of a partition, unless its saved items are not needed any more.
+    /// The partition's assignment while the attempt is in progress; `None` once the stored items are no longer needed.
     fn resumes(&self, id: PartitionId) -> Option<Assignment> {
         match &*self.slots[id.index()].resuming.lock() {
             Resuming::UnderWay(assignment) => Some(assignment.clone()),
@@ -296,7 +300,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
 }
 
 impl<RT: AsyncRuntime> Member<RT> {
-    /// Tells the directory when all replicas that have kept their ids have caught up. Until then no other node may stop.
+    /// Notifies the metadata group when all resumed replicas have caught up. Until then no other node may stop.
     pub(super) async fn report_resumed(self: Arc<Self>) {
         let CopyId { node: no, incarnation } = self.me;
         loop {
@@ -317,10 +321,10 @@ impl<RT: AsyncRuntime> Member<RT> {
     }
 }
 
-/// Does work that no client waits for with the CPU time that clients leave. `None` if there is no thread for it.
+/// Runs background work on a low-priority thread. `None` if the thread cannot be created.
 fn behind_clients<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
     let gently = || {
-        // A thread cannot get its priority back, so this is one of its own.
+        // A thread cannot raise its priority again, hence the dedicated thread.
         let _ = rustix::process::setpriority_process(None, NICENESS);
         work()
     };

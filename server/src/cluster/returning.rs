@@ -1,8 +1,9 @@
-//! How a member that starts again finds the other members, and how it later hears of nodes that joined while it was cut off.
+//! Peer discovery: how a restarted member finds the other members, and later learns of nodes that joined while it was
+//! cut off.
 //!
-//! It asks every address that its directory knows, those of `join`, and those that it is told. The answers say where the other
-//! members are and whether this node is still one; or that this node is already running, in which case its data directory is a
-//! copy of another node's.
+//! It asks every address in its metadata state, in `join`, and in its peers' replies. The replies give the addresses of
+//! the other members and say whether this node is still one; or that this node is already running, in which case its
+//! data directory is a clone.
 
 use super::control::{ControlReply, ControlRequest};
 use super::directory::Directory;
@@ -25,7 +26,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// First and longest pause between rounds of requests.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// How often a peer is asked once the node has its place.
+/// Interval at which a peer is polled once the node is registered.
 const LOOK_PERIOD: Duration = Duration::from_secs(3);
 
 /// The result of the last round: the nodes that answered, and the nodes that each of them reaches.
@@ -59,8 +60,8 @@ impl Returning {
         self.heard.lock().clone()
     }
 
-    /// All addresses where another member may be, and where this node was before: another process with its identity may still be
-    /// there.
+    /// All addresses where another member may be, and where this node was before: another process with its identity may
+    /// still be there.
     fn addresses(&self) -> BTreeSet<HostPort> {
         let state = self.directory.state();
         let recorded = state.nodes.values().map(|node| node.peer.clone());
@@ -72,7 +73,7 @@ impl Returning {
     /// Asks all addresses once, all at the same time.
     ///
     /// # Errors
-    /// If this node has no place in the cluster any more, or another process has its place.
+    /// If this node is no longer a member, or another process runs with its identity.
     pub async fn ask_around(&self) -> Result<(), ClusterError> {
         let request = ControlRequest::Returned(self.place.clone());
         let addresses = self.addresses();
@@ -96,9 +97,9 @@ impl Returning {
         Ok(())
     }
 
-    /// Asks one peer after the other, every few seconds, for the life of the node. Nodes may have joined while this one was cut
-    /// off. Of two nodes the one with the lower number opens the link, but this node does not know the new ones. If one of them
-    /// leads the directory by now, this node learns of them in no other way.
+    /// Polls the peers in turn, every few seconds, for the life of the node, to discover nodes that joined while it was
+    /// cut off. The node with the lower number opens a link, but this node does not know the new ones. If one of them
+    /// is the metadata leader by now, there is no other way to learn of them.
     pub async fn stay_in_touch(self: Arc<Self>) {
         let body: Bytes = serde_json::to_vec(&ControlRequest::Returned(self.place.clone())).unwrap_or_default().into();
         for turn in 0.. {
@@ -120,7 +121,7 @@ impl Returning {
         }
     }
 
-    /// Repeats the requests until this is dropped, or until it turns out that this node has no place in the cluster.
+    /// Repeats the requests until the future is dropped, or this node turns out not to be a member.
     pub async fn keep_asking(&self) -> ClusterError {
         let mut pause = PAUSE.0;
         loop {

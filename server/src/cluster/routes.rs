@@ -18,13 +18,13 @@ use tokio::sync::oneshot;
 
 /// How long a forwarded request may take before its outcome counts as unknown.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a pending request checks whether the node that it went to still leads the partition. A node that has lost its
-/// leadership still has this long, or up to twice as long, to answer. One that hands leadership over answers what it has at once.
+/// Interval at which a pending request checks whether its target still leads the partition. A deposed leader has one to
+/// two intervals left to answer. A leader that transfers leadership answers its pending requests at once.
 const SUCCESSION_LOOK: Duration = Duration::from_millis(250);
 /// Longer than any node runs.
 const FOR_EVER: Duration = Duration::from_secs(20 * 365 * 86_400);
 
-/// A request to another node's copy of a partition.
+/// A request to another node's replica of a partition.
 #[derive(Debug)]
 pub struct Forward {
     /// The partition. The other node is believed to lead it.
@@ -34,18 +34,18 @@ pub struct Forward {
     pub block: Bytes,
     /// The number of commands.
     pub count: u32,
-    /// The number of the connection that has sent them; 0 if that does not matter.
+    /// The id of the client connection that sent them; 0 if irrelevant.
     pub by: u64,
-    /// The last term in which the other node may run this: at most the present one, which [`Routes::forward`] sees to. Once another node
-    /// leads in a later term, the requesting node stops waiting and may have sent newer commands there. This request must not run after
-    /// those.
+    /// The last term in which the receiver may execute this; [`Routes::forward`] caps it at the current term. Once
+    /// another node leads in a later term, the sender stops waiting and may have sent newer commands there. This
+    /// request must not run after those.
     pub term_max: u32,
-    /// Names the commands, if the requesting node can find out later what became of them.
+    /// The request id, if the sender can use it for outcome recovery.
     pub receipt: Option<Receipt>,
 }
 
 impl Forward {
-    /// Creates a request that is for the present term.
+    /// Creates a request that is for the current term.
     pub fn new(partition: PartitionId, kind: ForwardKind, block: Bytes, count: u32) -> Self {
         Self { partition, kind, block, count, by: 0, term_max: u32::MAX, receipt: None }
     }
@@ -53,9 +53,10 @@ impl Forward {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardKind {
-    /// Run the commands, in order, together.
+    /// Execute the commands in order, atomically.
     Run,
-    /// Watch the keys in the arguments of the block's only command, for the connection `session` of the requesting node.
+    /// Watch the keys in the arguments of the batch's only command, for the connection `session` of the requesting
+    /// node.
     Watch {
         /// Unique among the connections of the requesting node.
         session: u64,
@@ -65,14 +66,14 @@ pub enum ForwardKind {
         /// As in `Watch`.
         session: u64,
     },
-    /// Attempt the block's only command. If it cannot be served yet, as BLPOP on an empty list, wait until it can.
+    /// Attempt the batch's only command. If it cannot be served yet, as BLPOP on an empty list, block until it can.
     Wait {
         /// Unique among the waits of the requesting node.
         session: u64,
         /// Upper bound of the wait; `None` for no limit.
         timeout_ms: Option<u64>,
     },
-    /// Wait until `copies` followers hold all that the partition's log holds, then return how many do (the command WAIT).
+    /// Wait until `copies` followers have the partition's entire log, then return how many do (the WAIT command).
     Copies {
         /// As in `Wait`.
         session: u64,
@@ -86,12 +87,12 @@ pub enum ForwardKind {
         /// As in `Wait`.
         session: u64,
     },
-    /// Let none of the requesting node's receipts with these numbers enter the log from now on. The reply says up to which entry it may
-    /// have some.
+    /// Fence off a range of the sender's request ids: none of them may enter the log from now on. The reply is the last
+    /// entry that may contain one.
     Fence {
-        /// The first number that the node has used.
+        /// The first request id that the node has used.
         first: u64,
-        /// The last one that it has given up.
+        /// The last request id that it has abandoned.
         last: u64,
     },
     /// Run the commands if no key that `session` watches has changed, and forget what it watches.
@@ -101,11 +102,11 @@ pub enum ForwardKind {
     },
 }
 
-/// The leader of a partition, as last heard. This is soft state.
+/// The last known leader of a partition. This is soft state.
 #[derive(Debug, Default)]
 struct Leader {
-    /// The term is in the upper half, the leader's number in the lower half (0 if unknown). A later generation of the partition
-    /// counts its terms from the beginning, so it resets this.
+    /// The term is in the upper half, the leader's number in the lower half (0 if unknown). A later generation of the
+    /// partition counts its terms from the beginning, so it resets this.
     hint: AtomicU64,
 }
 
@@ -116,7 +117,8 @@ impl Leader {
     }
 }
 
-/// Tells whether a node that a request was sent to has to be waited for: not if another one has taken over the partition since then.
+/// Detects that another node has taken over the partition since a request was sent, so that the sender can stop
+/// waiting.
 pub struct LeaderChange {
     /// See [`SilentNodes`].
     pub(super) silent: Arc<SilentNodes>,
@@ -133,7 +135,7 @@ impl LeaderChange {
         term > self.term && leader.is_some_and(|leader| leader != self.to)
     }
 
-    /// Resolves when another node has taken over and the node that was asked has had its time to answer nevertheless.
+    /// Resolves when another node has taken over, and the old leader's grace period for answering has passed.
     pub(super) async fn settled<RT: AsyncRuntime>(&self) {
         Self::any_settled::<RT>(std::slice::from_ref(self)).await;
     }
@@ -151,24 +153,24 @@ impl LeaderChange {
     }
 }
 
-/// This node's partitions, the cluster's topology, and the way to other nodes.
+/// The routing table: this node's partitions, their leaders, the cluster topology and the forwarder.
 pub struct Routes {
     partitions: Arc<[Arc<Partition>]>,
     leaders: Arc<[Leader]>,
     topology: RwLock<Arc<Topology>>,
-    /// The last [`Layout`] that this node has heard of, and when (boot time).
+    /// The latest [`Layout`] known to this node, and the boot time at which it was learned.
     layout: AtomicU32,
     layout_since_ns: AtomicU64,
     forwarder: Option<Arc<dyn Forwarder>>,
     silent: Arc<SilentNodes>,
-    /// The log on disk, if this node has one.
+    /// The write-ahead log, if this node has one.
     journal: OnceLock<Arc<Journal>>,
 }
 
-/// Carries requests to other nodes' copies.
+/// Carries requests to other nodes' replicas.
 pub trait Forwarder: Send + Sync + 'static {
-    /// Sends a request and passes the outcome to `done`: refused as unreachable if the request was certainly not sent, uncertain
-    /// if it may have arrived. Once `succession` is settled, `to` need not be waited for any more.
+    /// Sends a request and passes the outcome to `done`: refused as unreachable if the request was certainly not sent,
+    /// uncertain if it may have arrived. Once `succession` is settled, `to` need not be waited for any more.
     fn forward(
         &self,
         to: NodeNo,
@@ -178,8 +180,8 @@ pub trait Forwarder: Send + Sync + 'static {
         done: oneshot::Sender<ShareOutcome>,
     );
 
-    /// Sends several read-only requests to one node, perhaps in one message. If one of them need not be waited for any more, all
-    /// outcomes are unknown; the caller retries.
+    /// Sends several read-only requests to one node, possibly in one message. If the leader changes for any of them,
+    /// all outcomes are unknown and the caller retries.
     fn forward_reads(&self, to: NodeNo, reads: Reads, timeout: Duration);
 }
 
@@ -227,20 +229,20 @@ impl Routes {
         }
     }
 
-    /// Adds the way to other nodes.
+    /// Sets the forwarder for requests to other nodes.
     #[must_use]
     pub fn with_forwarder(mut self, forwarder: Arc<dyn Forwarder>) -> Self {
         self.forwarder = Some(forwarder);
         self
     }
 
-    /// Says where solo partitions log what they change.
+    /// Sets the write-ahead log of solo partitions.
     pub(super) fn set_journal(&self, journal: &Arc<Journal>) {
         let _ = self.journal.set(Arc::clone(journal));
     }
 
-    /// Resolves when the log on disk has all that was carried out here. No reply must leave before, but for those to commands that
-    /// have changed nothing while the disk is full.
+    /// Resolves when the WAL has all writes executed on this node. No reply may be sent earlier, except to commands
+    /// that changed nothing while the disk is full.
     #[inline]
     pub async fn until_logged(&self, has_changed: bool) {
         if let Some(written) = self.journal.get().and_then(|journal| journal.settle(has_changed)) {
@@ -258,34 +260,34 @@ impl Routes {
         self.partition_for(slot, self.is_together())
     }
 
-    /// The same for a caller that has found out whether keys are together.
+    /// Like [`Routes::partition_of`], for a caller that already knows whether keys are merged.
     #[inline]
     pub fn partition_for(&self, slot: u16, together: bool) -> &Arc<Partition> {
         let index = if together { 0 } else { PartitionId::of_slot(slot, self.partitions.len() as u16).index() };
         &self.partitions[index]
     }
 
-    /// Whether the first partition holds the keys of all partitions, as far as this node knows.
+    /// Whether keys are merged into the first partition, as far as this node knows.
     #[inline]
     pub fn is_together(&self) -> bool {
         self.layout().is_together()
     }
 
-    /// Where keys are, as far as this node knows.
+    /// The latest partition map epoch known to this node.
     #[inline]
     pub fn layout(&self) -> Layout {
         Layout(self.layout.load(Ordering::Acquire))
     }
 
-    /// Since when this node has known of the layout, in boot time.
+    /// The boot time at which this node learned of the current partition map epoch.
     pub fn layout_since_ns(&self) -> u64 {
         self.layout_since_ns.load(Ordering::Acquire)
     }
 
-    /// Takes note, at boot time `now_ns`, that the partitions have this layout. News of an earlier one is ignored.
+    /// Records a partition map epoch at boot time `now_ns`. An older epoch is ignored.
     pub fn hear_layout(&self, layout: Layout, now_ns: u64) {
         if layout > self.layout() {
-            // In this order, so that nobody takes a new layout for one that has been there for long.
+            // Store the time first, so that no reader sees a new epoch with an old timestamp.
             self.layout_since_ns.fetch_max(now_ns, Ordering::AcqRel);
             self.layout.fetch_max(layout.0, Ordering::AcqRel);
         }
@@ -300,7 +302,7 @@ impl Routes {
         *self.topology.write() = Arc::new(topology);
     }
 
-    /// The node that leads a partition, as last heard.
+    /// The last known leader of a partition.
     pub fn leader(&self, partition: PartitionId) -> Option<NodeNo> {
         self.leaders[partition.index()].read().1
     }
@@ -310,7 +312,7 @@ impl Routes {
         self.leaders[partition.index()].read().0
     }
 
-    /// Takes note of who leads a partition. News of an earlier term is ignored. True if anything has changed.
+    /// Records the leader of a partition, unless the term is stale. Returns whether anything changed.
     pub fn hear_leader(&self, partition: PartitionId, term: u32, node: Option<NodeNo>) -> bool {
         let Some(leader) = self.leaders.get(partition.index()) else { return false };
         let hint = u64::from(term) << 32 | u64::from(node.map_or(0, |node| node.0));
@@ -321,7 +323,7 @@ impl Routes {
         heard.is_ok()
     }
 
-    /// A number that is another one after a partition got another leader, or the same one in a later term.
+    /// A fingerprint of all leaders and terms. It changes when any partition gets a new leader or term.
     pub fn leadership(&self) -> u64 {
         let hints = self.leaders.iter().map(|leader| leader.hint.load(Ordering::Acquire));
         hints.fold(1, |sum: u64, hint| (sum ^ hint).wrapping_mul(0x100_0000_01b3).rotate_left(23))
@@ -337,9 +339,9 @@ impl Routes {
         LeaderChange { silent: Arc::clone(&self.silent), leaders: Arc::clone(&self.leaders), partition, to, term }
     }
 
-    /// Sends commands to the node that leads their partition. The outcome comes through the receiver; if its sender is dropped,
-    /// the outcome is [`ShareOutcome::Uncertain`]. A wait has its outcome when it ends. A node that hangs is not waited for, and is
-    /// sent nothing until it answers again.
+    /// Sends commands to the leader of their partition. The receiver yields the outcome; a dropped sender means
+    /// [`ShareOutcome::Uncertain`]. A blocking request yields its outcome when it ends. A hung node is not waited for,
+    /// and is sent nothing until it responds again.
     pub fn forward(&self, to: NodeNo, mut request: Forward) -> oneshot::Receiver<ShareOutcome> {
         let timeout = match request.kind {
             ForwardKind::Wait { timeout_ms, .. } | ForwardKind::Copies { timeout_ms, .. } => {
@@ -350,7 +352,7 @@ impl Routes {
         let (done, outcome) = oneshot::channel();
         let succession = self.succession(request.partition, to);
         request.term_max = request.term_max.min(succession.term);
-        // What ends something there has to arrive.
+        // Requests that release state on the peer must be sent even if it hangs.
         let ends = matches!(request.kind, ForwardKind::Unwait { .. } | ForwardKind::Unwatch { .. });
         match self.forwarder.as_ref().filter(|_| ends || !self.silent.has(to)) {
             Some(forwarder) => forwarder.forward(to, request, timeout, succession, done),
@@ -359,7 +361,8 @@ impl Routes {
         outcome
     }
 
-    /// Like [`Routes::forward`], for several read-only requests to one node: they share a message, and so do their outcomes.
+    /// Like [`Routes::forward`], for several read-only requests to one node: they share a message, and so do their
+    /// outcomes.
     pub fn forward_reads(&self, to: NodeNo, requests: Vec<Forward>) -> Vec<oneshot::Receiver<ShareOutcome>> {
         let mut reads = Reads { requests, ..Reads::default() };
         let mut outcomes = Vec::with_capacity(reads.requests.len());

@@ -1,6 +1,6 @@
-//! Says whether the cluster should have more nodes, or could do with less: for operators and autoscalers.
+//! Scaling advice for operators and autoscalers: whether the cluster needs more nodes or could do with fewer.
 //!
-//! Between the bounds for more and for less there is a wide gap, so that a node that was added is not the next to be removed.
+//! The thresholds have a wide hysteresis, so that a node that was just added is not removed again.
 
 use super::directory::{DirectoryState, NodeRecord};
 use super::figures::{AllFigures, Figures};
@@ -9,17 +9,17 @@ use crate::commands::cluster::larder::{Change, PlannedNode};
 use crate::commands::port::Scaling;
 use crate::topology::NodeState;
 
-/// Nodes should be added if one uses more of its memory than this, and does not evict.
+/// Scale out if a node that does not evict uses more of its memory than this.
 const FULL_PERCENT: u64 = 80;
-/// The same if a full one evicts keys that were used so lately.
+/// Scale out if a full node evicts keys that were idle for less than this.
 const UNUSED_SECONDS_MIN: u64 = 600;
-/// The same if the nodes use more of their processors than this, on average.
+/// Scale out if the average CPU utilization exceeds this.
 const BUSY_PERCENT: u64 = 75;
-/// A node may go if the others use no more than these parts of their memory and processors then.
+/// Scale in only if the remaining nodes stay within these percentages of memory and CPU.
 const FULL_PERCENT_WITHOUT: u64 = 60;
 const BUSY_PERCENT_WITHOUT: u64 = 50;
 
-/// What is best for the cluster. `None` while that cannot be said: nodes are out of reach, or copies are being moved.
+/// Returns the scaling advice; `None` while nodes are unreachable or rebalancing is in progress.
 pub fn advise(state: &DirectoryState, figures: &AllFigures) -> Option<Scaling> {
     let up: Vec<&NodeRecord> = state.nodes.values().filter(|node| node.state == NodeState::Up).collect();
     let mut members = state.nodes.values().filter(|node| node.state != NodeState::Left);
@@ -29,7 +29,7 @@ pub fn advise(state: &DirectoryState, figures: &AllFigures) -> Option<Scaling> {
     let nodes = up.len();
     let advice = |wanted, reason: String| Some(Scaling { nodes, wanted, remove: None, reason });
     let busy_percent = known.iter().map(|one| one.busy_percent).sum::<u64>() / nodes as u64;
-    // Up to the number of copies every node holds everything, so only the one after that takes anything off the others.
+    // Up to the replication factor every node holds all data, so only a node beyond that relieves the others.
     let more = (nodes + 1).max(state.replicas() + 1);
     for (node, one) in up.iter().zip(&known) {
         let full_percent = 100 * one.used_bytes / one.room_bytes.max(1);

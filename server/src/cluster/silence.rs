@@ -1,7 +1,8 @@
-//! Finds out which nodes hang: they are connected, but do not answer.
+//! Hang detector: finds nodes that are connected but do not respond.
 //!
-//! Mostly another node soon leads what a hanging one has led. If none can, since a majority is gone, clients must get their error nevertheless.
-//! So whoever waits for an answer for long asks whether the node is there. While it is not, nothing is sent to it.
+//! Usually another node soon takes over the partitions of a hung leader. If none can, because the majority is gone,
+//! clients must still get an error. So a request that has waited long probes the node. While the probe fails, nothing
+//! is sent to that node.
 
 use super::forwarding::ForwardLinks;
 use super::service;
@@ -15,14 +16,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// An answer may take so long before the node is asked whether it is there.
+/// How long a request waits before it probes the node.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Longer than a busy machine holds up a process.
+/// Probe timeout: longer than a busy machine stalls a process.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before a silent node is asked again.
+/// Pause between probes of a hung node.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The nodes that were asked and did not answer.
+/// The nodes that have failed a probe.
 #[derive(Default)]
 pub(super) struct SilentNodes {
     any: AtomicBool,
@@ -35,7 +36,7 @@ impl SilentNodes {
         self.any.load(Ordering::Acquire) && self.nodes.lock().contains(&node)
     }
 
-    /// Returns false if it was known.
+    /// Marks a node as hung. Returns false if it already was.
     fn add(&self, node: NodeNo) -> bool {
         let mut nodes = self.nodes.lock();
         self.any.store(true, Ordering::Release);
@@ -49,7 +50,7 @@ impl SilentNodes {
     }
 }
 
-/// Resolves when a node does not answer any more.
+/// Resolves when a node is found to hang.
 pub(super) async fn falls<L: ForwardLinks>(links: &L, node: NodeNo, silent: &Arc<SilentNodes>) {
     loop {
         L::Runtime::sleep(PATIENCE).await;
@@ -72,7 +73,7 @@ async fn until_heard<L: ForwardLinks>(links: L, node: NodeNo, silent: Arc<Silent
     silent.remove(node);
 }
 
-/// Asks a node for the time. One without a link is not silent: what is sent to it fails at once.
+/// Probes a node with a clock request. A disconnected node does not count as hung: requests to it fail at once.
 async fn answers<L: ForwardLinks>(links: &L, node: NodeNo) -> bool {
     !matches!(links.call(node, service::CLOCK, Bytes::new(), ANSWER_TIMEOUT).await, Err(CallError::Timeout))
 }

@@ -1,13 +1,13 @@
-//! Decides whether this node's wall clock can be followed.
+//! Clock skew detection: decides whether this node's wall clock can be trusted.
 //!
-//! Nodes read each other's clocks once a second. With the round trip, a reading gives a lower bound of how far this node's clock
-//! is ahead of the peer's. A step of this node's wall clock shows in comparison with boot time, and moves all bounds at once. If
-//! the clock is certainly more than a second ahead of the peers' median, it is held back to that median and the node gives up its
-//! leaderships, until the clock is right again. So a deadline passes early by that second at most. A clock that is behind does no
-//! harm, since partition clocks do not go backwards.
+//! Nodes read each other's clocks once a second. With the round trip, a reading gives a lower bound on how far this
+//! node's clock is ahead of the peer's. A step of the local wall clock is detected against boot time, and shifts all
+//! bounds at once. If the clock is certainly more than a second ahead of the peers' median, it is held back to that
+//! median and the node gives up its leaderships until the clock is correct again. So an item expires at most one second
+//! early. A clock that is behind is harmless, since partition clocks never go backwards.
 //!
-//! Between two checks the clock advances no further than boot time does (`clock::Judgement`). Otherwise an entry that is proposed
-//! just after a jump would take the partition's clock along, which never goes back.
+//! Between two checks the clock advances no further than boot time does (`clock::Judgement`). Otherwise an entry that
+//! is proposed just after a jump would take the partition's clock along, which never goes back.
 
 use super::member::Member;
 use super::service;
@@ -23,17 +23,17 @@ use std::time::Duration;
 
 /// How far ahead of the peers' median the clock may be.
 const AHEAD_MS_MAX: i64 = 1000;
-/// How near to the median a clock that is held back must come to be followed again.
+/// How close to the median a skewed clock must come to be trusted again.
 const BACK_MS: i64 = 500;
-/// How long a peer's reading counts.
+/// How long a peer's reading is valid.
 const FRESH_NS: u64 = 5_000_000_000;
-/// After this time without an answer a peer counts as out of reach, even if it is connected.
+/// After this time without an answer a peer counts as unreachable, even if it is connected.
 const SILENT_NS: u64 = 5_000_000_000;
 /// The correction is not adjusted by less than this.
 const JITTER_MS: i64 = 100;
 /// How often this node's clock is checked.
 const LOOK_PERIOD: Duration = Duration::from_millis(50);
-/// Peers are asked at every so many checks.
+/// Number of local checks between two probes of the peers.
 const LOOKS_PER_QUESTION: u32 = 20;
 /// How long a peer may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,8 +69,8 @@ pub struct Reading {
     pub system_ms: UnixMs,
     /// By how much the node holds this clock back.
     pub held_back_ms: u64,
-    /// Whether the node may lead partitions: it has compared its clock with another one, and its disk takes what the directory
-    /// writes. Before it has compared clocks, its own may be far ahead without its knowledge.
+    /// Whether the node may lead partitions: it has compared its clock with a peer's, and its disk accepts metadata
+    /// writes. Before that comparison, its clock may be far ahead without its knowledge.
     pub may_lead: bool,
     /// The nodes that it does not reach (see `reach`).
     pub unheard: BTreeSet<NodeNo>,
@@ -100,7 +100,7 @@ impl Reading {
 }
 
 impl Skew {
-    /// Notes that a peer is asked at `boot_ns`.
+    /// Records that a probe was sent to a peer at `boot_ns`.
     pub fn asked(&mut self, node: NodeNo, boot_ns: u64) {
         self.unanswered_ns.entry(node).or_insert(boot_ns);
     }
@@ -110,10 +110,10 @@ impl Skew {
         self.unanswered_ns.get(&node).is_some_and(|since| boot_ns.saturating_sub(*since) > SILENT_NS)
     }
 
-    /// Takes the answer of a peer. `asked` is this node's system clock and boot time when the request was sent.
+    /// Records a peer's reading. `asked` is this node's system time and boot time when the probe was sent.
     pub fn heard(&mut self, node: NodeNo, asked: (UnixMs, u64), reading: &Reading, boot_ns: u64) {
-        // The peer read its clock after the request was sent, so the difference is at least this. It is converted to the time of
-        // the last check: the next check adds any step since then to all peers.
+        // The peer read its clock after the request was sent, so the difference is at least this. It is converted to
+        // the time of the last check: the next check adds any step since then to all peers.
         let theirs = reading.system_ms.saturating_sub(reading.held_back_ms);
         let ahead_ms = difference(asked.0, theirs).saturating_sub(self.step_until(asked.0, asked.1));
         let held_back = reading.held_back_ms > 0;
@@ -139,7 +139,7 @@ impl Skew {
         self.last.map_or(0, gained)
     }
 
-    /// Checks the clock by the present system and boot time, and says how it is to be followed.
+    /// Checks the clock against the current system and boot time, and returns the correction to apply.
     pub fn judge(&mut self, system_ms: UnixMs, boot_ns: u64) -> Judgement {
         let held_back_ms = self.look(system_ms, boot_ns);
         Judgement { held_back_ms, ahead_of_boot_ms: Some(system_ms.saturating_sub(boot_ns / 1_000_000)) }
@@ -151,7 +151,8 @@ impl Skew {
         self.peers.values_mut().for_each(|peer| peer.ahead_ms = peer.ahead_ms.saturating_add(step));
         self.last = Some((system_ms, boot_ns));
         let fresh = || self.peers.values().filter(|peer| boot_ns.saturating_sub(peer.heard_ns) < FRESH_NS);
-        // A node that has just started does not know yet whether its own clock is ahead. It counts only if no other node answers.
+        // A node that has just started does not know yet whether its own clock is ahead. It counts only if no other
+        // node answers.
         let any_may_lead = fresh().any(|peer| peer.may_lead);
         let mut ahead: Vec<i64> =
             fresh().filter(|peer| peer.may_lead || !any_may_lead).map(|peer| peer.ahead_ms).collect();
@@ -169,7 +170,7 @@ impl Skew {
         if planted(Bug::FastClockIsFollowed) { 0 } else { self.held_back_ms as u64 }
     }
 
-    /// Forgets peers that are no members any more.
+    /// Forgets peers that are no longer members.
     fn keep(&mut self, members: &[NodeNo]) {
         self.peers.retain(|no, _| members.contains(no));
         self.unanswered_ns.retain(|no, _| members.contains(no));
@@ -197,7 +198,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         Reading::now(self.world, may_lead, self.unheard())
     }
 
-    /// Compares this node's clock with what is known of the others', and follows it accordingly.
+    /// Compares this node's clock with the peers' readings, and applies the correction.
     fn judge_clock(&self, skew: &mut Skew) -> Judgement {
         let judgement = skew.judge((self.world.system_ms)(), (self.world.boot_ns)());
         (self.world.judge)(judgement);
@@ -213,7 +214,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             {
                 let mut skew = self.skew.lock();
                 skew.heard(peer, asked, &reading, boot_ns());
-                // Not at the next check: a node that has just started may lead before that.
+                // Do not wait for the next check: a node that has just started may become a leader before it.
                 if !skew.has_compared() {
                     self.judge_clock(&mut skew);
                 }
@@ -256,7 +257,8 @@ pub(super) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
             if held_back > 0 {
                 member.copies.hand_over().await;
             } else if member.directory.obstacle().is_some() {
-                // It does not hear of copies that begin, and could not make them voters. Where all disks are full, nothing moves.
+                // With a full disk the node does not learn of new replicas, and could not make them voters. If all
+                // disks are full, nothing moves.
                 let full = others.into_iter().filter(|no| member.skew.lock().must_not_lead(*no)).collect();
                 member.copies.hand_over_avoiding(&full).await;
             } else if cut_off.contains(&me) {

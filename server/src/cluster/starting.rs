@@ -1,8 +1,8 @@
-//! How a node starts: it founds a cluster, joins one, or comes back to its own.
+//! Node startup: a node founds a cluster, joins one, or rejoins its own.
 //!
 //! ```text
-//! member:   open directory -> ask around (returning) -> answer others -> register -> follow
-//! new node: join, or found (founding) -> open directory -> answer others -> follow
+//! member:   open metadata -> discover peers (returning) -> answer peers -> register -> follow
+//! new node: join, or found (founding) -> open metadata -> answer peers -> follow
 //! ```
 //! The node serves nothing before the last step.
 
@@ -43,7 +43,7 @@ enum Origin {
     Joined,
 }
 
-/// A node that has no place in its cluster yet.
+/// A node that has not joined or registered yet.
 struct Starting {
     config: ClusterConfig,
     registration: Registration,
@@ -51,11 +51,12 @@ struct Starting {
 }
 
 impl ClusterNode {
-    /// Starts a node: it founds a cluster, joins one or comes back to its own. Peers connect to `listeners`. Returns once the
-    /// node's incarnation is registered; before that it must not serve anything.
+    /// Starts a node: it founds a cluster, joins one or comes back to its own. Peers connect to `listeners`. Returns
+    /// once the node's incarnation is registered; before that it must not serve anything.
     ///
     /// # Errors
-    /// If the cluster refuses the node, or the data directory fails. A peer that is out of reach is no error: it is asked again.
+    /// If the cluster refuses the node, or the data directory fails. A peer that is unreachable is not an error: it is
+    /// asked again.
     pub async fn start(config: ClusterConfig, listeners: Vec<TcpListener>) -> Result<Arc<Self>, ClusterError> {
         let waiting = Arc::clone(&config.waiting);
         tokio::select! {
@@ -138,14 +139,15 @@ impl Starting {
                 return Err(DataDirError::DirectoryMissing { path: path.to_owned() }.into());
             }
             Origin::Member => {}
-            // Remove what an earlier start left that ended before the node had a place. That start has promised nothing.
+            // Remove the leftovers of an earlier start that ended before the node had joined. That start acknowledged
+            // nothing.
             Origin::Founder | Origin::Joined => Directory::forget(path)?,
         }
         let link = Arc::new(DirectoryLink(Arc::clone(&self.peers)));
         Ok(Directory::open(path, me, link, DirectoryTiming::default()).await?)
     }
 
-    /// Begins to answer other nodes, and registers this start.
+    /// Starts to answer other nodes, and registers this start.
     async fn meet_the_others(
         &mut self,
         origin: Origin,
@@ -158,18 +160,18 @@ impl Starting {
         let place = Place { no: membership.no, incarnation, peer: config.peer.clone() };
         let returning = Arc::new(Returning::new(peers, directory, &addresses, place, &config.join));
         match origin {
-            // Before anybody can reach this node, and after the directory's file was created, since a member without that file is
-            // refused.
+            // Must happen before any peer can reach this node, and after the metadata file was created, since a member
+            // without that file is refused.
             Origin::Joined => config.data_dir.set_membership(Some(membership))?,
             Origin::Founder => {}
-            // Before this node answers anybody.
+            // Check for a rolled-back disk before this node answers any peer.
             Origin::Member => {
                 let confirmed = confirmed(peers, directory, registration, &config.join, membership.no);
                 let (confirmed, asked) = futures::join!(confirmed, returning.ask_around());
                 asked?;
                 let last = directory.opened_at();
                 if last < confirmed {
-                    // A node with the same number in another cluster says so, too.
+                    // The answer may concern a node with the same number in another cluster.
                     ensure_one_cluster(peers, directory, registration, &config.join).await?;
                     let path = config.data_dir.path().to_owned();
                     return Err(DataDirError::DirectoryOutdated { path, last, confirmed }.into());
@@ -214,7 +216,8 @@ impl Starting {
     ) -> Result<Arc<ClusterNode>, ClusterError> {
         let Self { config, registration, peers } = self;
         let me = CopyId { node: membership.no, incarnation: registration.incarnation };
-        // With its latest start, this node's directory has whatever was decided while the node was away: who is a user, for example.
+        // Once it has this registration, the local metadata state has everything committed during the node's absence,
+        // such as user changes.
         let is_registered = |state: &DirectoryState| {
             state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
         };
@@ -277,7 +280,8 @@ impl Starting {
     }
 }
 
-/// Gives a cluster that has begun with a checkpoint of another one the functions and users of that, unless it has its own by now.
+/// Imports the functions and users of another cluster's checkpoint that this cluster started from, unless it has its
+/// own by now.
 async fn adopt(directory: &Directory, Metadata { libraries, users }: Metadata) -> Result<(), ClusterError> {
     if directory.state().libraries.is_default() && !libraries.is_default() {
         directory.propose(DirectoryCommand::SetLibraries(Libraries { version: 1, ..libraries })).await?;

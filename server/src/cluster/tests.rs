@@ -1,4 +1,4 @@
-//! Tests whole nodes in one process, over loopback: they join, move copies, lose a node and take it back.
+//! Tests whole nodes in one process, over loopback: they join, move replicas, lose a node and take it back.
 
 use super::identity::DataDir;
 use super::node::{ClusterConfig, ClusterNode};
@@ -158,7 +158,7 @@ async fn a_solo_node_grows_to_four_and_one_is_drained() {
     }
 }
 
-/// The copies whose number is later than that of their node's last start.
+/// The replicas whose number is later than that of their node's last start.
 fn renewed(node: &ClusterNode) -> Vec<(NodeNo, PartitionId)> {
     let state = node.state();
     let ids =
@@ -185,7 +185,7 @@ async fn a_copy_that_a_fault_has_ended_gives_way_to_another_one() {
     write_everywhere(&nodes, "1").await;
     let ended = nodes[leader().unwrap()];
     let group = ended.copies().group(id).unwrap();
-    // Stop openraft behind the copy's back, as happens when openraft ends by a fault.
+    // Stop openraft behind the replica's back, as happens when openraft ends by a fault.
     group.raft().shutdown().await.unwrap();
     until("another copy votes in its place", || renewed(ended) == [(ended.no(), id)]).await;
     assert!(!Arc::ptr_eq(&group, &ended.copies().group(id).unwrap()));
@@ -197,8 +197,8 @@ async fn a_copy_that_a_fault_has_ended_gives_way_to_another_one() {
     }
 }
 
-/// An id that was given up is never used again. Otherwise a copy whose log is gone could help to elect a candidate that lacks
-/// entries which its predecessor had acknowledged.
+/// An id that was given up is never used again. Otherwise a replica whose log is gone could help to elect a candidate
+/// that lacks entries which its predecessor had acknowledged.
 #[tokio::test]
 async fn a_partition_that_comes_back_to_a_node_gets_a_copy_under_another_id() {
     let dirs: Vec<_> = (0..4).map(|_| tempfile::tempdir().unwrap()).collect();
@@ -230,7 +230,7 @@ async fn a_partition_that_comes_back_to_a_node_gets_a_copy_under_another_id() {
     }
 }
 
-/// The leader of the directory stops waiting for an order when it learns that one of the copies is lost.
+/// The metadata leader stops waiting for an order when it learns that one of the replicas is lost.
 #[tokio::test]
 async fn an_order_is_carried_out_though_nobody_waits_for_it() {
     let dir = tempfile::tempdir().unwrap();

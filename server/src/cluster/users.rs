@@ -11,10 +11,10 @@ use crate::users::Users;
 use tokio::time::timeout;
 
 impl ClusterNode {
-    /// Has the metadata group take these users. Only the difference enters its log.
+    /// Replaces the users. Only the difference enters the metadata log.
     ///
     /// # Errors
-    /// If others are in force than those of the version before, or the metadata group cannot decide.
+    /// If the previous version is no longer current, or the metadata group cannot commit.
     pub async fn set_users(&self, users: Users) -> Result<(), Unset> {
         let (version, mut states, state) = (users.version, self.directory.subscribe(), self.state());
         let command = match state.level >= Level::ACCESS_CHANGES {
@@ -23,13 +23,13 @@ impl ClusterNode {
             false => DirectoryCommand::SetUsers(users),
         };
         self.change_everywhere(command).await?;
-        // The next change begins with these users.
+        // The next change must be based on these users.
         let _ = timeout(HEAR_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
         Ok(())
     }
 
-    /// The other nodes that may be serving clients, whether they can be reached or not. One that has gone with the stop permit does
-    /// not: it registers again before it serves data.
+    /// The other nodes that may be serving clients, reachable or not. A node that stopped with the stop permit is
+    /// excluded: it registers again before it serves data.
     pub fn serving_peers(&self) -> Vec<NodeNo> {
         let state = self.state();
         let others = state.nodes.values().filter(|node| {

@@ -1,8 +1,8 @@
-//! What a node does until it has its place in a cluster.
+//! The status of a node that is waiting to join or rejoin its cluster.
 //!
-//! This may take long: perhaps nobody answers at the addresses of `join`, or the directory has lost its majority. Meanwhile the
-//! node reports what it waits for. It also accepts the one command that helps against a lost majority: to begin the directory
-//! anew.
+//! The wait may be long: the addresses in `join` may not answer, or the metadata group may have lost its majority.
+//! Meanwhile the node reports what it waits for. It also accepts the one command that recovers from a lost majority,
+//! which starts a new generation of the metadata group.
 
 use super::directory::{Directory, DirectoryState};
 use super::operations::Removal;
@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// How long a node waits before it logs the reason. Most nodes have their place sooner.
+/// How long a node waits before it logs the reason. Most nodes join sooner.
 const SILENCE: Duration = Duration::from_secs(3);
 /// Shortest time between two log messages if the reason has changed.
 const NEWS_PERIOD: Duration = Duration::from_secs(10);
 /// The same if the reason is still the same.
 const REMINDER_PERIOD: Duration = Duration::from_secs(600);
 
-/// How far a node has come on its way to a place in a cluster.
+/// The stage of startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Stage {
     #[default]
@@ -34,21 +34,21 @@ pub(super) enum Stage {
     Joining(Vec<(HostPort, String)>),
     /// It is a member and registers its new start.
     Registering,
-    /// It was admitted and waits for the directory's state, which the other nodes send to its peer address.
+    /// It was admitted and waits for the metadata state, which the other nodes send to its peer address.
     Following,
 }
 
-/// What is known once this node's member of the directory is open.
+/// What is known once the local metadata replica is open.
 struct Member {
     client: HostPort,
     returning: Arc<Returning>,
 }
 
-/// The state of a node that has no place in a cluster yet.
+/// The state of a node that has not joined or registered yet.
 #[derive(Default)]
 pub struct Waiting {
     stage: Mutex<Stage>,
-    /// What a lone node loads before it serves.
+    /// Progress of the recovery that a single node runs before it serves.
     pub loading: Arc<Progress>,
     peers: OnceLock<Weak<Peers>>,
     directory: OnceLock<Directory>,
@@ -64,7 +64,7 @@ impl Waiting {
         let _ = self.peers.set(Arc::downgrade(peers));
     }
 
-    /// Sets what links to other nodes begin with, also once the node has its place.
+    /// Sets the certificates for new peer links, during startup and afterwards.
     pub fn set_certificates(&self, certificates: Option<PeerCertificates>) {
         if let Some(peers) = self.peers.get().and_then(Weak::upgrade) {
             peers.set_certificates(certificates);
@@ -114,7 +114,7 @@ impl Waiting {
         }
     }
 
-    /// The cluster's users, as this node has heard of them last.
+    /// The cluster's users, as last known to this node.
     pub async fn users(&self) -> Users {
         match self.directory.get() {
             Some(directory) => directory.latest_users().await,
@@ -122,7 +122,7 @@ impl Waiting {
         }
     }
 
-    /// Whether the node is a member and reaches a majority of the directory, which will register it.
+    /// Whether the node is a member and reaches a majority of the metadata group, which will register it.
     pub fn has_majority(&self) -> bool {
         self.member.get().is_some_and(|member| member.unreachable_voters().1)
     }
@@ -132,11 +132,11 @@ impl Waiting {
         self.member.get().map(|member| member.returning.peers.connected()).unwrap_or_default()
     }
 
-    /// Like [`ClusterNode::remove`](super::node::ClusterNode::remove). If the directory has lost its majority for good, this is
-    /// how a survivor that was itself restarted gets its place.
+    /// Like [`ClusterNode::remove`](super::node::ClusterNode::remove). If the metadata group has permanently lost its
+    /// majority, this lets a restarted survivor register.
     ///
     /// # Errors
-    /// If the node to remove is alive, no cluster is known, or the directory refuses.
+    /// If the node to remove is alive, no cluster is known, or the metadata group refuses.
     pub async fn remove(&self, no: NodeNo, force_quorum: bool) -> Result<(), String> {
         let Some(Member { returning, .. }) = self.member.get() else {
             return Err(format!("ERR this node cannot remove another: {}", self.reason()));
@@ -168,7 +168,7 @@ impl Waiting {
 }
 
 impl Member {
-    /// The directory's voters that this node does not reach, and whether the others are a majority.
+    /// The metadata voters that this node does not reach, and whether the others are a majority.
     fn unreachable_voters(&self) -> (Vec<NodeNo>, bool) {
         let Returning { peers, directory, place, .. } = &*self.returning;
         let (voters, _) = directory.members();
@@ -178,7 +178,7 @@ impl Member {
         (missing, have_majority)
     }
 
-    /// Says which voters the directory lacks to register this node.
+    /// Describes which metadata voters are missing for this node to register.
     fn missing(&self) -> String {
         let (missing, have_majority) = self.unreachable_voters();
         if have_majority {
@@ -201,8 +201,8 @@ impl Member {
     }
 }
 
-/// What an operator can do about nodes that this one does not reach. It suggests to remove them only if another node does not
-/// reach them either: from one node alone, a living node and a dead one look the same.
+/// Advice for an operator about unreachable nodes. Suggests removal only if another node cannot reach them either: a
+/// single node cannot distinguish a live peer from a dead one.
 fn advice(
     missing: &[NodeNo],
     heard: &Heard,

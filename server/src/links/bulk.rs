@@ -1,8 +1,8 @@
-//! Messages that are too long for one frame are sent in parts, with other frames in between, so that a value of hundreds of
-//! megabytes delays no heartbeat.
+//! Messages that are too long for one frame are sent in parts, with other frames in between, so that a value of
+//! hundreds of megabytes delays no heartbeat.
 //!
-//! A part is a frame whose id is the number of the message. The first part begins with a head: `type: u8, service: u8, id: u64,
-//! length: u32`. The message is complete when that many bytes have come.
+//! A part is a frame whose id is the number of the message. The first part begins with a head:
+//! `type: u8, service: u8, id: u64, length: u32`. The message is complete when that many bytes have come.
 
 use super::frame::{self, Frame, FrameType, MalformedFrame, PART_BYTES_MAX};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -10,12 +10,12 @@ use std::collections::{HashMap, VecDeque};
 
 /// Messages of at least this size are sent in parts.
 pub(super) const BULK_BYTES_MIN: usize = 128 * 1024;
-/// Longest message. Entries (a command, a transaction) and the replies to them have up to 1 GiB (`limits`). A longer message
-/// would close the link, with all groups on it.
+/// Longest message. Entries (a command, a transaction) and the replies to them have up to 1 GiB (`limits`). A longer
+/// message would close the link, with all groups on it.
 pub(super) const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
-/// Most memory that is allocated for a message before its bytes are there: its length is only announced.
+/// Maximum allocation for a message before its bytes have arrived: the announced length is not trusted.
 const PROMISED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Messages whose parts take turns; the others wait.
+/// Number of messages whose parts are interleaved; the others wait.
 const TURNS: usize = 4;
 /// Size of the head in the first part.
 const HEAD_BYTES: usize = 14;
@@ -38,7 +38,7 @@ struct Outgoing {
 #[derive(Default)]
 pub(super) struct Outbox {
     next_number: u64,
-    /// Those that take turns.
+    /// The messages that are being interleaved.
     turns: VecDeque<Outgoing>,
     waiting: VecDeque<Outgoing>,
 }
@@ -137,7 +137,8 @@ impl Inbox {
             return Err(MalformedFrame);
         }
         if message.body.capacity() - message.body.len() < part.len() {
-            // So much has come that the rest can be expected. Growing by doubling would copy everything several times.
+            // Enough has arrived to trust the announced length. Growing by doubling would copy everything several
+            // times.
             message.body.reserve(message.bytes - message.body.len());
         }
         message.body.put_slice(&part);

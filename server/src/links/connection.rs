@@ -16,20 +16,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-/// If more bytes than this wait for a peer that does not read, the connection is closed. That is more than the longest message
-/// and what is sent while it is under way.
+/// If more bytes than this wait for a peer that does not read, the connection is closed. That is more than the longest
+/// message and what is sent while it is in progress.
 const OUT_BYTES_MAX: usize = 3 * 1024 * 1024 * 1024;
 
-/// If more bytes than this wait for a peer, replies that may be big are held back: those to forwarded commands, since limiting
-/// their number does not limit their size. Far below `OUT_BYTES_MAX`, since the groups' messages share the connection.
+/// If more bytes than this wait for a peer, replies that may be big are held back: those to forwarded commands, since
+/// limiting their number does not limit their size. Far below `OUT_BYTES_MAX`, since the groups' messages share the
+/// connection.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Longest delay of a batched request: a quarter of a heartbeat interval, so that the heartbeats of all groups take
 /// a few writes per interval.
 const REQUEST_DELAY: Duration = Duration::from_millis(25);
 
-/// Longest delay of the reply to a batched request, to be sent with the replies to others that came along with it. It is only
-/// reached if a group is busy.
+/// Longest delay of the reply to a batched request, to be sent with the replies to others that came along with it. It
+/// is only reached if a group is busy.
 const ANSWER_DELAY: Duration = Duration::from_millis(5);
 
 /// Frames to be written. Senders append to it, the flusher writes everything in one call.
@@ -45,8 +46,8 @@ struct Out {
 }
 
 impl Out {
-    /// Moves what is to be written into `spare`, if anything is. Returns how many of its bytes were counted as unwritten,
-    /// and the part of a long message that is to be written right after it.
+    /// Moves what is to be written into `spare`, if anything is. Returns how many of its bytes were counted as
+    /// unwritten, and the part of a long message that is to be written right after it.
     fn take(&mut self, spare: &mut BytesMut) -> (usize, Option<Bytes>) {
         let due = self.until.is_some_and(|until| until <= Instant::now());
         if self.now.is_empty() && self.bulk.is_empty() && !due {
@@ -80,8 +81,8 @@ pub(super) struct Connection {
     traffic: Arc<Traffic>,
 }
 
-/// A request that waits for its reply. If it is dropped before, the reply will be ignored, and a long request of which nothing
-/// was sent yet is not sent at all.
+/// Guard of a pending request. If it is dropped early, the reply is ignored, and a long request that has not started to
+/// go out is not sent at all.
 struct Asked<'a> {
     connection: &'a Connection,
     id: u64,
@@ -117,7 +118,7 @@ impl Connection {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Bytes that were passed to [`Connection::call`] and its kin and are not written yet.
+    /// Bytes that were queued for sending and are not written yet.
     pub(super) fn unsent_bytes(&self) -> usize {
         self.unwritten.load(Ordering::Acquire)
     }
@@ -316,8 +317,8 @@ impl Connection {
             while let Some(mut frame) = frame::read(&mut buffer).map_err(io::Error::other)? {
                 if frame.kind == FrameType::Part {
                     let whole = bulk.take(frame.id, frame.body).map_err(io::Error::other)?;
-                    // Many parts in a row must not hold up other tasks on this core: a socket that always has more to read
-                    // lets a task go on for 128 reads.
+                    // Many parts in a row must not hold up other tasks on this core: a socket that always has more to
+                    // read lets a task go on for 128 reads.
                     tokio::task::yield_now().await;
                     let Some(whole) = whole else { continue };
                     frame = whole;
@@ -360,7 +361,8 @@ impl Connection {
                 () = self.until_closed() => return Ok(()),
             }
             if self.is_closed() {
-                // Another connection has taken its place: what came by that one must not be followed by this.
+                // A new connection has replaced this one: data from the old one must not be delivered after data from
+                // the new one.
                 return Ok(());
             }
         }

@@ -68,8 +68,9 @@ pub(super) fn read(buffer: &mut BytesMut) -> Result<Option<Frame>, MalformedFram
         buffer.reserve(4 + length - buffer.len());
         return Ok(None);
     }
-    // A frame that shares the buffer keeps all of it allocated, and one that holds log entries lives for long. So a frame is
-    // copied unless it makes up at least half of the buffer, or is a part, whose body is copied into the whole message at once.
+    // A frame that shares the buffer keeps all of it allocated, and a frame with log entries is long-lived. So a frame
+    // is copied unless it makes up at least half of the buffer, or is a part, whose body is copied into the whole
+    // message at once.
     let is_part = buffer[4] == FrameType::Part as u8;
     let mut frame = if !is_part && (4 + length) * 2 < buffer.capacity() {
         let frame = Bytes::copy_from_slice(&buffer[..4 + length]);
@@ -96,7 +97,7 @@ mod tests {
         write(&mut buffer, FrameType::Request, 1, 1, b"small");
         let kept = read(&mut buffer).unwrap().unwrap();
         assert!(buffer.is_empty());
-        // The whole buffer can be used again, since nobody else holds it.
+        // The whole buffer can be reused, since no frame references it.
         assert!(buffer.try_reclaim(1 << 20));
         assert_eq!((buffer.as_ptr(), &kept.body[..]), (place, &b"small"[..]));
     }

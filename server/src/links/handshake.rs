@@ -7,8 +7,9 @@
 //!   identity_d mac_d             ->
 //!                                <-   ok identity_l mac_l   |   refused text
 //! ```
-//! Each mac is HMAC-SHA256 under the secret over a role, both nonces and the sender's identity, so it can be neither replayed nor
-//! reflected. Until the macs are checked, messages are limited to a few KiB, and nothing in them is trusted.
+//! Each mac is HMAC-SHA256 under the secret over a role, both nonces and the sender's identity, so it can be neither
+//! replayed nor reflected. Until the macs are checked, messages are limited to a few KiB, and their contents are
+//! not trusted.
 
 use super::secure::{HANDSHAKE_RECORD, Stream};
 use crate::ids::{Incarnation, NodeName, NodeNo};
@@ -38,8 +39,8 @@ pub struct PeerIdentity {
     pub incarnation: Incarnation,
     /// The version of its program.
     pub version: String,
-    /// A random number of this process, which distinguishes it from another one that claims to be the same node. 0 from an
-    /// earlier version, which does not send it.
+    /// A random number of this process, which distinguishes it from another one that claims to be the same node. 0 from
+    /// an earlier version, which does not send it.
     #[serde(default)]
     pub process: u64,
 }
@@ -50,7 +51,7 @@ impl PeerIdentity {
         self.no == NodeNo(0)
     }
 
-    /// Identifies this start of the node. No two starts have the same, not even those of copies of one data directory.
+    /// Identifies this start of the node. It is unique even among clones of one data directory.
     pub fn start(&self) -> (Incarnation, u64) {
         (self.incarnation, self.process)
     }
@@ -68,7 +69,7 @@ pub fn password_key(digest: &str) -> Vec<u8> {
 #[derive(Clone, Default)]
 pub struct ClusterSecret {
     now: Vec<u8>,
-    /// The one that nodes know which have not been told the present one yet.
+    /// The previous secret, still accepted during a rotation.
     before: Option<Vec<u8>>,
     /// The digest of the password that the node was started with.
     pub(super) password: Option<String>,
@@ -79,7 +80,7 @@ impl ClusterSecret {
         Self { now: secret.into(), ..Self::default() }
     }
 
-    /// Nodes that know only `before` are known, too.
+    /// Also accepts nodes that only know the previous secret `before`.
     pub fn or_before(self, before: Option<Vec<u8>>) -> Self {
         Self { before, ..self }
     }
@@ -94,7 +95,8 @@ impl ClusterSecret {
         self.now.is_empty()
     }
 
-    /// The keys that another node may know, the present secret first. `substitutes` gives those that stand in for a missing one.
+    /// The keys that another node may know, the present secret first. `substitutes` gives those that stand in for a
+    /// missing one.
     pub(super) fn keys(&self, substitutes: impl FnOnce() -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         let mut keys = if self.is_empty() { substitutes() } else { vec![self.now.clone()] };
         keys.extend(self.before.clone());
@@ -108,7 +110,7 @@ impl std::fmt::Debug for ClusterSecret {
     }
 }
 
-/// Why no connection came about.
+/// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// The socket failed.
@@ -149,7 +151,7 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether it is useless to try again, because of what the other end is.
+    /// Whether the failure is permanent, so that retrying is useless.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Tls | Self::NotLarder | Self::Version(_) | Self::Secret)
     }
@@ -308,7 +310,7 @@ mod tests {
         }
     }
 
-    /// While the secret is changed, nodes that know both can do with all others.
+    /// During a secret rotation, nodes that know both secrets can connect to all others.
     #[tokio::test]
     async fn a_node_knows_the_secret_before_as_well() {
         let changing = || ClusterSecret::new("new").or_before(Some(b"old".to_vec()));

@@ -1,7 +1,7 @@
 //! Peer links: one authenticated stream per pair of nodes, shared by all groups, forwarded commands and orders.
 //!
-//! In each pair, the node with the lower number dials, and dials again whenever the link is lost; the other listens. A node that
-//! is not a member yet dials as a guest, and may only use the control service.
+//! In each pair, the node with the lower number dials, and dials again whenever the link is lost; the other listens. A
+//! node that is not a member yet dials as a guest, and may only use the control service.
 
 mod bulk;
 mod connection;
@@ -30,15 +30,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use unreachable_warnings::UnreachableWarnings;
 
-/// What members hear that reach a node before it has joined their cluster.
+/// The refusal that members get from a node that has not joined their cluster yet.
 pub const NO_CLUSTER_YET: &str = "a new node is here, which has no cluster yet";
 /// Timeout for making a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// First and longest pause between attempts to reach a peer.
 const REDIAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
-/// Long messages have longer timeouts: at least this many bytes per millisecond are expected, which a link of 100 Mbit/s does.
+/// Long messages have longer timeouts: at least this many bytes per millisecond are expected, which a link of 100
+/// Mbit/s does.
 const BYTES_PER_MS: usize = 8 * 1024;
-/// Most unauthenticated connections at a time; further ones are closed as they come. Peers need few of them, and try again.
+/// Most unauthenticated connections at a time; further ones are closed as they come. Peers need few of them, and try
+/// again.
 const UNAUTHENTICATED_MAX: usize = 256;
 /// The kernel closes a connection if the peer acknowledges nothing for this long.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +64,7 @@ pub trait PeerService: Send + Sync + 'static {
     /// Answers a request. Runs on the link's thread until it first waits.
     fn call(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// Takes a message that has no reply.
+    /// Handles a one-way message.
     fn tell(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes);
 
     /// Whether a node that has proven the secret may connect; if not, why.
@@ -71,8 +73,8 @@ pub trait PeerService: Send + Sync + 'static {
     /// The reason, for the other node's log.
     fn admit(&self, other: &PeerIdentity) -> Result<(), String>;
 
-    /// Whether the replies of a service may be big. If so, its requests are held back while too many bytes wait for the peer to
-    /// read them.
+    /// Whether the replies of a service may be big. If so, its requests are held back while too many bytes wait for the
+    /// peer to read them.
     fn answers_big(&self, service: u8) -> bool;
 
     /// A link to `node` was made or lost.
@@ -98,13 +100,13 @@ impl Traffic {
         self.received.load(Ordering::Relaxed)
     }
 
-    /// Write calls for the messages sent. The fewer, the more messages shared one.
+    /// Write calls for the messages sent. Fewer calls mean better batching.
     pub fn writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
     }
 }
 
-/// A link, and the start of the node at its other end.
+/// A link, and the incarnation of the node at its other end.
 struct Link {
     connection: Arc<Connection>,
     is_plain: bool,
@@ -118,7 +120,7 @@ pub type ClusterKeys = Box<dyn Fn(Option<&str>) -> Option<Vec<Vec<u8>>> + Send +
 pub struct Peers {
     secret: ClusterSecret,
     cluster_keys: OnceLock<ClusterKeys>,
-    /// Whether a node that this one has dialed wanted no proof.
+    /// Whether a dialed peer has accepted the empty key.
     found_open: AtomicBool,
     me: RwLock<PeerIdentity>,
     service: RwLock<Option<Arc<dyn PeerService>>>,
@@ -128,7 +130,7 @@ pub struct Peers {
     warning_limiter: WarningLimiter,
     unauthenticated: Arc<Semaphore>,
     traffic: Arc<Traffic>,
-    /// There if links may use TLS.
+    /// Set if links may use TLS.
     certificates: RwLock<Option<PeerCertificates>>,
 }
 
@@ -150,7 +152,7 @@ impl Peers {
         })
     }
 
-    /// Sets what new links over TLS begin with. If all have to use it, those that do not are made anew.
+    /// Sets the certificates for new TLS links. If TLS is required, plaintext links are closed and redialed.
     pub fn set_certificates(&self, certificates: Option<PeerCertificates>) {
         let is_needed = certificates.as_ref().is_some_and(|certificates| certificates.wanted == Wanted::Yes);
         *self.certificates.write() = certificates;
@@ -158,13 +160,13 @@ impl Peers {
         links.values().filter(|link| is_needed && link.is_plain).for_each(|link| link.connection.close());
     }
 
-    /// Sets where the keys come from that stand in for a cluster secret.
+    /// Sets the source of the handshake keys for a cluster without a secret.
     pub fn set_cluster_keys(&self, keys: ClusterKeys) {
         let _ = self.cluster_keys.set(keys);
     }
 
-    /// The keys of the handshake. A node with a password that does not know its cluster yet tries to do without it only if that
-    /// cluster `may_be_open`.
+    /// The handshake keys. A node with a password that does not know its cluster yet also tries the empty key, but only
+    /// if the cluster `may_be_open`.
     fn keys(&self, may_be_open: bool) -> Vec<Vec<u8>> {
         let password = self.secret.password.as_deref();
         self.secret.keys(|| {
@@ -175,7 +177,7 @@ impl Peers {
         })
     }
 
-    /// Sets what handles the messages of other nodes. Before this nothing is accepted.
+    /// Sets the handler for peer messages. No connection is accepted before that.
     pub fn set_service(&self, service: Arc<dyn PeerService>) {
         *self.service.write() = Some(service);
     }
@@ -209,7 +211,7 @@ impl Peers {
                     tokio::spawn(async move {
                         let was_guest = peers.me().is_guest();
                         match Arc::clone(&peers).accept(stream, place).await {
-                            // Somebody only checked whether the port is open, as a node does at its own address.
+                            // A port probe, such as a node makes at its own address.
                             Err(HandshakeError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                             // This node had no cluster yet: members tried to reach it a moment too soon.
                             Err(HandshakeError::Refused(reason)) if was_guest || reason == NO_CLUSTER_YET => {}
@@ -229,7 +231,7 @@ impl Peers {
         }
     }
 
-    /// Warns about a peer, unless it did so just now.
+    /// Logs a rate-limited warning about a peer.
     fn complain(&self, at: &dyn std::fmt::Display, reason: &dyn std::fmt::Display) {
         if let Some(silent) = self.warning_limiter.may_warn(&format!("{at} {reason}"), Instant::now()) {
             tracing::warn!(peer = %at, %reason, silent, "peer refused");
@@ -335,7 +337,7 @@ impl Peers {
         }
     }
 
-    /// Connects to another node, by the first key that it accepts.
+    /// Connects to a peer, trying each key until one is accepted.
     async fn dial(&self, address: &HostPort, me: &PeerIdentity) -> Result<(Stream, PeerIdentity), HandshakeError> {
         for key in self.keys(true) {
             let mut stream = self.connect(address).await?;
@@ -400,8 +402,8 @@ impl Peers {
         link.call(service, &body, timeout + transfer_time(body.len())).await
     }
 
-    /// Like [`Peers::call`], for a request that has to be read after those that were sent to `node` in the same `lane`. Of these,
-    /// `unanswered_bytes` have no reply yet: that lengthens the timeout.
+    /// Like [`Peers::call`], for a request that has to be read after those that were sent to `node` in the same `lane`.
+    /// Of these, `unanswered_bytes` have no reply yet: that lengthens the timeout.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -417,8 +419,8 @@ impl Peers {
         link.call_in_order(lane, service, &body, timeout + transfer_time(unanswered_bytes + body.len())).await
     }
 
-    /// Like [`Peers::call`], for a request that is not urgent: it may be delayed for a moment to be sent together with others to
-    /// that node, and so may the reply.
+    /// Like [`Peers::call`], for a request that is not urgent: it may be delayed for a moment to be sent together with
+    /// others to that node, and so may the reply.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -440,8 +442,8 @@ impl Peers {
         }
     }
 
-    /// Connects to `address` as a guest, makes one call of the control service and closes the connection. Returns the other
-    /// node's identity and its reply.
+    /// Connects to `address` as a guest, makes one call of the control service and closes the connection. Returns the
+    /// other node's identity and its reply.
     ///
     /// # Errors
     /// If there is no connection or no reply, or if this node itself answers, or another process with its identity.
@@ -469,8 +471,8 @@ impl Peers {
     }
 }
 
-/// The bodies of the messages that a link reads from `wire`, which arrives in pieces of `piece` bytes. Ends where the format is
-/// broken.
+/// The bodies of the messages that a link reads from `wire`, which arrives in pieces of `piece` bytes. Ends where the
+/// format is broken.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn frames_of(wire: &[u8], piece: usize) -> Vec<Bytes> {
     let (mut buffer, mut inbox, mut bodies) = (bytes::BytesMut::new(), bulk::Inbox::default(), Vec::new());
@@ -491,7 +493,7 @@ pub(crate) fn frames_of(wire: &[u8], piece: usize) -> Vec<Bytes> {
     bodies
 }
 
-/// The time that sending so many bytes may take.
+/// The time allowed for sending `bytes`.
 fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis((bytes / BYTES_PER_MS) as u64)
 }

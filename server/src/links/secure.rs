@@ -1,7 +1,8 @@
-//! TLS between nodes. A listener takes both kinds of connections and tells them apart by the first byte; who dials decides.
+//! TLS between nodes. A listener accepts both TLS and plaintext, and detects which by the first byte; the dialer
+//! chooses.
 //!
-//! Both ends show a certificate of the cluster's authority. Names in it are not compared with addresses, which change: who may join is
-//! proven by the secret, as without TLS.
+//! Both ends present a certificate of the cluster's CA. Its names are not checked against addresses, which change: the
+//! cluster secret authorizes a node, as without TLS.
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
@@ -22,11 +23,11 @@ pub(super) const HANDSHAKE_RECORD: u8 = 0x16;
 /// Whether links are to use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
-    /// Not those that this node dials.
+    /// This node dials in plaintext.
     No,
-    /// Where the other node can.
+    /// TLS if the peer supports it.
     Optional,
-    /// Always: others are refused.
+    /// TLS is required: plaintext is refused.
     Yes,
 }
 
@@ -54,7 +55,7 @@ impl From<TcpStream> for Stream {
 pub(super) type Halves = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
 
 impl Stream {
-    /// Begins TLS on a connection that was accepted, if the other end does.
+    /// Starts TLS on a connection that was accepted, if the other end does.
     pub async fn accept(tcp: TcpStream, certificates: Option<&PeerCertificates>) -> io::Result<Self> {
         let Some(certificates) = certificates else { return Ok(Self::Plain(tcp)) };
         let shake = async {
@@ -68,7 +69,7 @@ impl Stream {
         tokio::time::timeout(HANDSHAKE_TIMEOUT, shake).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
-    /// Begins TLS on a connection to `host`.
+    /// Starts TLS on a connection to `host`.
     pub async fn connect(tcp: TcpStream, host: &str, certificates: &PeerCertificates) -> io::Result<Self> {
         let unnamed = || ServerName::try_from("larder").map(|name| name.to_owned());
         let name = ServerName::try_from(host.to_owned()).or_else(|_| unnamed()).map_err(io::Error::other)?;

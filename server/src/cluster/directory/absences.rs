@@ -1,4 +1,4 @@
-//! Nodes that have been out of reach for so long that others get their copies.
+//! Absent nodes: nodes that have been unreachable for so long that their replicas are rebuilt on others.
 
 use super::apply::stale;
 use super::command::{Applied, DirectoryResponse, Refused};
@@ -9,15 +9,15 @@ use crate::level::Level;
 use crate::topology::NodeState;
 
 impl DirectoryState {
-    /// The nodes among which the copies are placed. Those that are away are not among them, unless the others are too few: then
-    /// partitions would only lose copies.
+    /// The nodes eligible for placement. Absent nodes are excluded, unless too few others remain: partitions would then
+    /// only lose replicas.
     pub fn hosts(&self) -> Vec<&NodeRecord> {
         let up = || self.nodes.values().filter(|node| node.state == NodeState::Up);
         let present: Vec<&NodeRecord> = up().filter(|node| !node.away).collect();
         if present.len() >= self.replicas() { present } else { up().collect() }
     }
 
-    /// The number of copies that each partition should have.
+    /// The number of replicas that each partition should have.
     pub fn replicas(&self) -> usize {
         self.cluster.as_ref().map_or(1, |cluster| usize::from(cluster.settings.replicas))
     }
@@ -51,7 +51,7 @@ impl DirectoryState {
         node.away = away;
         self.epoch += 1;
         if !away {
-            // What is placed next was computed without the node.
+            // Invalidate any placement that was computed without the node.
             self.target_epoch += 1;
             self.partitions.iter_mut().for_each(|record| keep(record, no, replicas));
         }
@@ -59,10 +59,10 @@ impl DirectoryState {
     }
 }
 
-/// Leaves a partition to a node that is back before its copy was replaced.
+/// Restores a returning node to a partition's target if its replica has not been replaced yet.
 fn keep(record: &mut PartitionRecord, no: NodeNo, replicas: usize) {
     let votes = |no: NodeNo| record.voters.iter().any(|copy| copy.node == no);
-    // A change that is under way is completed first, so it is cheaper to leave the copy where it goes.
+    // A change that is in progress is completed first, so it is cheaper to leave the replica where it goes.
     if !votes(no) || record.planned.is_some() || record.target.contains(&no) {
         return;
     }

@@ -1,5 +1,5 @@
-//! The directory's state machine: it applies commands to the state and checks all rules. It uses neither clock nor random numbers
-//! nor I/O, so every node gets the same result.
+//! The metadata state machine: applies commands and enforces all rules. It uses no clock, RNG or I/O, so every node
+//! gets the same result.
 
 use super::command::{Applied, DirectoryCommand, DirectoryResponse, Refused, Registration};
 use super::state::{Cluster, ClusterId, DirectoryState, MembershipId, NodeRecord, PartitionRecord, Settings, quorum};
@@ -119,10 +119,10 @@ impl DirectoryState {
         {
             return Err(Refused::StaleIncarnation { found: new.incarnation.0, known: highest.0 });
         }
-        // A node that was declared dead or has left comes back under a new number, since other decisions may rely on the death of
-        // the old one.
+        // A node that was declared dead or has left comes back under a new number, since other decisions may rely on
+        // the death of the old one.
         let member = known.filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
-        // One that has started again is back only when others reach it.
+        // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {
@@ -146,7 +146,7 @@ impl DirectoryState {
             self.drop_node(old);
         }
         self.departed.remove(&new.name);
-        // From now on all its other copies use its new incarnation.
+        // From now on all its other replicas use its new incarnation.
         self.drop_renewed(no);
         self.partitions.iter_mut().zip(&resumed).for_each(|(record, copy)| record.renewed.extend(*copy));
         let record = NodeRecord {
@@ -201,8 +201,9 @@ impl DirectoryState {
         Ok(Applied::Done)
     }
 
-    /// The old node is not taken for dead: all that is known is that it has lost its address. Its copies are replaced by ordinary
-    /// changes of voters, for which the other copies have to be a majority.
+    /// Drains a node whose address a newer node has taken. The old node is not presumed dead: it is only known to have
+    /// lost its address. Its replicas are replaced by ordinary membership changes, which need a majority among the
+    /// other replicas.
     fn replace_node(&mut self, no: NodeNo, by: NodeNo) -> DirectoryResponse {
         if self.level < Level::REPLACED_NODES {
             return Err(stale(Level::REPLACED_NODES, self.level));
@@ -321,7 +322,7 @@ impl DirectoryState {
         Ok(Applied::Done)
     }
 
-    /// Returns whether the living copies may lack acknowledged writes.
+    /// Starts a new generation of a partition. Returns whether the live replicas may lack acknowledged writes.
     fn start_generation(
         &mut self,
         partition: u16,
@@ -342,7 +343,7 @@ impl DirectoryState {
             record.planned.as_ref().is_some_and(|planned| !planned_unseen && !self.has_lost_quorum(record, planned));
         let lost = self.has_lost_quorum(record, &record.voters) || planted(Bug::UnreachableIsDead);
         let living: BTreeSet<CopyId> = record.copies().filter(|copy| !self.is_dead(record, *copy)).collect();
-        // Whatever majorities are alive: once every living copy is sealed, nobody can decide anything any more (decision 0019).
+        // Once every live replica is sealed, nothing can be committed, whichever majorities are alive (decision 0019).
         let is_over = !sealed.is_empty()
             && self.may_be_stuck(record)
             && (living.iter().all(|copy| sealed.contains(copy)) || planted(Bug::UnreachableIsDead));
@@ -359,9 +360,9 @@ impl DirectoryState {
             }
             _ => {}
         }
-        // Every acknowledged write is on a quorum. If fewer copies than that are dead, a living one has the write, and the
-        // survivor is the one with the longest log. So half of an even number of copies may die without loss, most notably one of
-        // two.
+        // Every acknowledged write is on a quorum. If fewer replicas than that are dead, a live one has the write, and
+        // the survivor is the one with the longest log. So half of an even number of replicas may die without loss,
+        // most notably one of two.
         let dead = record.voters.iter().filter(|copy| self.is_dead(record, **copy)).count();
         let loss_possible = dead >= quorum(&record.voters) || record.planned.is_some();
         let record = &mut self.partitions[usize::from(partition)];
@@ -388,7 +389,7 @@ impl DirectoryState {
         }
         let is_member = |node: &&NodeRecord| !matches!(node.state, NodeState::Down | NodeState::Left);
         let alone = self.nodes.values().filter(is_member).all(|node| node.no == copy.node);
-        // While the only node is down nobody is served anyway, so it need not wait for anything.
+        // A single node need not wait: no client is served while it is down anyway.
         if !alone {
             self.check_majorities_without(copy.node, unavailable)?;
         }
@@ -505,9 +506,9 @@ impl DirectoryState {
         if self.level < level { Err(stale(level, self.level)) } else { Ok(()) }
     }
 
-    /// Gives new ids to the copies in `over`. A copy keeps its id if the others could decide nothing without it, since what it
-    /// holds may be needed to begin the partition anew. This does not apply to a copy that is only planned: it has nothing that
-    /// the recorded voters lack. Nor does it to those of the `lost` partitions, which hold nothing.
+    /// Gives new ids to the replicas in `over`. A replica keeps its id if the others have no quorum without it, since
+    /// its data may be needed to start a new generation. The exceptions are replicas that are only planned, which have
+    /// nothing that the recorded voters lack, and replicas of the `lost` partitions, which hold nothing.
     fn renew_copies(&mut self, number: Incarnation, over: &[(u16, CopyId)], lost: &[u16]) -> DirectoryResponse {
         if self.level < Level::RENEWED_COPIES {
             return Err(stale(Level::RENEWED_COPIES, self.level));
@@ -582,7 +583,7 @@ fn check_replicas(replicas: u8) -> Result<(), Refused> {
     }
 }
 
-/// The nodes whose copies of a partition vote.
+/// The nodes whose replicas of a partition vote.
 pub(super) fn nodes_of(record: &PartitionRecord) -> BTreeSet<NodeNo> {
     record.voters.iter().map(|copy| copy.node).collect()
 }

@@ -1,4 +1,4 @@
-//! Whatever commands come, the state stays sound.
+//! Property tests: no sequence of commands breaks the invariants of the metadata state.
 
 use super::apply_tests::{Command, copy, created, registration};
 use super::*;

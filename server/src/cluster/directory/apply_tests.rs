@@ -84,7 +84,7 @@ fn stop(state: &mut DirectoryState, no: u32, incarnation: u32, unavailable: &[u3
     state.apply(Command::AcquireStop { copy: copy(no, incarnation), unavailable })
 }
 
-/// Nodes 1 to `count`, all up, each with a copy of both partitions.
+/// Nodes 1 to `count`, all up, each with a replica of both partitions.
 pub(super) fn running(count: u32) -> DirectoryState {
     let mut state = created(count as u8);
     let all: Vec<u32> = (1..=count).collect();
@@ -450,7 +450,7 @@ fn one_stops_at_a_time_and_only_over_a_majority() {
     stop(&mut state, 1, 1, &[]).unwrap();
     stop(&mut state, 1, 1, &[2]).unwrap();
     assert_eq!(stop(&mut state, 2, 1, &[]), Err(Refused::StopPermitHeld(NodeNo(1))));
-    // The node restarts. The permit stays taken until its new copies vote everywhere and its old ones nowhere.
+    // The node restarts. The permit stays taken until its new replicas vote everywhere and its old ones nowhere.
     register(&mut state, 1, 2).unwrap();
     let release = Command::ReleaseStop { no: NodeNo(1), incarnation: Some(Incarnation(1)) };
     assert_eq!(state.apply(release.clone()), Err(Refused::NotSettled(NodeNo(1))));
@@ -523,7 +523,7 @@ fn a_copy_that_is_over_gives_way_to_one_under_another_id() {
     assert!(state.is_settled(NodeNo(3)));
     // Numbers come from the node's disk, one after the other.
     assert!(matches!(renew(&mut state, 1, &[(1, copy(3, 1))]), Err(Refused::Stale { .. })));
-    // With an outdated data directory the node must not take a number that a copy has had.
+    // With an outdated data directory the node must not take a number that a replica has had.
     assert_eq!(register(&mut state, 3, 2), Err(Refused::StaleIncarnation { found: 2, known: 2 }));
     register(&mut state, 3, 3).unwrap();
     assert_eq!((id(&state, 0), id(&state, 1)), (Some(copy(3, 3)), Some(copy(3, 3))));
@@ -538,7 +538,7 @@ fn a_copy_that_the_others_need_is_not_given_up() {
         Err(Refused::NoMajorityWithout(0)),
         "one of two is no majority"
     );
-    // A copy that never voted is not needed.
+    // A replica that never voted is not needed.
     let mut state = running(1);
     state.apply(Command::RaiseLevel { to: Level::RENEWED_COPIES }).unwrap();
     register(&mut state, 2, 1).unwrap();

@@ -1,7 +1,7 @@
-//! The directory's commands and their results.
+//! The commands of the metadata group, and their results.
 //!
-//! A proposer that does not learn the result proposes again. So every command changes nothing when it is applied a second time:
-//! it names the state that it sets, or the state that it expects.
+//! A proposer that does not learn the result retries. So every command is idempotent: it names the state that it sets,
+//! or the state that it expects.
 
 use super::settings::{Declaration, Edits};
 use super::state::{ClusterId, MembershipId, Settings};
@@ -20,26 +20,27 @@ pub enum DirectoryCommand {
     CreateCluster { id: ClusterId, settings: Settings },
     /// Registers a start of a node: of a new one, or a later incarnation of a known one.
     RegisterNode(Registration),
-    /// Moves a node on in its life cycle.
+    /// Sets a node's lifecycle state.
     SetNodeState { no: NodeNo, state: NodeState },
-    /// Drains a node that is out of reach, since another node at its address takes its place.
+    /// Drains a node that is unreachable, since another node at its address takes its place.
     ReplaceNode {
-        /// The node that is out of reach.
+        /// The node that is unreachable.
         no: NodeNo,
         /// The node that came later to the same address.
         by: NodeNo,
     },
-    /// Records that a node has been out of reach for so long that others get its copies, or that it is back.
+    /// Records that a node has been unreachable for so long that its replicas are rebuilt on others, or that it is
+    /// back.
     SetAway {
         no: NodeNo,
-        /// The incarnation that this was found out of.
+        /// The incarnation that the observation applies to.
         incarnation: Incarnation,
         away: bool,
     },
     /// Sets settings that all nodes share.
     ShareSettings {
         settings: BTreeMap<String, String>,
-        /// Only those that were never set: the values that a node was started with.
+        /// Set only those that have no value yet. Used for the values that a node was started with.
         only_new: bool,
     },
     /// Records the cluster-wide settings in the file and flags of a node.
@@ -62,8 +63,8 @@ pub enum DirectoryCommand {
         /// The new voters.
         voters: Vec<CopyId>,
     },
-    /// Records the membership that a partition's leader has reported. It is committed with no change under way, and the leader
-    /// has committed an entry of its own term.
+    /// Records the membership that a partition's leader has reported. It is committed with no change in progress, and
+    /// the leader has committed an entry of its own term.
     SettlePartition {
         partition: u16,
         generation: u32,
@@ -71,30 +72,31 @@ pub enum DirectoryCommand {
         membership: MembershipId,
         voters: Vec<CopyId>,
     },
-    /// Begins a partition's group anew, after it has lost the quorum of its voters, or of the voters that it was changing to.
+    /// Starts a new generation of a partition that has lost the quorum of its current or planned voters.
     StartGeneration {
         partition: u16,
         /// The new generation: the last one plus 1.
         generation: u32,
-        /// The living copy with the highest last log id; `None` if no copy is alive.
+        /// The live replica with the highest last log id; `None` if no replica is alive.
         survivor: Option<CopyId>,
-        /// Whether every living copy was asked and none has the planned membership in its log. Only earlier versions set this,
-        /// which sealed no copies. Their logs can still be read.
+        /// Whether every live replica was asked and none has the planned membership in its log. Only set by earlier
+        /// versions, which did not seal replicas; retained so that their logs can be read.
         #[serde(default)]
         planned_unseen: bool,
-        /// The copies that were sealed and take no part in the old generation any more: none, or every living one.
+        /// The replicas that were sealed and take no part in the old generation any more: none, or every live one.
         #[serde(default)]
         sealed: Vec<CopyId>,
-        /// Copies that may be alive but are not waited for: they are out of reach, and the majority beside them is dead.
+        /// Replicas that may be alive but are not waited for: they are unreachable, and the majority beside them is
+        /// dead.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         abandoned: Vec<CopyId>,
-        /// Whether all copies were stopped in order, and each has saved its items at its end: then nothing is lost.
+        /// Whether all replicas shut down cleanly with a final checkpoint, so that nothing is lost.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         saved: bool,
-        /// The nodes of the sealed copies, with the incarnations in which they were sealed.
+        /// The nodes of the sealed replicas, with the incarnations in which they were sealed.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         starts: Vec<CopyId>,
-        /// Whether a living copy has entries that the generation cannot begin with.
+        /// Whether a live replica has entries that the generation cannot begin with.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         lossy: bool,
     },
@@ -102,52 +104,54 @@ pub enum DirectoryCommand {
     AcquireStop {
         /// The node and its incarnation.
         copy: CopyId,
-        /// Nodes whose copies cannot be relied on now: they are out of reach or behind.
+        /// Nodes whose replicas cannot be relied on now: they are unreachable or behind.
         unavailable: BTreeSet<NodeNo>,
     },
-    /// Returns the stop permit: the node that had it is back with all its copies.
+    /// Returns the stop permit: the node that had it is back with all its replicas.
     ReleaseStop {
         no: NodeNo,
-        /// The incarnation that had the permit, since the next one may have it by now, too. Earlier versions did not send this.
+        /// The incarnation that had the permit, since the next one may have it by now, too. Earlier versions did not
+        /// send this.
         #[serde(default)]
         incarnation: Option<Incarnation>,
     },
     /// Changes those settings that may be changed.
     ChangeSettings {
-        /// Number of copies of each partition.
+        /// Number of replicas of each partition.
         replicas: u8,
     },
-    /// Raises the cluster's level. From then on what needs this level is used.
+    /// Raises the cluster's feature level, which enables the features that require it.
     RaiseLevel { to: Level },
-    /// Changes where keys are.
+    /// Merges, splits or co-locates keys.
     Keys(KeyOrder),
-    /// Sets the libraries of functions. Those of the version before must be in force.
+    /// Replaces the function libraries. The previous version must be current.
     SetLibraries(Libraries),
-    /// Changes some libraries. Those of the version before must be in force.
+    /// Changes some libraries. The previous version must be current.
     ChangeLibraries(LibrariesChange),
-    /// Sets the users. Those of the version before must be in force.
+    /// Replaces the users. The previous version must be current.
     SetUsers(Users),
-    /// Changes some users. Those of the version before must be in force.
+    /// Changes some users. The previous version must be current.
     ChangeUsers(UsersChange),
-    /// Gives new ids to copies of a node that have ended for good: the node gave them up and should hold their partitions again,
-    /// or a fault has ended them.
+    /// Gives new ids to a node's replicas that have ended permanently: they have failed, or the node dropped them and
+    /// is assigned their partitions again.
     RenewCopies {
-        /// The next number of the node's sequence, which is on its disk already. The new copies' ids contain it.
+        /// The next number of the node's sequence, which is on its disk already. The new replicas' ids contain it.
         number: Incarnation,
-        /// The copies that have ended, with their partitions.
+        /// The replicas that have ended, with their partitions.
         over: Vec<(u16, CopyId)>,
-        /// Those of these partitions whose replicas have lost their state, so that nothing is gained by keeping their ids.
+        /// Those of these partitions whose replicas have lost their state, so that nothing is gained by keeping their
+        /// ids.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         lost: Vec<u16>,
     },
-    /// Records that the replicas which have kept their ids over this start of a node have caught up.
+    /// Records that the replicas which kept their ids across this restart have caught up.
     Resumed { no: NodeNo, incarnation: Incarnation },
 }
 
 /// What a node reports about itself when it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// The cluster that the node takes itself for a member of.
+    /// The cluster that the node believes it is a member of.
     pub cluster: Option<ClusterId>,
     pub name: NodeName,
     pub incarnation: Incarnation,
@@ -163,8 +167,8 @@ pub struct Registration {
     pub weight: u64,
     pub zone: Option<String>,
     pub version: String,
-    /// The tokens of earlier starts after which the node's disk has the whole state of its replicas. If the last registered start is
-    /// among them, these keep their ids. It has no effect below [`Level::RESUMED_REPLICAS`].
+    /// The tokens of earlier starts whose complete replica state is on the node's disk. If the last registered start is
+    /// among them, the replicas keep their ids. Ignored below [`Level::RESUMED_REPLICAS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resumes: Vec<u64>,
 }
@@ -185,7 +189,7 @@ pub enum Applied {
         /// The new `target_epoch`.
         epoch: u64,
     },
-    /// The layout that the partitions are to be brought to.
+    /// The partition map epoch that the partitions must reach.
     Arranging(Layout),
     GenerationStarted {
         /// Whether acknowledged writes may be missing in the new generation.
@@ -229,7 +233,7 @@ pub enum Refused {
     BadTransition { no: NodeNo, from: NodeState, to: NodeState },
     #[error("there are too few other nodes for the copies of node {0}")]
     TooFewNodes(NodeNo),
-    /// The node cannot leave while it holds copies or should hold some.
+    /// The node cannot leave while it holds replicas or should hold some.
     #[error("node {0} still holds copies")]
     HoldsCopies(NodeNo),
     /// The command was based on an outdated state.
@@ -240,7 +244,7 @@ pub enum Refused {
     /// A list of targets or voters is invalid.
     #[error("partition {partition}: {reason}")]
     BadCopies { partition: u16, reason: String },
-    /// Keys can only be joined or spread where all partitions are on the same nodes.
+    /// Keys can only be merged or split while all partitions are on the same nodes.
     #[error(
         "the partitions are not on the same nodes. Keys can be together on as many nodes as there are copies (replicas)"
     )]
@@ -251,7 +255,7 @@ pub enum Refused {
     Outdated,
     #[error("keys stay spread until an operator says otherwise")]
     KeysStaySpread,
-    /// The partition's group can still decide by itself.
+    /// The partition's group still has a quorum.
     #[error("partition {0} has not lost its quorum")]
     QuorumLives(u16),
     #[error("node {0} has the stop permit")]
@@ -260,10 +264,10 @@ pub enum Refused {
     NoMajorityWithout(u16),
     #[error("node {0} does not vote everywhere again")]
     NotSettled(NodeNo),
-    /// A node of the cluster runs a program that does not know the new level.
+    /// A node of the cluster runs a program that does not know the new feature level.
     #[error("node {no} runs Larder {version}, which does not know level {level}: upgrade it first")]
     NodeTooOld { no: NodeNo, version: String, level: Level },
-    /// A node wants to join or come back, but its program does not know the cluster's level.
+    /// A node wants to join or come back, but its program does not know the cluster's feature level.
     #[error(
         "the cluster has finished its upgrade to level {level}, which Larder {version} does not know: start a later version"
     )]
@@ -271,7 +275,7 @@ pub enum Refused {
 }
 
 impl DirectoryCommand {
-    /// The lowest level at which this command may be proposed.
+    /// The lowest feature level at which this command may be proposed.
     fn level(&self) -> Level {
         match self {
             Self::RaiseLevel { to } => *to,
@@ -294,7 +298,7 @@ impl DirectoryCommand {
         }
     }
 
-    /// Encodes the command: one byte for the level that it needs, then JSON.
+    /// Encodes the command: one byte for the feature level that it needs, then JSON.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![self.level().0];
         serde_json::to_writer(&mut bytes, self).expect("a command is numbers and texts, which JSON can write");

@@ -1,7 +1,7 @@
-//! The directory's file: a redb database that only one thread touches (`disk_thread`).
+//! The metadata file: a redb database that only one thread accesses (`disk_thread`).
 //!
-//! A commit waits for the disk, so it never happens on a core that runs tasks. Jobs run in the order in which they were sent,
-//! which is the order in which Raft needs its vote and its log on disk.
+//! A commit waits for the disk, so it never happens on a core that runs tasks. Jobs run in the order in which they were
+//! sent, which is the order in which Raft needs its vote and its log on disk.
 
 use super::disk_thread::{Job, Obstacle, Reopen, Worker, write_file_anew};
 use crate::cluster::identity::DataDirError;
@@ -21,7 +21,7 @@ pub(super) const VALUES: TableDefinition<&str, &[u8]> = TableDefinition::new("va
 /// Version of the tables' contents.
 const FORMAT: u8 = 1;
 const FILE_NAME: &str = "directory.redb";
-/// The directory is small, so few pages need to be cached.
+/// The metadata is small, so few pages need to be cached.
 const CACHE_BYTES: usize = 4 << 20;
 
 /// A handle on the thread. The file is closed once all handles are dropped.
@@ -31,7 +31,8 @@ pub(super) struct Disk {
     /// Set once this handle and its clones must not touch the file any more.
     revoked: Arc<AtomicBool>,
     obstacle: Obstacle,
-    /// Shared by the first handle and its clones. As long as one of them exists, jobs wait for space when the disk is full.
+    /// Shared by the first handle and its clones. As long as one of them exists, jobs wait for space when the disk is
+    /// full.
     _owner: Option<Arc<()>>,
 }
 
@@ -48,7 +49,7 @@ where
     D: FnOnce(io::Result<T>) + Send,
 {
     fn attempt(&mut self, database: &Database) -> Result<(), redb::Error> {
-        // What a stopped member of the group still had under way must not reach its successor's file.
+        // Pending jobs of a stopped member must not write to its successor's file.
         if self.revoked.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -71,7 +72,7 @@ where
 pub(super) struct Fence(Arc<AtomicBool>);
 
 impl Fence {
-    /// From now on nothing that the handles send is carried out.
+    /// Discards all jobs of these handles from now on.
     pub(super) fn revoke(&self) {
         self.0.store(true, Ordering::Release);
     }
@@ -158,7 +159,7 @@ impl Disk {
         self.obstacle.lock().clone()
     }
 
-    /// The same for somebody who must not keep the file open.
+    /// Shares the reason with a caller that must not keep the file open.
     pub(super) fn share_obstacle(&self) -> Obstacle {
         Arc::clone(&self.obstacle)
     }
@@ -189,7 +190,7 @@ impl Disk {
     }
 }
 
-/// Deletes the file. The directory must be closed before.
+/// Deletes the file, which must be closed.
 pub(super) fn remove(data_dir: &Path) -> Result<(), DataDirError> {
     match std::fs::remove_file(path(data_dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(DataDirError::from_io(data_dir, error)),
@@ -223,8 +224,8 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(FILE_NAME)
 }
 
-/// Opens the file and reads all of it, so that damage shows now, before anything is served. redb may panic if it finds the
-/// impossible; that counts as damage, too.
+/// Opens the file and reads all of it, so that corruption is detected before anything is served. redb may panic on
+/// corrupt data; that is reported as damage, too.
 fn open_database(
     path: &Path,
     create: impl FnOnce(&redb::Builder) -> Result<Database, DatabaseError>,
@@ -251,7 +252,7 @@ fn open_and_check(
         error => DataDirError::Damaged { path: at(), reason: error.to_string() },
     };
     let mut database = create(&builder).map_err(by_kind)?;
-    // redb would repair the file to an older state, perhaps without the last vote. The directory must not go on with that.
+    // redb would repair the file to an older state, possibly without the last vote, which Raft must not continue from.
     if !database.check_integrity().map_err(by_kind)? {
         return Err(DataDirError::Damaged { path: at(), reason: "a checksum does not match".to_owned() });
     }
@@ -267,8 +268,8 @@ fn open_and_check(
     Ok(database)
 }
 
-/// Creates the tables, so that readers find them, and writes the format of a new file. It commits in any case, so that a full or
-/// read-only disk shows here, before anything is served.
+/// Creates the tables, so that readers find them, and writes the format of a new file. It commits in any case, so that
+/// a full or read-only disk shows here, before anything is served.
 fn prepare(database: &Database) -> Result<(), redb::Error> {
     write(database, |transaction| {
         transaction.open_table(LOG)?;

@@ -1,8 +1,8 @@
-//! Tests the directory's file on disks that fail, and with power cuts that tear writes. What was acknowledged must be there
-//! afterwards, and the file must open.
+//! Tests the metadata file on disks that fail, and with power cuts that tear writes. What was acknowledged must be
+//! there afterwards, and the file must open.
 //!
-//! The simulated disk keeps what was synced. From a moment that depends on the seed, every operation fails. Of what was written
-//! since the last sync, any sectors may then be on the disk, whatever their order.
+//! The simulated disk keeps what was synced. From a moment that depends on the seed, every operation fails. Of what was
+//! written since the last sync, any sectors may then be on the disk, whatever their order.
 
 use super::disk::Disk;
 use super::log::DirectoryLog;
@@ -271,8 +271,8 @@ async fn a_disk_that_fails_says_so_and_goes_on_saying_so() {
     assert!(after.is_err() || found.unwrap() == Some(vote(3)), "acknowledged, and not there");
 }
 
-/// The disk becomes full at some moment, and later has space again. Then everything is carried out, in order, and nothing is
-/// acknowledged before.
+/// The disk fills up at some point, and later has space again. All jobs then run in order, and none is acknowledged
+/// earlier.
 #[tokio::test]
 async fn a_full_disk_is_waited_for() {
     for seed in 0..40 {
@@ -326,8 +326,8 @@ async fn a_full_disk_does_not_keep_a_node_from_stopping() {
     closed.wait().await;
 }
 
-/// Wherever bytes are damaged, the file either opens as it was, or there is an error that names it. There is no panic, and never
-/// an older state.
+/// Wherever bytes are damaged, the file either opens as it was, or there is an error that names it. There is no panic,
+/// and never an older state.
 #[tokio::test]
 async fn damage_anywhere_is_an_error() {
     const SEED: u64 = 7;

@@ -1,8 +1,8 @@
-//! The only thread that touches the directory's file.
+//! The I/O thread of the metadata file.
 //!
-//! A full disk does not stop the directory. The thread keeps the job that failed and those behind it, and repeats it until there
-//! is space. The senders wait meanwhile, so nothing is acknowledged that is not on disk, and no job overtakes another one. A job
-//! that fails at its very end may be carried out twice; all jobs allow that.
+//! A full disk does not stop the metadata replica. The thread keeps the failed job and those behind it, and retries
+//! until there is space. The senders wait meanwhile, so nothing is acknowledged that is not on disk, and jobs stay in
+//! order. A job that fails at its very end may run twice; all jobs are idempotent.
 //!
 //! After an error redb refuses everything until the file is opened again.
 
@@ -46,12 +46,12 @@ pub(super) struct Worker {
     pub todo: Receiver<Box<dyn Job>>,
     pub obstacle: Obstacle,
     pub warning_limiter: WarningLimiter,
-    /// Its target is dropped when the directory is shut down. From then on jobs do not wait for space.
+    /// Its target is dropped when the metadata group is shut down. From then on jobs do not wait for space.
     pub owner: Weak<()>,
 }
 
 impl Worker {
-    /// Carries out all jobs in order, until nobody can send one any more.
+    /// Executes all jobs in order until every sender is dropped.
     pub fn run(mut self) {
         // Jobs that arrived while an earlier one waited for space.
         let mut waiting = VecDeque::new();
@@ -67,8 +67,8 @@ impl Worker {
                 job.fail(error);
                 break;
             }
-            // Close the file before it is opened again. That alone may help, since redb gives back the space that it does not
-            // need.
+            // Close the file before it is opened again. That alone may help, since redb gives back the space that it
+            // does not need.
             self.database = None;
             failures += 1;
             if failures == 1 {
@@ -116,7 +116,7 @@ impl Worker {
     }
 }
 
-/// Whether an error passes once there is space. After any other error, earlier writes may be lost.
+/// Whether an error is transient and clears once there is space. After any other error, earlier writes may be lost.
 fn passes(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
@@ -128,15 +128,16 @@ pub(super) fn to_io(error: redb::Error) -> io::Error {
     }
 }
 
-/// Rewrites a whole file with its present contents.
+/// Rewrites a whole file with its current contents.
 pub(super) fn write_file_anew(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let storage = FileBackend::new(file.try_clone()?).map_err(io::Error::other)?;
     write_anew(&storage, |offset, length| is_hole(&file, offset, length))
 }
 
-/// Rewrites all that a storage holds. If the disk was full, the system may have dropped data that it had accepted, and still
-/// return it to readers. Only what is written and synced once more is certainly on disk. Holes stay holes, since space is short.
+/// Rewrites all that a storage holds. If the disk was full, the system may have dropped data that it had accepted, and
+/// still return it to readers. Only what is written and synced once more is certainly on disk. Holes stay holes, since
+/// space is short.
 pub(super) fn write_anew(storage: &impl StorageBackend, is_hole: impl Fn(u64, usize) -> bool) -> io::Result<()> {
     let length = storage.len()?;
     let mut block = [0; BLOCK_BYTES];

@@ -1,9 +1,9 @@
-//! Generations of the directory's group.
+//! Generations of the metadata group.
 //!
-//! A group that has lost its majority for good can never decide anything again. An operator may then have one survivor begin a
-//! new generation: everything in the survivor's log counts, as if it had been elected with it, and it becomes the only voter.
-//! Messages carry the generation, and those of an earlier one are refused. A node that hears from the leader of a later
-//! generation adopts it: the node forgets its log and vote, and gets the state anew.
+//! A group that has permanently lost its majority can never commit again. An operator may then force one survivor to
+//! start a new generation: its entire log counts as committed, as if it had been elected with it, and it becomes the
+//! only voter. Messages carry the generation, and those of an earlier one are refused. A node that receives a message
+//! from the leader of a later generation adopts it: the node discards its log and vote, and receives a snapshot.
 //!
 //! Either change is one transaction on disk, so a crash leaves the old generation or the new one.
 
@@ -33,7 +33,7 @@ const NUMBERS_SKIPPED: u32 = NODES_MAX as u32;
 /// The state of the earlier generation. It is shown until the first state of the new one arrives.
 pub(super) const INHERITED: &str = "inherited";
 
-/// Identifies a generation of the directory's group. If two survivors are both told to begin one, these two differ.
+/// Identifies a generation of the metadata group. If two survivors each start one, the two ids differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Generation {
     /// Grows with each generation.
@@ -46,7 +46,7 @@ impl Generation {
     /// The generation that every cluster begins with.
     pub const FIRST: Self = Self { number: 1, founder: NodeNo(0) };
 
-    /// The term that orders carry. Every later generation has higher ones, whatever its `term`.
+    /// The term that orders carry. Any term of a later generation is higher than all terms of earlier ones.
     pub fn order_term(self, term: u64) -> u64 {
         u64::from(self.number) << 32 | term.min(u64::from(u32::MAX))
     }
@@ -84,13 +84,13 @@ pub(super) async fn current(disk: &Disk) -> io::Result<Generation> {
     }
 }
 
-/// Begins `generation` with `me` as the only voter and with all that its log holds.
+/// Starts `generation` with `me` as the only voter, treating its entire log as committed.
 pub(super) async fn begin(disk: &Disk, generation: Generation, me: NodeNo) -> io::Result<()> {
     disk.run(move |database| {
         write(database, |transaction| {
             let (last, mut state) = replay(transaction)?;
-            // Perhaps only lost nodes knew of the nodes that joined last. If their numbers were given again, one number would
-            // stand for two nodes.
+            // The most recent joins may have been known only to lost nodes. Skip ahead, so that no node number is
+            // assigned twice.
             state.last_node = NodeNo(state.last_node.0.saturating_add(NUMBERS_SKIPPED));
             let members = Membership::new_with_defaults(vec![BTreeSet::from([u64::from(me.0)])], []);
             let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, members) };
@@ -111,7 +111,8 @@ pub(super) async fn begin(disk: &Disk, generation: Generation, me: NodeNo) -> io
     .await
 }
 
-/// Forgets log, vote and state, and waits for the leader of `generation` to send them. Until then `shown` is used as the state.
+/// Forgets log, vote and state, and waits for the leader of `generation` to send them. Until then `shown` is used as
+/// the state.
 pub(super) async fn adopt(disk: &Disk, generation: Generation, shown: &DirectoryState) -> io::Result<()> {
     let shown = shown.encode();
     disk.run(move |database| {
@@ -140,8 +141,8 @@ pub(super) async fn latest(disk: &Disk) -> io::Result<DirectoryState> {
     disk.run(|database| Ok(replay(&database.begin_write()?)?.1)).await
 }
 
-/// The state after the last entry of the log, committed or not: even an entry that only this node still has may have been
-/// acknowledged.
+/// The state after the last entry of the log, committed or not: even an entry that only this node still has may have
+/// been acknowledged.
 fn replay(transaction: &WriteTransaction) -> Result<(Option<LogId>, DirectoryState), redb::Error> {
     let values = transaction.open_table(VALUES)?;
     let stored = values.get(SNAPSHOT)?.map(|value| Bytes::copy_from_slice(value.value()));

@@ -1,4 +1,4 @@
-//! The directory as the rest of the node uses it: this node's member of the group, and the way to the group's leader.
+//! The interface of the metadata group: this node's Raft member, and the forwarding of proposals to the leader.
 
 use super::command::{Applied, DirectoryCommand, DirectoryResponse, Refused};
 use super::disk::{self, Closed, Disk};
@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Intervals and timeouts of the directory's group.
+/// Intervals and timeouts of the metadata group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryTiming {
     /// Interval of a leader's heartbeats.
@@ -42,18 +42,18 @@ pub struct DirectoryTiming {
 }
 
 impl Default for DirectoryTiming {
-    /// The times are generous, since each vote and entry waits for a disk, and no client waits for the directory.
+    /// The times are generous, since each vote and entry waits for a disk, and no client waits for the metadata group.
     fn default() -> Self {
         Self { heartbeat_ms: 150, election_ms_min: 600, election_ms_max: 1200, propose_ms_max: 10_000 }
     }
 }
 
-/// Why the directory could not do what it was asked.
+/// Why a request to the metadata group failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The directory has refused the command.
+    /// The metadata group has refused the command.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// Only the leader can do this. Names it, if it is known.
@@ -76,7 +76,7 @@ const LAG_MAX: u64 = 64;
 
 type Metrics = RaftMetrics<DirectoryTypes>;
 
-/// This node's member of the directory's group. Clones share it.
+/// This node's member of the metadata group. Clones share it.
 #[derive(Clone)]
 pub struct Directory(Arc<Inner>);
 
@@ -140,8 +140,8 @@ impl Directory {
         self.0.member.read().raft.clone()
     }
 
-    /// The users after the last entry of this member's log. [`Directory::state`] lacks that entry until a leader confirms it, and who
-    /// was shut out by it must not come back meanwhile.
+    /// The users as of the last entry in this member's log. [`Directory::state`] lacks that entry until a leader
+    /// commits it, and a user that it revokes must not regain access meanwhile.
     pub async fn latest_users(&self) -> Users {
         let disk = self.0.disk.lock().clone();
         let latest = match disk {
@@ -167,8 +167,8 @@ impl Directory {
         last.map_or((0, 0), |id| (id.leader_id.term, id.index))
     }
 
-    /// Index of the last committed entry that another member has confirmed to this one. 0 if unknown, as always on a member that
-    /// does not lead. No leader makes a member forget such an entry.
+    /// Index of the last committed entry that another member has acknowledged to this one. 0 if unknown, as always on a
+    /// follower. No leader ever truncates such an entry.
     pub fn confirmed_by(&self, no: NodeNo) -> u64 {
         self.metrics(|metrics| {
             let confirmed = metrics.replication.as_ref().and_then(|all| all.get(&u64::from(no.0)).copied().flatten());
@@ -176,8 +176,8 @@ impl Directory {
         })
     }
 
-    /// Begins a new generation, with this node as the only voter and with all that its log holds. This is only for a group that
-    /// has lost its majority for good: members that stay in the earlier generation are refused from here on.
+    /// Starts a new generation with this node as the only voter, treating its entire log as committed. Only for a group
+    /// that has permanently lost its majority: members that stay in the old generation are refused from then on.
     pub async fn begin_generation(&self) -> Result<Generation, DirectoryError> {
         let _turn = self.0.renewal.lock().await;
         let me = self.0.parts.me;
@@ -233,30 +233,29 @@ impl Directory {
         Ok(())
     }
 
-    /// Notifies of every new state; the present one is there at once. These are the states that this node has applied: the leader
-    /// may be ahead.
+    /// Subscribes to the states that this node applies, starting with the current one. The leader may be ahead.
     pub fn subscribe(&self) -> watch::Receiver<Arc<DirectoryState>> {
         self.0.states.clone()
     }
 
-    /// The present state on this node.
+    /// The current state on this node.
     pub fn state(&self) -> Arc<DirectoryState> {
         Arc::clone(&self.0.states.borrow())
     }
 
-    /// The node that leads the directory, as far as this one knows. A node whose disk is full knows nothing of it.
+    /// The metadata leader, as far as this node knows. `None` while this node's disk is full.
     pub fn leader(&self) -> Option<NodeNo> {
         let leader = self.metrics(|metrics| metrics.current_leader.and_then(node_no));
         leader.filter(|_| self.obstacle().is_none())
     }
 
-    /// Whether this node leads the directory, as far as it knows. What two nodes must not do at the same time needs
+    /// Whether this node believes it is the metadata leader. Actions that must be exclusive need
     /// [`confirm_leadership`](Self::confirm_leadership).
     pub fn leads(&self) -> bool {
         self.raft().is_leader() && self.obstacle().is_none()
     }
 
-    /// The voters of the group's present membership, and its learners.
+    /// The voters of the group's current membership, and its learners.
     pub fn members(&self) -> (BTreeSet<NodeNo>, BTreeSet<NodeNo>) {
         self.metrics(|metrics| {
             let membership = metrics.membership_config.membership();
@@ -265,8 +264,8 @@ impl Directory {
         })
     }
 
-    /// Asks a quorum whether this node still leads. Returns the term that orders to partitions carry, which also grows with the
-    /// generation. When this returns, all that was acknowledged before is applied on this node.
+    /// Asks a quorum whether this node still leads. Returns the term that orders to partitions carry, which also grows
+    /// with the generation. When this returns, all that was acknowledged before is applied on this node.
     pub async fn confirm_leadership(&self) -> Result<u64, DirectoryError> {
         let term = self.metrics(|metrics| metrics.current_term);
         match timeout(ATTEMPT, self.raft().ensure_linearizable(ReadPolicy::ReadIndex)).await {
@@ -278,8 +277,8 @@ impl Directory {
         }
     }
 
-    /// Has the directory's leader decide on a command, wherever it is. The command may be applied more than once; all commands
-    /// allow that.
+    /// Proposes a command, forwarding it to the leader if necessary. It may be applied more than once; all commands are
+    /// idempotent.
     pub async fn propose(&self, command: DirectoryCommand) -> Result<Applied, DirectoryError> {
         let command = Bytes::from(command.encode());
         let deadline = Instant::now() + Duration::from_millis(self.0.parts.timing.propose_ms_max);
@@ -313,8 +312,8 @@ impl Directory {
         }
     }
 
-    /// The member that is asked for the leader if this one knows none: itself, or one other after the other while it cannot learn
-    /// anything new, since its disk is full.
+    /// The member to ask if no leader is known: this node, or the others in turn while a full disk keeps this node from
+    /// learning anything.
     fn whom_to_ask(&self, attempts: usize) -> NodeNo {
         let me = self.0.parts.me;
         let others: Vec<NodeNo> = self.members().0.into_iter().filter(|no| *no != me).collect();
@@ -381,7 +380,8 @@ impl Directory {
             }
             Kind::Snapshot => {
                 let (vote, snapshot) = get_snapshot(body).map_err(|e| text(&e))?;
-                // A state that cannot be read would stop this member for good, so it is refused before openraft gets it.
+                // A state that cannot be read would stop this member permanently, so it is refused before openraft gets
+                // it.
                 DirectoryState::decode(&snapshot.snapshot)?;
                 let installed = raft.install_full_snapshot(vote, snapshot).await.map_err(|e| text(&e))?;
                 put_vote(&mut out, &installed.vote);
@@ -400,8 +400,8 @@ impl Directory {
         Ok(out)
     }
 
-    /// Adds a registered node to the group, as a voter if one more is useful. Only the leader can do this. Returns once the node
-    /// has caught up.
+    /// Adds a registered node to the group, as a voter if one more is useful. Only the leader can do this. Returns once
+    /// the node has caught up.
     pub async fn add_node(&self, no: NodeNo) -> Result<(), DirectoryError> {
         let is_member = self.metrics(|metrics| metrics.membership_config.get_node(&u64::from(no.0)).is_some());
         if !is_member {
@@ -417,8 +417,8 @@ impl Directory {
         self.balance(None).await
     }
 
-    /// Removes a node from the group. Only the leader can do this, and it cannot remove itself: it hands its leadership over and
-    /// returns an error that names the next leader, which has to be asked again.
+    /// Removes a node from the group. Only the leader can do this, and it cannot remove itself: it hands its leadership
+    /// over and returns an error that names the next leader, which has to be asked again.
     pub async fn remove_node(&self, no: NodeNo) -> Result<(), DirectoryError> {
         if no == self.0.parts.me {
             let heir = self.members().0.into_iter().find(|voter| *voter != no && self.is_fit(*voter));
@@ -436,8 +436,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Chooses the group's voters anew, `without` one node if it is given. The leader calls this again when learners have caught
-    /// up.
+    /// Reselects the group's voters, excluding `without` if given. The leader calls this again when learners have
+    /// caught up.
     pub async fn balance(&self, without: Option<NodeNo>) -> Result<(), DirectoryError> {
         let state = self.state();
         let (now, learners) = self.members();
@@ -504,13 +504,13 @@ impl Directory {
         self.metrics(|metrics| metrics.snapshot.is_some())
     }
 
-    /// Fails if a fault, such as a disk error, has stopped this member for good.
+    /// Fails if a fault, such as a disk error, has stopped this member permanently.
     pub fn check_running(&self) -> Result<(), DirectoryError> {
         let state = self.metrics(|metrics| metrics.running_state.clone());
         state.map_err(|error| DirectoryError::Stopped(error.to_string()))
     }
 
-    /// Why this member cannot decide anything at present, if that passes by itself: its disk is full.
+    /// The transient reason why this member cannot commit at present: its disk is full.
     pub fn obstacle(&self) -> Option<String> {
         self.0.disk.lock().as_ref().and_then(Disk::obstacle)
     }

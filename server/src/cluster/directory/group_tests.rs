@@ -1,4 +1,4 @@
-//! Tests several members of a directory in one process, which are connected through memory.
+//! Tests several members of a metadata group in one process, which are connected through memory.
 
 use super::*;
 use crate::ids::{Incarnation, NodeName, NodeNo};
@@ -216,7 +216,7 @@ async fn a_minority_decides_nothing() {
 async fn a_late_learner_gets_a_snapshot() {
     let mut cluster = Cluster::new().await;
     let first = cluster.node(1);
-    // Enough entries for the log to be cut.
+    // Enough entries to trigger log compaction.
     for _ in 0..400 {
         first.propose(DirectoryCommand::ChangeSettings { replicas: 2 }).await.unwrap();
         first.propose(DirectoryCommand::ChangeSettings { replicas: 3 }).await.unwrap();

@@ -1,4 +1,4 @@
-//! Where the keys of a cluster are to be: the rules by which that changes.
+//! The rules for merging, splitting and co-locating keys.
 
 use super::apply::{nodes_of, stale};
 use super::command::{Applied, DirectoryResponse, Refused};
@@ -19,7 +19,7 @@ impl DirectoryState {
                 let gathering = self.keys.gathering && !layout.is_together();
                 self.keys = KeyPlan { layout, under_way: false, gathering, ..self.keys };
             }
-            // News of an earlier layout.
+            // A stale report of an earlier epoch.
             KeyOrder::Arranged(_) => {}
             KeyOrder::StaySpread(stay_spread) => {
                 self.keys.stay_spread = stay_spread;

@@ -1,4 +1,4 @@
-//! Tests when keys may be joined and spread.
+//! Tests when keys may be merged and split.
 
 use super::apply_tests::{Command, nos, running};
 use super::*;
@@ -57,6 +57,6 @@ fn partitions_are_bound_to_the_same_nodes_until_keys_are_spread() {
     assert_eq!(order(KeyOrder::StaySpread(true)), (done.clone(), false, Layout(2)));
     assert_eq!(order(arrange(true)), (Err(Refused::KeysStaySpread), false, Layout(2)));
     assert_eq!(order(KeyOrder::StaySpread(false)), (done, false, Layout(2)));
-    // A node that was alone has changed it twice since, and its news were lost.
+    // A single node has changed the epoch twice since, and its reports were lost.
     assert_eq!(order(KeyOrder::Arrange { together: true, from: Layout(4) }), (arranging(5), true, Layout(4)));
 }

@@ -1,4 +1,4 @@
-//! The directory's log and vote on disk.
+//! The Raft log and vote of the metadata group, stored on disk.
 
 use super::disk::{Disk, LOG, VALUES, write};
 use super::types::{
@@ -99,7 +99,7 @@ impl RaftLogStorage<DirectoryTypes> for DirectoryLog {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let value = log_id_bytes(committed.as_ref());
-        // This only tells how far to apply at start, so it may reach the disk with the next append.
+        // This only determines how far to apply at startup, so it may reach the disk with the next append.
         self.disk
             .run(move |database| {
                 let mut transaction = database.begin_write()?;

@@ -1,4 +1,4 @@
-//! The directory's state machine as openraft uses it. The state is in memory, its snapshots are on disk.
+//! The metadata state machine as openraft uses it. The state is in memory, its snapshots are on disk.
 
 use super::command::{Applied, DirectoryCommand};
 use super::disk::{Disk, VALUES, write};
@@ -34,8 +34,9 @@ struct Current {
 }
 
 impl DirectoryMachine {
-    /// Starts with the state of the last snapshot; openraft then applies the later entries that are known to be committed. New
-    /// states go to `published`. As long as this generation has none, that is the last state of the generation before.
+    /// Starts with the state of the last snapshot; openraft then applies the later entries that are known to be
+    /// committed. New states go to `published`. As long as this generation has none, that is the last state of the
+    /// generation before.
     pub(super) async fn restore(disk: Disk, published: watch::Sender<Arc<DirectoryState>>) -> io::Result<Self> {
         let (meta, state) = match stored(&disk).await? {
             Some(snapshot) => (snapshot.meta, DirectoryState::decode(&snapshot.snapshot).map_err(invalid)?),
@@ -114,8 +115,7 @@ impl RaftStateMachine<DirectoryTypes> for DirectoryMachine {
                 match entry.payload {
                     EntryPayload::Blank => {}
                     EntryPayload::Normal(command) => {
-                        // Other nodes may understand this command. It is better to stop than to have another state than they
-                        // have.
+                        // Other nodes may understand this command. Stopping is better than diverging from them.
                         let command = DirectoryCommand::decode(&command.0).map_err(invalid)?;
                         response = Arc::make_mut(&mut current.state).apply(command);
                     }

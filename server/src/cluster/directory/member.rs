@@ -1,4 +1,4 @@
-//! This node's member of the directory's group. It is replaced as a whole when a new generation begins.
+//! This node's member of the metadata group. It is replaced as a whole when a new generation begins.
 
 use super::disk::{Disk, Fence};
 use super::generation::{self, Generation};
@@ -54,7 +54,7 @@ impl Member {
         Ok(Self { raft, generation, opened_at, fence })
     }
 
-    /// Stops the member. When this returns, nothing of it touches the file any more.
+    /// Stops the member. It no longer accesses the file once this returns.
     pub async fn end(&self) -> Result<(), DirectoryError> {
         self.raft.shutdown().await.map_err(|error| DirectoryError::Stopped(error.to_string()))?;
         self.fence.revoke();

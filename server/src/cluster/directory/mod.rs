@@ -1,18 +1,18 @@
-//! The directory: one small, durable Raft group that records the nodes, the settings and which nodes should hold which
+//! The metadata group: one small, durable Raft group that records the nodes, the settings and the placement of
 //! partitions.
 //!
 //! ```text
-//! Directory (group)  propose, subscribe, add and remove nodes        answers other nodes: Directory::handle
-//!   openraft         DirectoryTypes (types)
+//! `Directory` (group)  propose, subscribe, add and remove nodes; answers other nodes
+//!   openraft         `DirectoryTypes` (types)
 //!     network        requests and answers over a PeerRpc, which the peer links implement
 //!     log, machine   the log and vote, the state in memory and its snapshots
 //!       disk         directory.redb, one thread
-//!         apply      DirectoryCommand x DirectoryState -> DirectoryResponse: pure, where all rules are
+//!         apply      command x state -> response: a pure function with all the rules
 //! ```
 //!
-//! Up to five nodes vote, the others are learners. So every node has the whole state, and is notified of changes through
-//! [`Directory::subscribe`]. The log and the vote are fsynced before they are acknowledged. So a member keeps its Raft id when it
-//! restarts, unlike a partition's copy.
+//! Up to five nodes vote, the others are learners. So every node has the whole state, and is notified of changes
+//! through [`Directory::subscribe`]. The log and the vote are fsynced before they are acknowledged. So a member keeps
+//! its Raft id when it restarts, unlike a partition's replica.
 
 mod absences;
 mod apply;

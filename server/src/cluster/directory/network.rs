@@ -1,7 +1,8 @@
-//! The directory's messages between nodes, over any transport.
+//! The metadata group's messages between nodes, over any transport.
 //!
 //! ```text
-//! request:  version, kind, receiver's number, generation, body        answer:  version, 0, body   or   version, 1, text
+//! request:  version, kind, receiver's number, generation, body
+//! answer:   version, 0, body   or   version, 1, text
 //! ```
 
 use super::disk_thread::Obstacle;
@@ -27,10 +28,10 @@ use std::time::Duration;
 
 type C = DirectoryTypes;
 
-/// Carries a request of the directory to another node and its answer back.
+/// Carries a request of the metadata group to another node and its answer back.
 pub trait PeerRpc: Send + Sync + 'static {
-    /// Sends `body` to the node and waits for the answer of its [`Directory::handle`](super::Directory::handle), no longer
-    /// than `timeout`.
+    /// Sends `body` to the node and waits for the answer of its [`Directory::handle`](super::Directory::handle), no
+    /// longer than `timeout`.
     fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
 }
 
@@ -124,8 +125,8 @@ pub(super) struct PeerFactory {
 impl RaftNetworkFactory<C> for PeerFactory {
     type Network = Peer;
 
-    // Replication, heartbeats and snapshots each get a client of their own. Clients keep nothing between calls, so they do not
-    // interfere with each other.
+    // Replication, heartbeats and snapshots each get a client of their own. Clients keep nothing between calls, so they
+    // do not interfere with each other.
     async fn new_client(&mut self, target: u64, (): &()) -> Peer {
         Peer {
             peers: Arc::clone(&self.peers),
@@ -154,14 +155,15 @@ impl Peer {
         get: impl FnOnce(&mut Bytes) -> Decoded<T>,
     ) -> Result<T, RPCError<C>> {
         let Some(to) = self.to else { return Err(Unreachable::from_string("no such node").into()) };
-        // A leader whose disk is full can neither decide anything nor give up its term. So it falls silent, and the others elect.
+        // A leader whose disk is full can neither commit nor step down. So it stops sending, and the others elect a new
+        // leader.
         if let Some(obstacle) = self.obstacle.lock().clone() {
             return Err(Unreachable::from_string(obstacle).into());
         }
         let answer = self.peers.call(to, request(kind, to, self.generation, put), timeout).await;
         let answer = answer.map_err(|error| RPCError::from(Unreachable::new(&error)))?;
-        // A node that answers with an error may do so at once and for a long time, since it has stopped or runs another version.
-        // `Unreachable` makes openraft pause before the next attempt.
+        // A node that answers with an error may do so at once and for a long time, since it has stopped or runs another
+        // version. `Unreachable` makes openraft pause before the next attempt.
         let mut body = open_answer(answer).map_err(|text| RPCError::from(Unreachable::from_string(text)))?;
         get(&mut body).map_err(|error| NetworkError::new(&error).into())
     }

@@ -1,4 +1,5 @@
-//! The directory as a member of the cluster uses it. In a simulation something else than [`Directory`] decides.
+//! The trait through which a cluster member uses the metadata group. Simulations replace [`Directory`] with their own
+//! implementation.
 
 use super::command::{Applied, DirectoryCommand};
 use super::group::{Directory, DirectoryError};
@@ -9,33 +10,33 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub trait DirectoryPort: Send + Sync + 'static {
-    /// The directory's state, as far as this node has it.
+    /// The local metadata state.
     fn state(&self) -> Arc<DirectoryState>;
 
     /// Resolves when the state is no longer `known`.
     fn changed<'a>(&'a self, known: &'a Arc<DirectoryState>) -> BoxFuture<'a, ()>;
 
-    /// Whether this node leads the directory, as far as it knows.
+    /// Whether this node leads the metadata group, as far as it knows.
     fn leads(&self) -> bool;
 
-    /// The directory's voters and learners.
+    /// The metadata voters and learners.
     fn members(&self) -> (BTreeSet<NodeNo>, BTreeSet<NodeNo>);
 
-    /// Asks a quorum whether this node still leads the directory, and gives the term that orders carry.
+    /// Asks a quorum whether this node still leads the metadata group, and gives the term that orders carry.
     fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, DirectoryError>>;
 
-    /// Proposes a command to the directory's group and waits for the result.
+    /// Proposes a command to the metadata group and waits for the result.
     fn propose(&self, command: DirectoryCommand) -> BoxFuture<'_, Result<Applied, DirectoryError>>;
 
     fn add_node(&self, no: NodeNo) -> BoxFuture<'_, Result<(), DirectoryError>>;
 
-    /// Removes a node from the directory's group.
+    /// Removes a node from the metadata group.
     fn remove_node(&self, no: NodeNo) -> BoxFuture<'_, Result<(), DirectoryError>>;
 
-    /// Chooses the directory's voters anew, `without` this node if one is given.
+    /// Reselects the metadata voters, excluding `without` if given.
     fn balance(&self, without: Option<NodeNo>) -> BoxFuture<'_, Result<(), DirectoryError>>;
 
-    /// Why this node's part of the directory cannot decide anything at present, if that passes by itself.
+    /// The transient reason, if any, why this node's metadata replica cannot commit at present.
     fn obstacle(&self) -> Option<String>;
 }
 

@@ -1,4 +1,5 @@
-//! The directory's rules for restarts: which replicas keep their ids, and when a new generation may acknowledge writes.
+//! The metadata group's rules for restarts: which replicas keep their ids, and when a new generation may acknowledge
+//! writes.
 
 use super::apply::stale;
 use super::command::{Applied, DirectoryResponse, Refused, Registration};
@@ -8,7 +9,8 @@ use crate::level::Level;
 use crate::topology::NodeState;
 
 impl DirectoryState {
-    /// For each partition, the replica of `node` that outlives the start `new`. Its disk must continue the last registered start.
+    /// For each partition, the replica of `node` that keeps its id across the start `new`. The node's disk must
+    /// continue from the last registered start.
     pub(super) fn resumed_by(&self, node: &NodeRecord, new: &Registration) -> Vec<Option<CopyId>> {
         if self.level < Level::RESUMED_REPLICAS || !new.resumes.contains(&node.token) {
             return Vec::new();
@@ -30,7 +32,8 @@ impl DirectoryState {
         Ok(Applied::Done)
     }
 
-    /// Fails if one of these nodes has restarted since. A seal is in memory, so its replica may have resumed without it.
+    /// Fails if one of these nodes has restarted since. A seal is in memory, so its replica may have resumed without
+    /// it.
     pub(super) fn check_starts(&self, starts: &[CopyId]) -> Result<(), Refused> {
         let current = |start: &CopyId| self.nodes.get(&start.node).map_or(start.incarnation, |node| node.incarnation);
         match starts.iter().find(|start| current(start) != start.incarnation) {
@@ -39,7 +42,7 @@ impl DirectoryState {
         }
     }
 
-    /// Lets new generations acknowledge writes once a quorum of their voters is a majority of the replicas that they should have.
+    /// Lets a new generation acknowledge writes once a quorum of its voters is a majority of its full replica count.
     pub(super) fn end_rebuilds(&mut self) {
         let members = self.nodes.values().filter(|node| node.state == NodeState::Up).count();
         let replicas = self.cluster.as_ref().map_or(0, |cluster| usize::from(cluster.settings.replicas));

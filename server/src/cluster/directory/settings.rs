@@ -1,7 +1,7 @@
 //! The rules for cluster-wide settings (decision 0038).
 //!
-//! CONFIG SET gives a setting its value. Each node also declares what its file and flags say, so that an edit can be told from a
-//! restart with the same old file.
+//! CONFIG SET gives a setting its value. Each node also declares the values in its file and flags, so that an edit can
+//! be distinguished from a restart with an unchanged file.
 
 use super::command::{Applied, DirectoryResponse};
 use super::state::DirectoryState;
@@ -37,7 +37,8 @@ pub struct Declaration {
     pub own: Values,
 }
 
-/// How the file and flags of a node differ from its last declaration. The node works this out, since defaults belong to its program.
+/// How the file and flags of a node differ from its last declaration. The node works this out, since defaults belong to
+/// its program.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Edits {
     /// Settings with another value.
@@ -100,8 +101,8 @@ impl DirectoryState {
         self.members().filter_map(|no| Some((no, self.declarations.by_node.get(&no)?)))
     }
 
-    /// Values for settings that have none yet: the one that all upgraded nodes use, or else that of the first later node that is
-    /// configured with one. While upgraded nodes disagree, each keeps its own.
+    /// Values for settings that have none yet: the one that all upgraded nodes use, or else that of the first later
+    /// node that is configured with one. While upgraded nodes disagree, each keeps its own.
     fn first_values(&self) -> Values {
         let is_upgraded = |no: NodeNo| no <= self.declarations.upgraded_through;
         let (upgraded, later): (Vec<_>, Vec<_>) = self.declared().partition(|(no, _)| is_upgraded(*no));
@@ -119,8 +120,8 @@ impl DirectoryState {
         values
     }
 
-    /// By setting, the nodes that are configured with another value than the cluster has. Where the cluster has none and the nodes
-    /// use different ones, all nodes are listed, with `None` for the default.
+    /// By setting, the nodes that are configured with another value than the cluster has. Where the cluster has none
+    /// and the nodes use different ones, all nodes are listed, with `None` for the default.
     pub fn disagreements(&self) -> BTreeMap<String, BTreeMap<u32, Option<String>>> {
         let names: BTreeSet<&String> =
             self.declared().flat_map(|(_, one)| one.configured.keys().chain(one.own.keys())).collect();

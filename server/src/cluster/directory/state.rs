@@ -1,4 +1,4 @@
-//! The directory's state: the cluster, its nodes, and which nodes should hold which partitions.
+//! The metadata state: the cluster, its nodes, and the placement of partitions.
 
 use super::settings::Declarations;
 use crate::ids::{CopyId, Incarnation, NodeName, NodeNo, PartitionId};
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// A cluster's id, chosen at random when the cluster is created.
 pub type ClusterId = [u8; 20];
 
-/// The replicated state of the directory. Only [`DirectoryCommand`](super::DirectoryCommand)s change it.
+/// The replicated state of the metadata group. Only [`DirectoryCommand`](super::DirectoryCommand)s change it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DirectoryState {
     /// Set once, by the first command.
@@ -33,15 +33,15 @@ pub struct DirectoryState {
     pub stop_permit: Option<CopyId>,
     /// The last number given to a node.
     pub last_node: NodeNo,
-    /// The level that all nodes understand.
+    /// The feature level that all nodes support.
     #[serde(default, skip_serializing_if = "Level::is_first")]
     pub level: Level,
     #[serde(default, skip_serializing_if = "KeyPlan::is_default")]
     pub keys: KeyPlan,
-    /// The libraries of functions that scripts have.
+    /// The function libraries.
     #[serde(default, skip_serializing_if = "Libraries::is_default")]
     pub libraries: Libraries,
-    /// Who may do what.
+    /// The ACL users.
     #[serde(default, skip_serializing_if = "Users::is_default")]
     pub users: Users,
     /// The settings that all nodes share, by name. For one that is not here, each node uses its own value.
@@ -53,8 +53,8 @@ pub struct DirectoryState {
     pub last_changes: LastChanges,
 }
 
-/// How many entries the last change of each had. That tells its repetition from a concurrent change which is only a part of it, and
-/// whose proposer would take another content for this version.
+/// The number of entries in the last change of the libraries and of the users. It distinguishes a retry of that change
+/// from a concurrent change that is a subset of it, whose proposer would assume different contents for this version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LastChanges {
     pub libraries: usize,
@@ -78,7 +78,7 @@ pub struct Cluster {
 pub struct Settings {
     /// Number of partitions.
     pub partitions: u16,
-    /// Copies of each partition.
+    /// Replicas of each partition.
     pub replicas: u8,
     /// Secret seed of the hash of keys, which also gives the order in which SCAN visits them.
     pub hash_seed: [u8; 16],
@@ -88,10 +88,10 @@ pub struct Settings {
 pub struct NodeRecord {
     pub no: NodeNo,
     pub name: NodeName,
-    /// The latest incarnation of the node. Copies of earlier ones are dead, unless they have kept their ids.
+    /// The latest incarnation of the node. Replicas of earlier ones are dead, unless they have kept their ids.
     pub incarnation: Incarnation,
-    /// A random number of the process that registered. It distinguishes a repeated registration from a second process with the
-    /// same data directory.
+    /// A random number of the process that registered. It distinguishes a repeated registration from a second process
+    /// with the same data directory.
     pub token: u64,
     pub state: NodeState,
     /// Advertised client address.
@@ -104,12 +104,12 @@ pub struct NodeRecord {
     pub weight: u64,
     pub zone: Option<String>,
     pub version: String,
-    /// The node is being drained because another one came to its address while it was out of reach. If it comes back at another
-    /// address, it stays.
+    /// The node is being drained because another one came to its address while it was unreachable. If it comes back at
+    /// another address, it stays.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaced: bool,
-    /// The node has been out of reach for so long that others get its copies. It remains a member, and gets its share of the copies
-    /// when it is back.
+    /// The node has been unreachable for so long that its replicas are rebuilt on others. It remains a member, and gets
+    /// its fair share of replicas when it returns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub away: bool,
     /// Replicas of the node have kept their ids over its last start, and have not all caught up yet.
@@ -128,19 +128,19 @@ pub struct MembershipId {
 pub struct PartitionRecord {
     /// The generation of the partition's group. Messages of earlier generations are refused.
     pub generation: u32,
-    /// The voters of the last membership that was reported as committed, with no change under way. Empty in a generation that has
-    /// not begun.
+    /// The voters of the last membership that was reported as committed, with no change in progress. Empty in a
+    /// generation that has not begun.
     pub voters: Vec<CopyId>,
     /// The log id of that membership.
     pub membership: MembershipId,
     /// Voters that the group may have changed to since. They are recorded before the group gets the order.
     pub planned: Option<Vec<CopyId>>,
-    /// The nodes that should hold copies.
+    /// The nodes that should hold replicas.
     pub target: Vec<NodeNo>,
     /// How often a new generation began that may lack acknowledged writes.
     pub losses: u32,
-    /// Ids of copies that are not their node's incarnation: later ones if the node had held the partition before, earlier ones if
-    /// they have outlived a restart. There is at most one for each node.
+    /// Replica ids that differ from their node's incarnation: later ones if the node had held the partition before,
+    /// earlier ones if they survived a restart. At most one per node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renewed: Vec<CopyId>,
     /// The generation has too few voters yet to acknowledge a write.
@@ -162,7 +162,7 @@ impl PartitionRecord {
         }
     }
 
-    /// All copies that may vote in this generation.
+    /// All replicas that may vote in this generation.
     pub fn copies(&self) -> impl Iterator<Item = CopyId> {
         self.voters.iter().chain(self.planned.iter().flatten()).copied()
     }
@@ -183,35 +183,35 @@ impl DirectoryState {
         self.nodes.values().rev().find(|node| node.name == name)
     }
 
-    /// Whether every node that has not left and is not dead knows `level`.
+    /// Whether every member that has not left and is not dead supports `level`.
     pub fn all_know(&self, level: Level) -> bool {
         self.too_old_for(level).is_none()
     }
 
-    /// Returns such a node that does not know `level`, if there is one.
+    /// Returns a member that does not support `level`, if there is one.
     pub fn too_old_for(&self, level: Level) -> Option<&NodeRecord> {
         let mut members = self.nodes.values().filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
         members.find(|node| Level::of_version(&node.version) < level)
     }
 
-    /// The id of a node's copy of a partition, whether the copy exists already or not.
+    /// The id of a node's replica of a partition, whether the replica exists already or not.
     pub fn copy_on(&self, record: &PartitionRecord, no: NodeNo) -> Option<CopyId> {
         let first = CopyId { node: no, incarnation: self.nodes.get(&no)?.incarnation };
         Some(record.renewed.iter().copied().find(|copy| copy.node == no).unwrap_or(first))
     }
 
-    /// The last number that a node is known to have taken from its sequence, for a start or for a copy.
+    /// The last number that a node is known to have allocated from its incarnation sequence, for a start or a replica.
     pub(super) fn last_number(&self, node: &NodeRecord) -> Incarnation {
         let renewed = self.partitions.iter().flat_map(|record| &record.renewed);
         let of_copies = renewed.filter(|copy| copy.node == node.no).map(|copy| copy.incarnation);
         of_copies.chain([node.incarnation]).max().unwrap_or_default()
     }
 
-    /// Whether a copy of a partition can never act again: its node has begun another one since, or was declared dead. A node that
-    /// is merely out of reach does not count as dead.
+    /// Whether a replica can never act again: its node has replaced it, or was declared dead. A node that is merely
+    /// unreachable is not dead.
     pub fn is_dead(&self, record: &PartitionRecord, copy: CopyId) -> bool {
         match self.nodes.get(&copy.node) {
-            // Only nodes without copies leave or are forgotten.
+            // Only nodes without replicas leave or are forgotten.
             None => true,
             Some(node) => {
                 matches!(node.state, NodeState::Down | NodeState::Left)
@@ -220,27 +220,27 @@ impl DirectoryState {
         }
     }
 
-    /// Whether too many of `voters` are dead for the others to decide anything ever again.
+    /// Whether the live replicas among `voters` are too few ever to form a quorum.
     pub fn has_lost_quorum(&self, record: &PartitionRecord, voters: &[CopyId]) -> bool {
         let living = voters.iter().filter(|copy| !self.is_dead(record, **copy)).count();
         living < quorum(voters)
     }
 
-    /// Whether a partition's group may never be able to decide anything again: a majority of its voters is dead, or of the
-    /// planned voters, whose majority is needed, too, as soon as the change has begun.
+    /// Whether a partition's group may be unable ever to commit again: a majority of its voters is dead, or of its
+    /// planned voters, whose majority is also needed once the change has begun.
     pub fn may_be_stuck(&self, record: &PartitionRecord) -> bool {
         self.has_lost_quorum(record, &record.voters)
             || record.planned.as_ref().is_some_and(|planned| self.has_lost_quorum(record, planned))
     }
 
-    /// Whether the node has a copy that votes or may come to vote, or should hold one.
+    /// Whether the node has a replica that votes or may come to vote, or should hold one.
     pub fn holds_copies(&self, no: NodeNo) -> bool {
         let holds = |p: &PartitionRecord| p.target.contains(&no) || p.copies().any(|copy| copy.node == no);
         self.partitions.iter().any(holds)
     }
 
-    /// Whether the node votes, with its current copy, in every partition that it should hold, and no other copy of it is left. Not
-    /// while others have its share, or its replicas still load.
+    /// Whether the node's current replicas vote in every partition assigned to it, and no old replica of it remains.
+    /// False while the node is absent, or its replicas are still resuming.
     pub fn is_settled(&self, no: NodeNo) -> bool {
         let is_away = self.nodes.get(&no).is_some_and(|node| node.away || node.resuming);
         !is_away
@@ -256,7 +256,7 @@ impl DirectoryState {
         SipHasher13::new().hash(&self.encode())
     }
 
-    /// Encodes the state: one byte for the level that it needs, then JSON.
+    /// Encodes the state: one byte for the feature level that it needs, then JSON.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![self.level.0];
         serde_json::to_writer(&mut bytes, self).expect("a state is maps, numbers and texts, which JSON can write");

@@ -1,7 +1,7 @@
-//! The types with which openraft runs the directory's group, and how they are encoded on the wire and on disk.
+//! The types with which openraft runs the metadata group, and how they are encoded on the wire and on disk.
 //!
-//! Openraft promises no stable formats, so all formats are defined here. Integers are big-endian. Input may be damaged or
-//! hostile, so every read is checked, and memory is never allocated by a length that is only claimed.
+//! Openraft promises no stable formats, so all formats are defined here. Integers are big-endian. Input may be damaged
+//! or hostile, so every read is checked, and memory is never allocated by a length that is only claimed.
 
 use super::command::DirectoryResponse;
 use bytes::{Buf, BufMut, Bytes};
@@ -11,8 +11,8 @@ use openraft::{EntryPayload, Membership, OptionalSend, RaftTypeConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The type configuration of the directory's group. A node's Raft id is its number: its log and vote are durable, so it stays the
-/// same member when it restarts.
+/// The type configuration of the metadata group. A node's Raft id is its number: its log and vote are durable, so it
+/// stays the same member when it restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryTypes;
 
@@ -38,9 +38,8 @@ impl RaftTypeConfig for DirectoryTypes {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// A [`DirectoryCommand`](super::DirectoryCommand) as its proposer encoded it. It is decoded only when it is applied. So a
-/// program that is too old to understand it stores it unchanged in its log and stops there, rather than apply something else than
-/// the other nodes.
+/// A [`DirectoryCommand`](super::DirectoryCommand) as its proposer encoded it. It is decoded only when it is applied,
+/// so a version too old to understand it stores it unchanged and stops at that entry, instead of diverging.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedCommand(pub Bytes);
 

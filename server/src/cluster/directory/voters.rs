@@ -1,4 +1,4 @@
-//! Chooses the members of the directory's group that vote.
+//! Chooses the members of the metadata group that vote.
 
 use crate::ids::NodeNo;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +18,8 @@ pub(super) struct Candidate {
 /// Chooses up to five of the candidates, spread over zones: an odd number, or two. Present voters are preferred.
 pub(super) fn choose(candidates: &[Candidate]) -> BTreeSet<NodeNo> {
     let wanted = match candidates.len().min(VOTERS_MAX) {
-        // An even number of voters is no safer than one less. Two are the exception: a single voter might be the only one that
-        // has the newest state.
+        // An even number of voters is no safer than one less. Two are the exception: a single voter might be the only
+        // one that has the newest state.
         even @ 4.. if even.is_multiple_of(2) => even - 1,
         wanted => wanted,
     };

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 /// A network of edges with capacities and costs, and the flow through it. Vertex 0 is the source, vertex 1 the sink.
 ///
-/// The flow is the cheapest of its size as long as every unit was sent along a cheapest path. Callers that push units themselves
-/// must choose such paths.
+/// The flow is the cheapest of its size as long as every unit was sent along a cheapest path. Callers that push units
+/// themselves must choose such paths.
 pub(super) struct Flow {
     /// Edges and their reverses, in pairs: `e ^ 1` is the other direction of `e`.
     edges: Vec<Edge>,
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_cheaper_later_choice_displaces_an_earlier_one() {
-        // Two jobs, two hands: the first job alone would take hand 2, the only hand that the second job can use.
+        // Two jobs, two workers: the first job alone would take worker 2, the only one that the second job can use.
         let mut flow = Flow::new(6);
         let (job_a, job_b, hand_1, hand_2) = (2, 3, 4, 5);
         flow.edge(0, job_a, 1, 0);

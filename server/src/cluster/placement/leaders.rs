@@ -1,4 +1,4 @@
-//! Chooses the copy of each partition that should lead.
+//! Chooses the replica of each partition that should lead.
 
 use super::flow::Flow;
 use crate::ids::NodeNo;
@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 
 const SOURCE: usize = 0;
 const SINK: usize = 1;
-/// Worth more than any number of leaders that stay: even loads come first.
+/// Outweighs any number of unchanged leaders: an even load comes first.
 const EVEN: i64 = 1 << 32;
 
-/// Chooses a leader for each partition among its copies; `None` only if there are no copies.
+/// Chooses a leader for each partition among its replicas; `None` only if there are no replicas.
 ///
-/// A node's fair share is what it would lead if all copies took turns: the sum of 1/(copies of the partition) over the partitions
-/// that it holds. It leads that many, rounded down or up. Among all such choices this one changes the fewest leaders from
-/// `previous`, which may be shorter, or name nodes that hold no copy. Among equals, a copy that comes earlier in its row is
-/// preferred.
+/// A node's fair share is what it would lead if all replicas took turns: the sum of 1/(replicas of the partition) over
+/// the partitions that it holds. It leads that many, rounded down or up. Among all such choices this one changes the
+/// fewest leaders from `previous`, which may be shorter, or name nodes that hold no replica. Among equals, a replica
+/// that comes earlier in its row is preferred.
 pub fn leaders(placement: &[Vec<NodeNo>], previous: &[Option<NodeNo>]) -> Vec<Option<NodeNo>> {
-    // `unit` is a multiple of every number of copies, so that each turn is a whole number of parts.
+    // `unit` is a multiple of every number of replicas, so that each turn is a whole number of parts.
     let unit: u128 = placement.iter().map(|row| row.len().max(1) as u128).fold(1, lcm);
     let mut turns: BTreeMap<NodeNo, u128> = BTreeMap::new();
     for row in placement {

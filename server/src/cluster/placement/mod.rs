@@ -1,16 +1,16 @@
-//! Where the copies of each partition live: a pure function of the nodes and of where the copies are now.
+//! Replica placement: a pure function of the nodes and the current placement.
 //!
 //! ```text
 //! weights, zones --> quota: the fair share of each node (bounded loads)
-//! previous       --> flow:  copies that stay, the most that the shares allow
-//! ring           --> flow:  where new copies go first; paths repair what the ring cannot reach
+//! previous       --> flow:  replicas that stay, the most that the shares allow
+//! ring           --> flow:  where new replicas go first; paths repair what the ring cannot reach
 //! ```
 //!
-//! This is consistent hashing with bounded loads (Mirrokni, Thorup, Zadimoghaddam 2018), adapted to the few partitions of a
-//! cluster (decision 0002). The bound is the fair share rounded up: with 12 partitions a ring alone gives one node twice the
-//! copies of another, and a slack of ten percent is less than one copy. On a bare ring so tight a bound would often move copies.
-//! So the copies of `previous` stay wherever the shares allow, and a minimum-cost flow makes this exact: no placement within the
-//! bounds moves fewer copies.
+//! This is consistent hashing with bounded loads (Mirrokni, Thorup, Zadimoghaddam 2018), adapted to the few partitions
+//! of a cluster (decision 0002). The bound is the fair share rounded up: with 12 partitions a ring alone gives one node
+//! twice the replicas of another, and a slack of ten percent is less than one replica. On a bare ring so tight a bound
+//! would often move replicas. So the replicas of `previous` stay wherever the shares allow, and a minimum-cost flow
+//! makes this exact: no placement within the bounds moves fewer replicas.
 //!
 //! Every argument is compared and sorted by value and the hashes are fixed, so all nodes compute the same answer.
 
@@ -29,25 +29,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use leaders::leaders;
 
-/// What placement needs to know of a node that may hold copies.
+/// What placement needs to know of a node that may hold replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlacementNode {
     pub no: NodeNo,
     /// Its share of the data, in any unit that is common to all nodes (bytes of memory); 0 counts as 1.
     pub weight: u64,
-    /// Copies of a partition go to distinct zones as long as there are enough. A node without a zone counts as a zone of its own.
+    /// Replicas of a partition go to distinct zones as long as there are enough. A node without a zone counts as a zone
+    /// of its own.
     pub zone: Option<String>,
 }
 
-/// Returns the nodes that hold the copies of each partition. Within a partition, copies that stay come first, in their old order.
+/// Returns the nodes that hold the replicas of each partition. Within a partition, replicas that stay come first, in
+/// their old order.
 ///
-/// - A partition has `replicas` copies, or one on each node if there are fewer nodes.
-/// - Copies of a partition are on distinct nodes, and no zone holds more of them than necessary.
-/// - Each node holds its fair share of all copies, rounded down or up. Shares go by weight. But no node can hold two copies of
-///   one partition, and no zone more than its limit, so what is too much for a heavy one goes to the others.
-/// - Among all such placements this one moves the fewest copies from `previous`. If a node joins, the copies that it gets move;
-///   if one leaves, those that it held. In rare cases one more copy must make room for another. If weights or zones differ,
-///   rounding may add one copy for each other node.
+/// - A partition has `replicas` replicas, or one on each node if there are fewer nodes.
+/// - Replicas of a partition are on distinct nodes, and no zone holds more of them than necessary.
+/// - Each node holds its fair share of all replicas, rounded down or up. Shares are proportional to weight. But no node
+///   can hold two replicas of one partition, and no zone more than its limit, so the excess of a heavy node goes to the
+///   others.
+/// - Among all such placements this one moves the fewest replicas from `previous`. If a node joins, the replicas that
+///   it gets move; if one leaves, those that it held. In rare cases one more replica must make way for another. If
+///   weights or zones differ, rounding may add one replica for each other node.
 /// - `previous` may be empty or of another length: partitions without a row are new.
 pub fn place(nodes: &[PlacementNode], partitions: u16, replicas: usize, previous: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
     let nodes = Nodes::new(nodes);
@@ -110,7 +113,8 @@ impl Nodes {
     }
 }
 
-/// Placement as a flow problem: each copy is a unit of flow, and costs 1 on a node that does not hold the partition now.
+/// Placement as a flow problem: each replica is a unit of flow, and costs 1 on a node that does not hold the partition
+/// now.
 ///
 /// ```text
 /// source -> partition -> (partition, zone) -> node -> sink          the node's share rounded down
@@ -118,8 +122,9 @@ impl Nodes {
 ///                                                     zone -> spare -> sink
 /// ```
 ///
-/// The edges into the sink have room for all copies and no more, so a full flow fills each of them: every node gets at least its
-/// share rounded down, and at most one copy more. The nodes that get one more are those where this saves a move.
+/// The edges into the sink have room for all replicas and no more, so a full flow fills each of them: every node gets
+/// at least its share rounded down, and at most one replica more. The nodes that get one more are those where this
+/// saves a move.
 struct Problem {
     flow: Flow,
     copies: usize,
@@ -180,7 +185,7 @@ impl Problem {
         Self { flow, copies, from_source, to_node, to_sink }
     }
 
-    /// Puts a copy of `p` on `node` if there is room.
+    /// Puts a replica of `p` on `node` if there is room.
     fn put(&mut self, p: usize, node: usize) -> bool {
         let [to_zone, to_node] = self.to_node[p][node];
         self.to_sink[node].iter().any(|way| {
@@ -190,19 +195,20 @@ impl Problem {
         })
     }
 
-    /// Keeps as many copies where they are as the shares allow.
+    /// Keeps as many replicas where they are as the shares allow.
     fn keep(&mut self, previous: &[Vec<usize>]) {
         for (p, held) in previous.iter().enumerate() {
             for &node in held {
                 self.put(p, node);
             }
         }
-        // A node that must give up copies may have kept the wrong ones. This reroutes them until as many as possible stay.
+        // A node that must give up replicas may have kept the wrong ones. This reroutes them until as many as possible
+        // stay.
         self.flow.augment(0);
     }
 
-    /// Puts each partition's missing copies on the first nodes after its place on the ring that have room. Such a path costs 1,
-    /// and after `keep` none costs less, so the flow stays one of the least cost.
+    /// Puts each partition's missing replicas on the first nodes after its place on the ring that have room. Such a
+    /// path costs 1, and after `keep` none costs less, so the flow stays one of the least cost.
     fn fill_along_ring(&mut self, ring: &Ring) {
         for p in 0..self.to_node.len() {
             let mut missing = self.copies - self.flow.used(self.from_source[p]) as usize;

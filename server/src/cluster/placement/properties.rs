@@ -25,12 +25,12 @@ fn load(placement: &[Vec<NodeNo>], no: NodeNo) -> usize {
     placement.iter().filter(|row| row.contains(&no)).count()
 }
 
-/// Copies that are in `after` and not in `before`.
+/// Replicas that are in `after` and not in `before`.
 fn moved(before: &[Vec<NodeNo>], after: &[Vec<NodeNo>]) -> usize {
     before.iter().zip(after).map(|(before, after)| after.iter().filter(|no| !before.contains(no)).count()).sum()
 }
 
-/// The fair share of each node in copies, if no node may hold more than `partitions`: a naive model of `quota`.
+/// The fair share of each node in replicas, if no node may hold more than `partitions`: a naive model of `quota`.
 fn fair_shares(nodes: &[PlacementNode], partitions: usize, copies: usize) -> Vec<f64> {
     let mut shares = vec![0.0; nodes.len()];
     let mut open: Vec<usize> = (0..nodes.len()).collect();
@@ -125,7 +125,7 @@ proptest! {
         let after = place(&fewer, partitions, replicas, &before);
         check_shape(&fewer, partitions, replicas, &after);
         check_balance(&fewer, partitions, replicas, &after);
-        // One copy may have to make room where nearly every node holds nearly every partition.
+        // One replica may have to make room where nearly every node holds nearly every partition.
         prop_assert!(moved(&before, &after) <= load(&before, left) + 1);
     }
 

@@ -1,19 +1,20 @@
-//! How many copies each zone and node may hold: fair shares by weight, as exact fractions.
+//! How many replicas each zone and node may hold: fair shares by weight, as exact fractions.
 
 use super::Nodes;
 
-/// The most copies of one partition that each zone may hold. This is the lowest common limit that leaves room for all `copies`,
-/// but at most one copy for each node of the zone. It is 1 if there are at least as many zones as copies.
+/// The most replicas of one partition that each zone may hold. This is the lowest common limit that leaves room for all
+/// `copies`, but at most one replica for each node of the zone. It is 1 if there are at least as many zones as
+/// replicas.
 pub(super) fn zone_copies_max(zone_sizes: &[usize], copies: usize) -> Vec<usize> {
     let with = |limit: usize| zone_sizes.iter().map(move |&size| size.min(limit));
     let limit = (1..=copies).find(|&limit| with(limit).sum::<usize>() >= copies).unwrap_or(copies);
     with(limit).collect()
 }
 
-/// A fair share in copies, as a fraction.
+/// A fair share in replicas, as a fraction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Quota {
-    /// In units of `1 / unit` copies.
+    /// In units of `1 / unit` replicas.
     parts: u128,
     unit: u128,
 }
@@ -37,8 +38,8 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Zones get their shares first, since a zone's limit applies to all its nodes together. Each zone's share is then divided
-    /// among its nodes.
+    /// Zones get their shares first, since a zone's limit applies to all its nodes together. Each zone's share is then
+    /// divided among its nodes.
     pub(super) fn new(nodes: &Nodes, partitions: usize, copies: usize, zone_copies_max: &[usize]) -> Self {
         let weights = scaled_weights(nodes);
         let zone_claims: Vec<Claim> = (0..nodes.zone_sizes.len())
@@ -60,7 +61,7 @@ impl Shares {
     }
 }
 
-/// Weights scaled below 2^20, so that products of two of them and a number of copies stay exact.
+/// Weights scaled below 2^20, so that products of two of them and a number of replicas stay exact.
 fn scaled_weights(nodes: &Nodes) -> Vec<u128> {
     let heaviest = (0..nodes.list.len()).map(|node| nodes.weight(node)).max().unwrap_or(1);
     let shift = (u64::BITS - heaviest.leading_zeros()).saturating_sub(20);

@@ -42,8 +42,8 @@ impl Ring {
     }
 }
 
-/// A place on the ring. The hash and its keys are part of the protocol between nodes of different versions: never change
-/// them.
+/// A place on the ring. The hash and its keys are part of the protocol between nodes of different versions: never
+/// change them.
 fn position(kind: &[u8; 4], number: u32, point: u32) -> u64 {
     let mut key = [0; 12];
     key[..4].copy_from_slice(kind);

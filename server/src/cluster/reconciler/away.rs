@@ -1,13 +1,14 @@
-//! Keeps track of nodes that are out of reach: every node does, whether it leads the directory or not.
+//! Tracks how long nodes have been unreachable. Every node does so, not only the metadata leader.
 //!
-//! That a node is out of reach does not prove that it is dead, so none of its copies is given up if its vote might be needed. But
-//! nobody waits for it for ever:
+//! An unreachable node is not necessarily dead, so none of its replicas is abandoned if its vote might be needed. But
+//! the wait is bounded:
 //!
-//! - If the majority beside a copy is certainly dead, the copy could decide nothing even if it came back. After a power cut one
-//!   machine of three may stay off, and the others go on without an operator. Likewise, partitions get new copies only on nodes
-//!   that are there. A leader of the directory decides that by what it has seen since it leads.
-//! - After `repair-after` the node's copies are rebuilt on others (`repair`). That time goes on when the directory gets another
-//!   leader.
+//! - If the majority of a replica's peers is certainly dead, the replica could not form a quorum even if it came back.
+//!   So if one machine of three stays off after a power cut, the others continue without an operator. Likewise, new
+//!   replicas are only created on reachable nodes. The metadata leader decides this from what it has observed since its
+//!   election.
+//! - After `repair-after` the node's replicas are rebuilt on others (`repair`). That timer keeps running across changes
+//!   of the metadata leader.
 
 use super::{ReconcilerNode, is_here};
 use crate::cluster::directory::DirectoryState;
@@ -20,7 +21,8 @@ use std::time::Duration;
 
 /// How long a node is waited for.
 const WAIT: Duration = Duration::from_secs(30);
-/// Whoever has not looked for so long was suspended, and does not know who was away meanwhile.
+/// A longer gap between two checks means that this node was suspended, and cannot know which nodes were unreachable
+/// meanwhile.
 const GAP_NS: u64 = 30_000_000_000;
 
 /// The nodes that neither this node nor any other one reaches, and since when. All times are boot times in nanoseconds.
@@ -30,10 +32,10 @@ pub struct Away(Mutex<Absences>);
 #[derive(Debug, Default)]
 struct Absences {
     since: BTreeMap<NodeNo, u64>,
-    /// Since when this node leads the directory, if it does.
+    /// Since when this node leads the metadata group, if it does.
     leads_since: Option<u64>,
-    /// Since when this node has reached most nodes, and every partition has begun. Whoever is cut off, or starts with all others,
-    /// must not take them for away.
+    /// Since when this node has reached a majority of the nodes, with every partition started. A node that is cut off,
+    /// or starts together with all others, must not consider them absent.
     steady_since: Option<u64>,
     looked: u64,
 }
@@ -60,14 +62,14 @@ impl Away {
         *looked = now;
     }
 
-    /// Whether a node has been out of reach for so long that the directory's leader decides without it.
+    /// Whether a node has been unreachable for so long that the metadata leader decides without it.
     pub(super) fn is_long<N: ReconcilerNode>(&self, node: &N, no: NodeNo) -> bool {
         let absences = self.0.lock();
         let since = absences.since.get(&no).copied().zip(absences.leads_since);
         since.is_some_and(|(since, leads)| node.boot_ns().saturating_sub(since.max(leads)) >= WAIT.as_nanos() as u64)
     }
 
-    /// How long a node has been out of reach while this one reached most others. `None` if it is not.
+    /// How long a node has been unreachable while this one reached most others. `None` if it is not.
     pub(super) fn time<N: ReconcilerNode>(&self, node: &N, no: NodeNo) -> Option<Duration> {
         let absences = self.0.lock();
         let since = absences.since.get(&no).copied()?.max(absences.steady_since?);

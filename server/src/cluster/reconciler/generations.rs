@@ -1,11 +1,11 @@
-//! Begins partitions anew that can never decide anything again. The survivor is the living copy that has everything that any
-//! living copy has (decision 0019).
+//! Starts a new generation of partitions that can never commit again. The survivor is the live replica with the most
+//! complete log (decision 0019).
 //!
-//! If no change of voters is under way, it is enough that a majority of the voters is dead: nothing can be committed any more,
-//! and the copies only have to be asked for the end of their logs. During a change, the copies' logs decide which majorities
-//! count. Even if nobody can be elected under one of the memberships now, a delayed message might still commit something under
-//! it. So the copies are asked first. If none of them can go on, each is sealed, after which nothing can be committed, and only
-//! what they report then decides who survives.
+//! Without a membership change in progress, a dead majority of voters suffices: nothing can be committed any more, and
+//! the replicas only have to report the end of their logs. During a change, the replicas' logs determine which
+//! majorities count. Even if no replica can be elected under one of the memberships now, a delayed message might still
+//! commit under it. So the replicas are asked first. If none can make progress, each is sealed, after which nothing can
+//! be committed, and only their reports after sealing determine the survivor.
 
 use super::super::directory::{Applied, DirectoryCommand, DirectoryError, DirectoryState, PartitionRecord};
 use super::super::orders::{Order, OrderKind, OrderReply};
@@ -22,11 +22,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long copies may take to answer. A copy that hangs holds everything else up for as long.
+/// How long replicas may take to answer. A hung replica stalls the reconciler for that long.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Begins a partition anew if it can never decide anything again and all its living copies answer. True if this is the normal
-/// restart of a cluster of one node. `homes` says what nodes have saved.
+/// Starts a new generation of a partition if it can never commit again and all its live replicas answer. Returns true
+/// for the normal restart of a single-node cluster. `homes` describes the nodes' disks.
 pub(super) async fn begin_anew<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &DirectoryState,
@@ -35,7 +35,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
 ) -> Result<bool, DirectoryError> {
     let record = &state.partitions[usize::from(partition)];
     let saved = homes.has_all(&**node, state, partition, record);
-    // `None`: it has to be found out first whether its items were saved.
+    // `None`: it is not known yet whether its items are on disk.
     let Some(saved) = saved else { return Ok(false) };
     if let Some(away) = homes.missed(&**node, state, partition, record) {
         static MISSED: WarningLimiter = WarningLimiter::new();
@@ -50,13 +50,13 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     }
     let is_out = |copy: &CopyId| planted(Bug::UnreachableIsDead) && !is_here(&**node, copy.node);
     let living = record.copies().filter(|copy| !state.is_dead(record, *copy) && !is_out(copy));
-    // A copy that could decide nothing even if it came back is not waited for without end.
+    // A replica that could not form a quorum even if it came back is not waited for indefinitely.
     let is_powerless = state.level >= Level::ABANDONED_COPIES
         && state.has_lost_quorum(record, &record.voters)
         && record.planned.as_ref().is_none_or(|planned| state.has_lost_quorum(record, planned));
     let (mut abandoned, living): (BTreeSet<CopyId>, BTreeSet<CopyId>) =
         living.partition(|copy| is_powerless && node.away().is_long(&**node, copy.node));
-    // Every other living copy must be asked: one that is out of reach is not dead.
+    // Every other live replica must be asked: one that is unreachable is not dead.
     let Some(mut standings) = ask(node, partition, record, &living, &OrderKind::Report).await? else {
         return Ok(false);
     };
@@ -75,12 +75,12 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     let last = standings.iter().map(|(_, standing)| standing.last).max().unwrap_or_default();
     let usable = standings.iter().map(|(_, standing)| standing.usable()).max().unwrap_or_default();
     let is_known = state.level >= Level::RESUMED_REPLICAS;
-    // What a copy has logged behind the effects of a lost script cannot be applied to them.
+    // Entries that a replica logged after the effects of a lost script cannot be applied on top of those effects.
     let lossy = is_known && last > usable && homes.furthest(partition, record) < Some(last);
     let start = |copy: &CopyId| Some(CopyId { incarnation: state.nodes.get(&copy.node)?.incarnation, ..*copy });
     let starts = sealed.iter().filter(|_| is_known).filter_map(start).collect();
     if needs_disks(&**node, state, record) && homes.furthest(partition, record) > Some(usable) {
-        // The living copies lagged, or were still being filled. A node that has started again has more on its disk.
+        // The live replicas lagged, or were still receiving a snapshot. A restarted node has more on its disk.
         survivor = None;
         abandoned.extend(standings.iter().map(|(copy, _)| *copy));
     }
@@ -97,7 +97,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     };
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
-        // The directory has decided something else meanwhile. Other partitions do not wait for this one.
+        // The metadata group has decided something else meanwhile. Other partitions do not wait for this one.
         Err(DirectoryError::Refused(reason)) => {
             tracing::debug!(partition, %reason, "not begun anew");
             return Ok(false);
@@ -122,7 +122,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     Ok(false)
 }
 
-/// Whether this node is the whole cluster and had the only copy. The items went with its last process, as is to be expected.
+/// Whether this node is the whole cluster and had the only replica, which is expected to end with its process.
 fn is_alone<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState, record: &PartitionRecord) -> bool {
     state.nodes.len() == 1 && record.voters.iter().all(|copy| copy.node == node.no())
 }
@@ -133,7 +133,7 @@ pub(super) fn seems_lost<N: ReconcilerNode>(node: &Arc<N>, record: &PartitionRec
     planted(Bug::UnreachableIsDead) && here() <= record.voters.len() / 2
 }
 
-/// Sends an order to all copies. Returns the report of each, or `None` if one does not give any.
+/// Sends an order to all replicas. Returns the report of each, or `None` if one does not give any.
 async fn ask<N: ReconcilerNode>(
     node: &Arc<N>,
     partition: u16,
@@ -161,9 +161,9 @@ async fn ask<N: ReconcilerNode>(
     Ok(answers.into_iter().map(standing).collect())
 }
 
-/// Whether the group can still decide something, given the reports of all living copies: one of them can be elected, or one leads
-/// and can end a change of voters with the majority of either side. False if a copy is sealed already: then the partition has to
-/// be begun anew.
+/// Whether the group can still commit, given the reports of all live replicas: one of them can be elected, or one leads
+/// and can finish a membership change with the majority of either side. False if a replica is already sealed: the
+/// partition then needs a new generation.
 fn can_go_on(living: &[(CopyId, Standing)]) -> bool {
     let ends_change = |one: &Standing| {
         let lives = |config: &Vec<CopyId>| is_majority(config, living.iter().map(|(copy, _)| *copy));
@@ -173,8 +173,8 @@ fn can_go_on(living: &[(CopyId, Standing)]) -> bool {
         && living.iter().any(|(copy, one)| can_win(*copy, one, living) || ends_change(one))
 }
 
-/// Whether a copy can be elected: the copies whose logs are no longer than its own are a majority of each membership at the end
-/// of its log.
+/// Whether a replica can be elected: the replicas whose logs are no longer than its own are a majority of each
+/// membership at the end of its log.
 fn can_win(candidate: CopyId, standing: &Standing, living: &[(CopyId, Standing)]) -> bool {
     let votes = || living.iter().filter(|(_, other)| other.last <= standing.last).map(|(copy, _)| *copy);
     standing.configs.iter().any(|config| config.contains(&candidate))
@@ -185,8 +185,8 @@ fn is_majority(config: &[CopyId], copies: impl Iterator<Item = CopyId>) -> bool 
     copies.filter(|copy| config.contains(copy)).count() > config.len() / 2
 }
 
-/// The copy with the greatest last entry. It has everything that a majority of any of the memberships has committed, as long as
-/// one copy of that majority is alive.
+/// The replica with the greatest last entry. It has everything that a majority of any of the memberships has committed,
+/// as long as one replica of that majority is alive.
 fn furthest(standings: &[(CopyId, Standing)]) -> Option<CopyId> {
     let last = |one: &&(CopyId, Standing)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
     let found = if planted(Bug::LaggardSurvives) {
@@ -206,7 +206,8 @@ mod tests {
         CopyId { node: NodeNo(node), incarnation: Incarnation(1) }
     }
 
-    /// A copy whose last entry has this term and index, by the leader on node 1, and whose log ends with these voters.
+    /// A replica whose last entry has this term and index, by the leader on node 1, and whose log ends with these
+    /// voters.
     fn one(node: u32, last: (u64, u64), configs: &[&[u32]]) -> (CopyId, Standing) {
         let configs = configs.iter().map(|config| config.iter().copied().map(copy).collect()).collect();
         (copy(node), Standing { last: (last.0, 1, last.1), configs, ..Standing::default() })

@@ -1,8 +1,9 @@
-//! Chooses who begins a partition that has no copy left: the node that has saved the latest of its items, if any has. Such a node
-//! also goes before living copies that have less.
+//! Chooses the node that restarts a partition with no replica left: the one with the most recent state on disk, if any.
+//! That node also takes precedence over live replicas with older state.
 //!
-//! An older state must not win over a newer one, so every node is asked that should hold a copy, unless it has been away for long. Where
-//! changes are logged, it is waited for beyond that if it may have writes that the disks of the others lack.
+//! An older state must not win over a newer one, so every node that should hold a replica is asked, unless it has long
+//! been unreachable. With a write-ahead log, the node is waited for even then if it may have writes that the other
+//! disks lack.
 
 use super::super::directory::{DirectoryError, DirectoryState, PartitionRecord};
 use super::super::orders::{Order, OrderKind, OrderReply};
@@ -18,18 +19,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long nodes may take to answer. Those that find out first say so at once.
+/// How long nodes may take to answer. A node that is still reading its disk says so immediately.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What nodes have saved.
+/// The partition state on the nodes' disks.
 #[derive(Default)]
 pub(super) struct Homes {
-    /// Whether all have answered that need to.
+    /// Whether all required nodes have answered.
     is_complete: bool,
     latest: BTreeMap<PartitionId, (Position, NodeNo)>,
-    /// Copies whose disks have all that they have acknowledged.
+    /// Replicas whose disks have all that they have acknowledged.
     logs: BTreeSet<(PartitionId, NodeNo, u32)>,
-    /// Copies that are on disk up to their end, or up to the last sync before it.
+    /// Replicas whose state on disk has no gap up to their end, or up to their last sync.
     unbroken: BTreeSet<(PartitionId, NodeNo, u32)>,
 }
 
@@ -38,8 +39,8 @@ fn had_copies(record: &PartitionRecord) -> bool {
     record.voters.is_empty() && record.generation > 1
 }
 
-/// Whether acknowledged writes of a partition may be on disks alone: a majority of its copies is dead, or all that are not have been
-/// away for long.
+/// Whether acknowledged writes of a partition may exist only on disk: a majority of its replicas is dead, or all others
+/// have long been unreachable.
 pub(super) fn needs_disks<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> bool {
     let is_dead = |copy: &CopyId| state.is_dead(record, *copy);
     let most_are_dead = |voters: &Vec<CopyId>| voters.iter().filter(|copy| is_dead(copy)).count() > voters.len() / 2;
@@ -49,8 +50,8 @@ pub(super) fn needs_disks<N: ReconcilerNode>(node: &N, state: &DirectoryState, r
     !record.voters.is_empty() && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
 }
 
-/// Whether a majority of the voters, and of those that are to become the voters, can say all that it has acknowledged: by its memory, or
-/// by its disk if that is among `disks`.
+/// Whether a majority of the current and of the planned voters still has everything it acknowledged: in memory, or on a
+/// disk listed in `disks`.
 fn has_majority<N: ReconcilerNode>(
     node: &N,
     state: &DirectoryState,
@@ -70,7 +71,7 @@ fn is_member(state: &DirectoryState, no: NodeNo) -> bool {
 }
 
 impl Homes {
-    /// Asks the nodes, if a partition needs that.
+    /// Queries the nodes' disks, if any partition requires it.
     pub(super) async fn look<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<Self, DirectoryError> {
         let mut homes = Self { is_complete: true, ..Self::default() };
         let concerned = |record: &&PartitionRecord| had_copies(record) || needs_disks(&**node, state, record);
@@ -80,7 +81,8 @@ impl Homes {
         let awaited =
             |no: &NodeNo| is_member(state, *no) && !is_here(&**node, *no) && !node.away().is_long(&**node, *no);
         let concerned = state.partitions.iter().filter(concerned);
-        // A node that has been away for long is no target any more, but may have held a copy until the others stopped.
+        // A node that has been away for long is no target any more, but may have held a replica until the others
+        // stopped.
         let holders = |record: &PartitionRecord| {
             record.target.iter().copied().chain(record.copies().map(|copy| copy.node)).collect::<Vec<_>>()
         };
@@ -104,13 +106,14 @@ impl Homes {
                 homes.is_complete = false;
                 continue;
             };
-            // What was saved in the generation that is to begin is not for its beginning.
+            // State stored during the generation that is about to start cannot be its initial state.
             let is_earlier = |(partition, position): &(PartitionId, Position)| {
                 let is_over = |record: &PartitionRecord| !record.voters.is_empty();
                 state.partition(*partition).is_some_and(|one| position.generation < one.generation || is_over(one))
             };
             for (partition, position) in &positions {
-                // A sole voter that ended before it had loaded its items still has the last state of the generation before.
+                // A sole voter that ended before it had loaded its items still has the last state of the generation
+                // before.
                 let is_sole = |record: &&PartitionRecord| matches!(record.voters[..], [only] if only.node == no);
                 let own =
                     state.partition(*partition).filter(is_sole).filter(|_| position.is_final || position.is_logged);
@@ -128,8 +131,8 @@ impl Homes {
         Ok(homes)
     }
 
-    /// Whether a partition that has lost its majority has lost no answered write: because all its nodes were stopped in order, or because
-    /// a majority lives or had logged all that it acknowledged. `None` if that cannot be said yet.
+    /// Whether a partition that has lost its majority still has every acknowledged write: all its nodes shut down
+    /// cleanly, or a majority is alive or has a complete WAL. `None` if not known yet.
     pub(super) fn has_all<N: ReconcilerNode>(
         &self,
         node: &N,
@@ -143,8 +146,9 @@ impl Homes {
         self.is_complete.then(|| has_majority(node, state, (partition, record), &self.logs))
     }
 
-    /// A node that is away, and whose disk may have answered writes of a partition that no other has. A copy that has just got its
-    /// items from another node may vote before it has saved them, so a majority of the voters is not always a majority of the disks.
+    /// An unreachable node whose disk may have acknowledged writes of a partition that no other disk has. A replica
+    /// that has just received a snapshot may vote before it has checkpointed it, so a majority of the voters is not
+    /// always a majority of the disks.
     pub(super) fn missed<N: ReconcilerNode>(
         &self,
         node: &N,
@@ -161,18 +165,18 @@ impl Homes {
         nodes.find(|no| may_lack && is_member(state, *no) && !is_here(node, *no))
     }
 
-    /// Whether all nodes have answered that need to.
+    /// Whether all required nodes have answered.
     pub(super) fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// The last entry of the partition's present generation that any disk has.
+    /// The last entry of the partition's current generation that any disk has.
     pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
         let (position, _) = self.latest.get(&PartitionId(partition))?;
         (position.generation >= record.generation).then_some(position.applied)
     }
 
-    /// The copy that a partition without voters begins with. `None` if that cannot be said yet.
+    /// The first replica for a partition without voters. `None` if not known yet.
     pub(super) fn of<N: ReconcilerNode>(
         &self,
         node: &Arc<N>,

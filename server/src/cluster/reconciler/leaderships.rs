@@ -1,11 +1,11 @@
-//! Spreads leaderships evenly over the copies.
+//! Leader balancing: distributes leaderships evenly over the nodes.
 //!
-//! A leader that should not lead is replaced at once. To spread leaderships evenly is less urgent, and each move interrupts a
-//! partition for a moment, so it waits until leaders have stayed where they are for a while. On a machine that is too busy to send
-//! heartbeats in time, leaders change every few seconds. Moving them back each time would only add to that.
+//! A leader that must not lead is replaced at once. Balancing is less urgent, and each transfer briefly interrupts a
+//! partition, so it waits until leaders have been stable for a while. On a machine too busy to send heartbeats in time,
+//! leaders change every few seconds, and moving them back each time would only add to the churn.
 //!
-//! A node that was lost and has come back leads again a little later. Clients pause longer and longer before they connect to it
-//! again, and would fail a second time if they were sent there at once.
+//! A node that has returned from a crash gets leaderships after a delay. Clients back off before they reconnect to it,
+//! and would fail a second time if they were redirected there at once.
 
 use super::super::directory::{DirectoryError, DirectoryState};
 use super::super::orders::{Order, OrderKind};
@@ -15,37 +15,37 @@ use crate::ids::{CopyId, Incarnation, NodeNo, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How long leaders must have stayed before leaderships are spread.
+/// How long leaders must have been stable before leaderships are balanced.
 const CALM_NS_MIN: u64 = 2_000_000_000;
-/// The same after leaders have changed again and again once they were spread.
+/// Upper bound of that wait, which doubles each time an election follows a transfer.
 const CALM_NS_MAX: u64 = 16_000_000_000;
-/// After this time without an election the first wait is short again.
+/// After this time without an election, the wait is reset.
 const FORGOTTEN_NS: u64 = 60_000_000_000;
 
-/// How long a node that was lost leads nothing once it is back, if another can.
+/// How long a node that has returned from a crash leads nothing, if another node can lead.
 const RETURNED_NS: u64 = 6_000_000_000;
 
-/// Who leads what, and since when. Every node keeps track of it, so that the next leader of the directory knows.
+/// The recent history of leaders. Every node tracks it, so that the next metadata leader has it.
 #[derive(Debug, Default)]
 pub(super) struct Leaderships {
-    /// The leader of each partition and its term, as last heard.
+    /// The last known leader and term of each partition.
     seen: Vec<Option<(NodeNo, u32)>>,
-    /// Boot time of the last election that nobody ordered, if there was one.
+    /// Boot time of the last unplanned election, if any.
     elected_ns: Option<u64>,
-    /// How long leaders must stay from then on.
+    /// How long leaders must be stable after that election.
     calm_ns: u64,
-    /// The last move ordered whose leader has not been heard of yet.
+    /// The last ordered transfer whose new leader has not announced itself yet.
     ordered: Option<(usize, NodeNo)>,
-    /// Whether a leadership was moved since the last election that nobody ordered.
+    /// Whether a leadership was transferred since the last unplanned election.
     has_moved: bool,
-    /// The last start of each node, and when that was, if the node had been lost before.
+    /// The latest incarnation of each node, with its start time if it followed a crash.
     starts: BTreeMap<NodeNo, (Incarnation, Option<u64>)>,
 }
 
 impl Leaderships {
-    /// Notes who leads now.
+    /// Records the current leaders.
     pub(super) fn look<N: ReconcilerNode>(&mut self, node: &N, state: &DirectoryState) {
-        // Leaders that give up their place to a new copy are replaced as well.
+        // Replica moves change leaders, too; those are not unplanned elections.
         let is_changing = !node.work().lock().is_empty();
         self.seen.resize(state.partitions.len(), None);
         for (index, seen) in self.seen.iter_mut().enumerate() {
@@ -73,14 +73,14 @@ impl Leaderships {
         for record in state.nodes.values() {
             let start = self.starts.entry(record.no).or_insert((record.incarnation, None));
             if start.0 != record.incarnation {
-                // One that was stopped in order has closed its connections: clients came back to another node at once.
+                // After a clean shutdown the node's clients have reconnected to other nodes at once.
                 let was_lost = state.stop_permit.is_none_or(|permit| permit.node != record.no);
                 *start = (record.incarnation, was_lost.then(|| node.boot_ns()));
             }
         }
     }
 
-    /// Whether a node that was lost has come back a moment ago.
+    /// Whether a node has only just returned from a crash.
     fn has_just_returned(&self, no: NodeNo, boot_ns: u64) -> bool {
         let returned_ns = self.starts.get(&no).and_then(|(_, returned_ns)| *returned_ns);
         returned_ns.is_some_and(|returned_ns| boot_ns.saturating_sub(returned_ns) < RETURNED_NS)
@@ -90,7 +90,7 @@ impl Leaderships {
         self.elected_ns.is_none_or(|elected_ns| boot_ns.saturating_sub(elected_ns) >= time_ns)
     }
 
-    /// Moves one leadership, if any should move and no change of voters is under way.
+    /// Moves one leadership, if any should move and no membership change is in progress.
     pub(super) async fn spread<N: ReconcilerNode>(
         &mut self,
         node: &Arc<N>,
@@ -109,7 +109,7 @@ impl Leaderships {
         let boot_ns = node.boot_ns();
         let is_calm = self.has_been_calm_for(self.calm_ns, boot_ns);
         let is_early = |from, to| self.has_just_returned(to, boot_ns) && !self.has_just_returned(from, boot_ns);
-        // One at a time: the next look shows whether it worked. A leader that is out of reach takes no orders.
+        // One transfer per pass: the next pass shows whether it worked. An unreachable leader cannot take orders.
         let next = (0..now.len()).find_map(|index| {
             let (from, to) = (now[index]?, wanted[index]?);
             let is_due = is_calm && !is_early(from, to) || !fit[index].contains(&from);
@@ -128,7 +128,7 @@ impl Leaderships {
     }
 }
 
-/// For each partition the nodes whose copies may lead it. Nodes that reach all others come first: if there are any, the rest may not.
+/// For each partition, the nodes that may lead it. If any of them is fully connected, only those qualify.
 fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Vec<Vec<NodeNo>> {
     let unfit: BTreeSet<NodeNo> = state.nodes.keys().copied().filter(|no| node.must_not_lead(*no)).collect();
     let fit = |record| {

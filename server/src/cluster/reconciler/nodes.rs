@@ -6,7 +6,7 @@ use crate::level::Level;
 use crate::topology::NodeState;
 use std::sync::Arc;
 
-/// Moves nodes on in their life cycle: nodes that have joined become members, drained ones leave.
+/// Advances the lifecycle of nodes: joined nodes become members, drained nodes leave.
 pub(super) async fn settle_nodes<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &DirectoryState,
@@ -25,12 +25,12 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
                 node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Up }).await?;
                 tracing::info!(node = no.0, "node is up");
             }
-            // The directory was begun anew without this node.
+            // A new generation of the metadata group was started without this node.
             NodeState::Up | NodeState::Draining if here && !is_member => {
                 tracing::info!(node = no.0, "taking a node back into the directory");
                 node.directory().add_node(no).await?;
             }
-            // Another node votes in its place, if there is one: otherwise the loss of one more could end the directory.
+            // Replace it as a voter if possible: otherwise one more failure could cost the metadata group its quorum.
             NodeState::Up if record.away && voters.contains(&no) => {
                 let present = state.nodes.values().filter(|other| other.state == NodeState::Up && !other.away);
                 if present.count() >= voters.len() {
@@ -41,13 +41,14 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
             NodeState::Draining => {
                 if voters.contains(&no) && voters.len() > 1 {
                     if no == node.no() {
-                        // Another node leads the directory from here on and removes this one.
+                        // Another node leads the metadata group from here on and removes this one.
                         node.directory().remove_node(no).await?;
                         return Ok(());
                     }
                     node.directory().balance(Some(no)).await?;
                 }
-                // After a crash of all nodes it has no copies either, but its disk may be the second one that has the items.
+                // After a crash of all nodes it has no replicas either, but its disk may be the second one that has the
+                // items.
                 let is_complete = |one: &PartitionRecord| one.voters.len() >= desired(&**node, state, one).len();
                 if !state.holds_copies(no) && state.partitions.iter().all(is_complete) {
                     node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Left }).await?;
@@ -79,8 +80,8 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
     Ok(())
 }
 
-/// Drains nodes that are out of reach and whose address a newer node has: a node that lost its data directory comes back as a new
-/// one.
+/// Drains nodes that are unreachable and whose address a newer node has: a node that lost its data directory comes back
+/// as a new one.
 pub(super) async fn replace_nodes<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &DirectoryState,

@@ -1,8 +1,9 @@
-//! Rebuilds the copies of a node that is away for long on others, without giving the node up.
+//! Automatic repair: rebuilds the replicas of a long unreachable node on others, without removing the node.
 //!
-//! The directory records who is away. From then on placement does without the node, and its copies are replaced by ordinary changes
-//! of voters, for which the other copies have to be a majority. So no answered write is lost, whatever the node does. When it is
-//! back, it keeps what was not replaced yet, and gets its share of the rest like a node that joins.
+//! The metadata group records the node as absent. Placement then excludes it, and its replicas are replaced by ordinary
+//! membership changes, which need a majority among the other replicas. So no acknowledged write is lost, whatever the
+//! node does. When it returns, it keeps the replicas that were not replaced yet, and gets the rest of its fair share
+//! like a joining node.
 
 use super::super::directory::{DirectoryCommand, DirectoryError, DirectoryState, NodeRecord};
 use super::away::is_reached;
@@ -15,7 +16,7 @@ use crate::topology::NodeState;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What becomes of the copies of a node. `None` if it is within reach, or no full member.
+/// The repair status of a node's replicas. `None` if the node is reachable, or not a full member.
 pub fn outlook<N: ReconcilerNode>(node: &N, state: &DirectoryState, no: NodeNo) -> Option<Repair> {
     let record = state.nodes.get(&no).filter(|record| record.state == NodeState::Up)?;
     if record.away {
@@ -41,7 +42,7 @@ pub fn outlook<N: ReconcilerNode>(node: &N, state: &DirectoryState, no: NodeNo) 
     Some(Repair::Due { in_seconds: left.as_secs_f64().ceil() as u64 })
 }
 
-/// Records who is away for long, and who is back.
+/// Records which nodes have become absent, and which have returned.
 pub(super) async fn look_after<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
     for record in state.nodes.values() {
         let (no, incarnation) = (record.no, record.incarnation);

@@ -1,4 +1,4 @@
-//! Tests single steps of the reconciler against a directory that is only a state in memory.
+//! Tests single steps of the reconciler against a metadata group that is only a state in memory.
 
 use super::super::directory::{Registration, Settings};
 use super::*;
@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 
 type Command = DirectoryCommand;
 
-/// What a node has saved; `None` while it is finding out.
+/// The positions on a node's disk; `None` while it is still reading them.
 type Saved = Option<Vec<(PartitionId, Position)>>;
 
-/// A directory that decides at once.
+/// A metadata group that decides at once.
 struct Decided(Mutex<DirectoryState>);
 
-/// Its leader. Copies answer orders with their `standings`, and are sealed if told so.
+/// The metadata leader. Replicas answer orders with their `standings`, and are sealed on request.
 struct Leader {
     directory: Decided,
     standings: Mutex<BTreeMap<NodeNo, Standing>>,
@@ -28,7 +28,7 @@ struct Leader {
     term: u32,
     /// Nodes that do not reach another node which a third one reaches.
     cut_off: BTreeSet<NodeNo>,
-    /// Nodes that nobody reaches.
+    /// Nodes that no other node reaches.
     unreachable: BTreeSet<NodeNo>,
     boot_ns: u64,
     away: Away,
@@ -179,7 +179,7 @@ fn register_at(port: u16, name: u8, incarnation: u32) -> Command {
     })
 }
 
-/// Nodes 1 to `count`, all up, and two partitions whose copies should be on the nodes of `target`.
+/// Nodes 1 to `count`, all up, and two partitions whose replicas should be on the nodes of `target`.
 fn running(count: u8, target: &[u32]) -> DirectoryState {
     let settings = Settings { partitions: 2, replicas: 3, hash_seed: [1; 16] };
     let mut state = DirectoryState::default();
@@ -194,7 +194,7 @@ fn running(count: u8, target: &[u32]) -> DirectoryState {
     state
 }
 
-/// The report of a copy whose log ends with entry `index` and these voters.
+/// The report of a replica whose log ends with entry `index` and these voters.
 fn standing(index: u64, configs: &[&Vec<CopyId>]) -> Standing {
     let configs = configs.iter().copied().cloned().collect();
     Standing { last: (1, 1, index), configs, ..Standing::default() }
@@ -219,8 +219,8 @@ fn leader(state: DirectoryState, standings: impl Into<BTreeMap<NodeNo, Standing>
     })
 }
 
-/// The voters of partition 0 have lost their majority, but the planned ones have taken over. So it is not begun anew, and
-/// partition 1 still gets what it needs.
+/// The voters of partition 0 have lost their majority, but the planned ones have taken over. So it gets no new
+/// generation, and partition 1 is still reconciled.
 #[tokio::test]
 async fn a_partition_that_is_not_begun_anew_holds_up_no_other() {
     let (voters, planned) = (vec![copy(1, 1), copy(2, 1), copy(4, 1)], vec![copy(1, 1), copy(2, 2), copy(4, 1)]);
@@ -244,8 +244,8 @@ async fn a_partition_that_is_not_begun_anew_holds_up_no_other() {
     assert_eq!(after.partitions[1].voters, [copy(1, 2)], "its first copy is made");
 }
 
-/// Partition 0 is changing its voters from 1, 2 and 3 to 1, 2 and 4, and 1 and 4 are dead. `two` and `three` are the memberships
-/// at the end of the logs of 2 and 3.
+/// Partition 0 is changing its voters from 1, 2 and 3 to 1, 2 and 4, and 1 and 4 are dead. `two` and `three` are the
+/// memberships at the end of the logs of 2 and 3.
 fn half_moved(two: &[&[u32]], three: &[&[u32]]) -> Arc<Leader> {
     let (voters, planned) = (vec![copy(1, 1), copy(2, 1), copy(3, 1)], vec![copy(1, 1), copy(2, 1), copy(4, 1)]);
     let mut state = running(5, &[1, 2, 4]);
@@ -320,7 +320,7 @@ async fn of_two_that_do_not_hear_each_other_neither_leads() {
     (given.foremost, given.cut_off) = (Some(NodeNo(1)), BTreeSet::from([NodeNo(1), NodeNo(2)]));
     Leaderships::default().spread(&leader, &leader.state()).await.unwrap();
     assert_eq!(*leader.orders.lock(), [(NodeNo(1), OrderKind::Transfer { to: copy(4, 1) })]);
-    // If no copy reaches all nodes, leaderships are spread as usual.
+    // If no replica reaches all nodes, leaderships are balanced as usual.
     Arc::get_mut(&mut leader).unwrap().cut_off.insert(NodeNo(4));
     Leaderships::default().spread(&leader, &leader.state()).await.unwrap();
     assert_eq!(leader.orders.lock().len(), 2, "spread as ever");
@@ -330,15 +330,15 @@ async fn of_two_that_do_not_hear_each_other_neither_leads() {
 async fn leaderships_are_spread_once_leaders_stay() {
     let mut leader = settled();
     let mut leaderships = Leaderships::default();
-    // Whoever leads, both partitions have the same leader, so one of them has to move. The columns are the time in seconds, the
-    // leader, its term, and whether a leadership moves.
+    // Both partitions always have the same leader, so one leadership has to move. The columns are the time in seconds,
+    // the leader, its term, and whether a leadership moves.
     let looks = [
         (0, 1, 1, true),
         // It was not moved where it should be: there was an election.
         (1, 2, 2, false),
         (2, 2, 2, false),
         (3, 2, 2, true),
-        // Leaders change again after they were spread, so the next wait is longer.
+        // Leaders change again after balancing, so the next wait is longer.
         (4, 1, 3, false),
         (6, 1, 3, false),
         (8, 1, 3, true),
@@ -410,7 +410,7 @@ async fn a_plan_whose_copy_leads_is_carried_out_though_another_copy_of_it_has_di
     }
 }
 
-/// After a power cut one machine of three stays off. Its copies are waited for, but not for ever.
+/// After a power cut one machine of three stays off. Its replicas are waited for, but not for ever.
 #[tokio::test]
 async fn a_copy_that_could_decide_nothing_is_waited_for_half_a_minute() {
     let mut state = running(3, &[1, 2, 3]);
@@ -453,7 +453,7 @@ async fn a_copy_that_could_decide_nothing_is_waited_for_half_a_minute() {
     assert_eq!(desired(&*leader, &back, &back.partitions[0]).len(), 3);
 }
 
-/// The same where changes are logged. The others had just got their items from the node that stays off.
+/// The same with a write-ahead log. The others had just received their items from the node that stays off.
 #[tokio::test]
 async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
     let whole = Position { generation: 1, applied: (1, 1, 70), is_logged: true, ..Position::default() };
@@ -522,7 +522,7 @@ async fn a_disk_goes_before_a_living_copy_that_has_less() {
     }
 }
 
-/// All nodes have started again. Nobody begins a partition before it is known who has saved the latest of its items.
+/// All nodes have restarted. No partition starts before it is known which disk has its latest state.
 #[tokio::test]
 async fn who_has_saved_the_latest_items_begins() {
     let mut state = running(3, &[1, 2, 3]);
@@ -551,7 +551,7 @@ async fn who_has_saved_the_latest_items_begins() {
         assert!(!has_begun, "first node 3 is away, then node 2 does not know yet");
         Arc::get_mut(&mut leader).unwrap().unreachable.clear();
     }
-    // What was saved in this generation is not for its beginning.
+    // State stored during this generation cannot be its initial state.
     put(&leader, 2, Some(vec![saved(0, 2, 1)]));
     for _ in 0..2 {
         begin_partitions(&leader, &leader.state()).await.unwrap();
@@ -561,7 +561,7 @@ async fn who_has_saved_the_latest_items_begins() {
     assert_eq!(begun.partitions[1].voters, [copy(1, 2)]);
 }
 
-/// A node with all items was killed while others got copies of them. It is back, and has them on its disk.
+/// A node with all items was killed while others got replicas of them. It is back, and has them on its disk.
 #[tokio::test]
 async fn copies_that_were_still_being_filled_do_not_win_over_a_disk() {
     for (disk, filled, from_disk) in [(70, 0, true), (70, 69, true), (70, 70, false), (70, 71, false)] {
@@ -605,8 +605,8 @@ async fn a_new_node_takes_the_place_of_one_that_is_out_of_reach_at_its_address()
     assert_eq!(standing_of(&leader, 3), NodeState::Up);
 }
 
-/// Node 3 goes out of reach. That its copies are rebuilt has to wait until it was away for a minute, as seen by a node that reached
-/// the others all the time.
+/// Node 3 becomes unreachable. Its replicas are rebuilt only after a minute, as observed by a node that reached the
+/// others throughout.
 #[tokio::test]
 async fn copies_are_rebuilt_after_a_minute_and_only_by_who_saw_it() {
     let begin = |count: u8| {
@@ -620,7 +620,7 @@ async fn copies_are_rebuilt_after_a_minute_and_only_by_who_saw_it() {
         }
         leader(state, BTreeMap::new())
     };
-    // Looks once a second, and says when node 3 was taken for away, or for back.
+    // Runs a pass every second, and returns when node 3 was marked as absent or as back.
     let pass = async |leader: &mut Arc<Leader>, lost: &[u32], seconds: std::ops::Range<u64>| {
         let is_away = |leader: &Leader| leader.state().nodes[&NodeNo(3)].away;
         let before = is_away(leader);

@@ -25,7 +25,8 @@ fn info(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
     Ok(Flow::Done)
 }
 
-/// Redis's fields. Slots are `ok` while their partition takes writes, `fail` while it has no known leader, and `pfail` otherwise.
+/// Redis's fields. Slots are `ok` while their partition takes writes, `fail` while it has no known leader, and `pfail`
+/// otherwise.
 fn fields(topology: &Topology) -> String {
     let partitions = topology.partitions();
     let (mut ok, mut suspect, mut failed) = (0u32, 0u32, 0u32);
@@ -83,7 +84,7 @@ mod tests {
         topology.owners[0].leader = None;
         let text = fields(&topology);
         assert!(text.contains("state:fail") && text.contains("_pfail:8192") && text.contains("_fail:4096"), "{text}");
-        // Two of three copies cannot be reached: there is a leader, but no slot takes writes.
+        // Two of three replicas cannot be reached: there is a leader, but no slot takes writes.
         topology.nodes[2].connected = false;
         let copies: Vec<_> = topology.nodes.iter().map(|node| node.no).collect();
         for owners in &mut topology.owners {

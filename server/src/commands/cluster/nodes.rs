@@ -71,8 +71,8 @@ fn nodes(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     Ok(Flow::Done)
 }
 
-/// StackExchange.Redis concludes from any bulk reply to CLUSTER NODES that this is a cluster, and then refuses commands over
-/// several slots, which the client port serves. It names itself by CLIENT SETINFO, and in its default client name,
+/// StackExchange.Redis concludes from any bulk reply to CLUSTER NODES that this is a cluster, and then refuses commands
+/// over several slots, which the client port serves. It names itself by CLIENT SETINFO, and in its default client name,
 /// `HOST(SE.Redis-v..)`.
 fn is_stack_exchange(session: &Session) -> bool {
     let labels = session.client.labels.lock();

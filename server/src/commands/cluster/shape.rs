@@ -12,8 +12,8 @@ pub(super) struct SlotRange<'a> {
     pub node: &'a NodeInfo,
 }
 
-/// The node that is shown as the master of a partition: its leader, else its first copy on a known node, else this node. The last
-/// two are for times without a known leader: a hole would break clients (see the parent module).
+/// The node that is shown as the master of a partition: its leader, else its first replica on a known node, else this
+/// node. The last two are for times without a known leader: a hole would break clients (see the parent module).
 fn shown_owner(topology: &Topology, partition: usize) -> Option<&NodeInfo> {
     let owners = &topology.owners[partition];
     let candidates = owners.leader.into_iter().chain(owners.copies.iter().copied()).chain([topology.me]);
@@ -36,7 +36,7 @@ pub(super) fn ranges(topology: &Topology) -> Vec<SlotRange<'_>> {
     ranges
 }
 
-/// The nodes that are shown as replicas in a range: those that are well, have a copy there, and lead nothing at all.
+/// The nodes that are shown as replicas of a range: healthy nodes that hold a replica of it and lead no partition.
 pub(super) fn replicas<'a>(
     topology: &'a Topology,
     ranges: &'a [SlotRange<'a>],

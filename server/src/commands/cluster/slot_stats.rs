@@ -21,7 +21,7 @@ pub(super) static SLOT_STATS: CommandSpec = CommandSpec {
     ..CLUSTER_ROW
 };
 
-/// What is to be shown.
+/// The parsed arguments.
 struct Plan {
     first: u16,
     last: u16,
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn slots_are_shown_in_the_order_that_is_asked_for() {
         let node = StubNode::new();
-        // The other half belongs to somebody else.
+        // The other half belongs to another node.
         *node.topology.lock() = Arc::new(topology(2, &[1, 2]));
         let mut session = node.connect(PortKind::Cluster);
         let mut run = |line: &str| node.run(&mut session, line);

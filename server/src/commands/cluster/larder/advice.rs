@@ -1,9 +1,10 @@
-//! The commands that status recommends. Each can be typed as it stands, and is named only in a state in which it is accepted.
+//! The commands that `larder status` recommends. Each can be run as printed, and is only suggested when it would be
+//! accepted.
 
 use super::status::{NodeStatus, Status};
 
 impl Status {
-    /// A command line that goes to the node that has answered.
+    /// A command line addressed to the responding node.
     fn command(&self, words: &str) -> String {
         let me = self.nodes.iter().find(|node| node.id == self.me).map_or("", |node| &node.client);
         format!("`larder {words} --node {me}`")
@@ -19,7 +20,7 @@ impl Status {
         2 * self.members().filter(|node| !node.connected).count() < self.members().count().min(VOTERS_MAX)
     }
 
-    /// Whether all replicas are where they belong, and can be reached. Keys are joined or spread only then.
+    /// Whether all replicas are in place and reachable. Only then can keys be merged or split.
     fn is_steady(&self) -> bool {
         self.moves.is_empty() && self.members().all(|node| node.connected && node.state == "up")
     }
@@ -46,7 +47,7 @@ impl Status {
         }
     }
 
-    /// Each of `replicas` nodes would have to hold all keys.
+    /// Advice on merging keys, for which each of `replicas` nodes has to hold all keys.
     pub(super) fn joining_advice(&self, replicas: usize) -> String {
         let bytes: u64 = self.partitions.iter().map(|partition| partition.bytes).sum();
         let has_room =
@@ -67,7 +68,7 @@ mod tests {
     use crate::commands::port::{ClusterStatus, Load};
     use crate::commands::port_stub::topology;
 
-    /// The status of three nodes, of which so many are out of reach.
+    /// The status of three nodes, of which `away` are unreachable.
     fn status(away: usize, cluster: ClusterStatus) -> Status {
         let mut topology = topology(3, &[1, 1]);
         topology.nodes[3 - away..].iter_mut().for_each(|node| node.connected = false);

@@ -1,4 +1,5 @@
-//! LARDER: the command behind `larder status`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis does not have it.
+//! LARDER: the command behind `larder status`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis does not
+//! have it.
 
 mod advice;
 mod plan;

@@ -1,9 +1,9 @@
-//! What a change of the cluster's nodes would move, as LARDER PLAN says it.
+//! The output of LARDER PLAN: what adding or draining a node would move.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A change of the cluster's nodes that is only thought of.
+/// A hypothetical change of the cluster's nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// A node joins.
@@ -16,17 +16,17 @@ pub enum Change {
     Drain { node: String },
 }
 
-/// What would happen.
+/// The estimated effect of a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Copies that would be made on other nodes.
+    /// Replicas that would be made on other nodes.
     pub copies: usize,
     pub bytes: u64,
-    /// About how long that takes.
+    /// The estimated duration.
     pub seconds: u64,
     /// Whether every node has memory for what it gets.
     pub has_room: bool,
-    /// The nodes that get or give copies.
+    /// The nodes that get or give replicas.
     pub nodes: Vec<PlannedNode>,
     /// What else the operator should know.
     pub notes: Vec<String>,
@@ -43,7 +43,7 @@ pub struct PlannedNode {
     pub used_bytes_then: u64,
     /// Its memory limit, or the memory of its machine; 0 if that is not known.
     pub room_bytes: u64,
-    /// Whether it makes room by evictions, rather than refuse writes.
+    /// Whether it evicts when full, rather than refuse writes.
     pub evicts: bool,
 }
 
@@ -54,7 +54,7 @@ impl PlannedNode {
     }
 }
 
-/// Bytes as operators read them.
+/// Formats a size in binary units.
 pub fn size(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
     let mut amount = bytes as f64 / 1024.0;
@@ -67,12 +67,12 @@ pub fn size(bytes: u64) -> String {
     format!("{amount:.1} {unit}")
 }
 
-/// A number of copies, as people read it.
+/// Formats a number of replicas.
 pub fn copies(count: usize) -> String {
     if count == 1 { "1 copy".to_owned() } else { format!("{count} copies") }
 }
 
-/// A time as operators read it.
+/// Formats a duration.
 pub fn time(seconds: u64) -> String {
     match seconds {
         0..=1 => "a second".to_owned(),
@@ -82,7 +82,7 @@ pub fn time(seconds: u64) -> String {
     }
 }
 
-/// When moves are over.
+/// Formats the estimated end of rebalancing.
 pub fn when(seconds_left: Option<u64>) -> String {
     seconds_left
         .map_or("once all nodes that get some are within reach".to_owned(), |left| format!("in about {}", time(left)))

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 pub struct SettingsStatus {
     /// The values that were given, by name.
     pub values: BTreeMap<String, String>,
-    /// By setting and node number, the values in files and flags that differ from those. For a setting without a value, the one
-    /// that each node uses; null is the default.
+    /// By setting and node number, the values in files and flags that differ from those. For a setting without a value,
+    /// the one that each node uses; null is the default.
     pub disagreements: BTreeMap<String, BTreeMap<u32, Option<String>>>,
 }
 

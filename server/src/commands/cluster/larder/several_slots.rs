@@ -1,4 +1,4 @@
-//! What LARDER STATUS says about commands that needed keys of several slots, on all nodes.
+//! The count of cross-slot commands on all nodes, for LARDER STATUS.
 
 use super::SeveralSlots;
 use crate::clock;

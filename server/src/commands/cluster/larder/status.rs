@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::fmt;
 
-/// So many moves have a line of their own.
+/// Maximum number of moves that are listed individually.
 const MOVES_SHOWN: usize = 8;
 
 /// The cluster, as one node sees it.
@@ -22,20 +22,20 @@ const MOVES_SHOWN: usize = 8;
 pub struct Status {
     /// Version of the placement.
     pub epoch: u64,
-    /// The feature level of the cluster. 0 if the node that answers does not know it, or runs version 0.1, which does not report
-    /// it.
+    /// The feature level of the cluster. 0 if the node that answers does not know it, or runs version 0.1, which does
+    /// not report it.
     #[serde(default)]
     pub level: u8,
-    /// Whether the keys of all partitions are together, so that one command may use any of them.
+    /// Whether the keys of all partitions are merged, so that one command may use any of them.
     #[serde(default)]
     pub together: bool,
-    /// Whether keys stay spread until an operator says otherwise.
+    /// Whether merging is disabled until an operator enables it.
     #[serde(default)]
     pub stay_spread: bool,
-    /// Whether all partitions are being moved to the same nodes, so that their keys can be joined.
+    /// Whether all partitions are being co-located, so that their keys can be merged.
     #[serde(default)]
     pub gathering: bool,
-    /// The commands of the last day that needed keys of several slots. Missing where nobody asked the other nodes.
+    /// The cross-slot commands of the last day. Missing if the other nodes were not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub several_slots: Option<SeveralSlots>,
     /// What the databases with a limit or a policy of their own use on the node that answers.
@@ -48,17 +48,18 @@ pub struct Status {
     /// Why it is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What else is wrong with it.
+    /// Any other problem of that node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
     pub nodes: Vec<NodeStatus>,
     pub partitions: Vec<PartitionStatus>,
-    /// Copies that are being moved.
+    /// Replicas that are being moved.
     pub moves: Vec<Move>,
-    /// How far all of them are.
+    /// The overall progress of rebalancing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Moving>,
-    /// Whether nodes should be added or could be removed. Missing while nodes are out of reach or copies are being moved.
+    /// Whether nodes should be added or could be removed. Missing while nodes are unreachable or replicas are being
+    /// moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
     #[serde(default)]
@@ -75,7 +76,7 @@ pub struct SeveralSlots {
 }
 
 impl SeveralSlots {
-    /// Of the example's keys only those are shown of which `may_see` says so.
+    /// Builds the summary. The example shows only the keys that `may_see` allows.
     pub fn new(report: SeveralSlotsReport, may_see: impl Fn(&KeyName) -> bool) -> Self {
         let example = report.example.map(|(_, Example { command, keys })| {
             let keys = keys.iter().filter(|key| may_see(key)).map(shown).collect::<Vec<_>>();
@@ -122,14 +123,14 @@ pub struct NodeStatus {
     pub cluster: String,
     /// Peer address.
     pub peer: String,
-    /// What becomes of its copies if it is out of reach.
+    /// The repair status of its replicas if it is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair: Option<Repair>,
     /// Partitions that it leads.
     pub leads: usize,
-    /// Partitions of which it holds a copy.
+    /// Partitions of which it holds a replica.
     pub copies: usize,
-    /// Whether it is out of reach, and partitions wait for it.
+    /// Whether it is unreachable, and partitions wait for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaited: bool,
     /// Missing if it does not answer.
@@ -146,11 +147,11 @@ pub struct PartitionStatus {
     pub last_slot: u16,
     /// The number of the node that leads it.
     pub leader: Option<u32>,
-    /// The numbers of the nodes that hold copies.
+    /// The numbers of the nodes that hold replicas.
     pub copies: Vec<u32>,
-    /// Whether it takes writes: its leader and most of its copies are reached.
+    /// Whether it takes writes: its leader and most of its replicas are reached.
     pub served: bool,
-    /// The memory that a copy takes; 0 if that is not known.
+    /// The memory that a replica takes; 0 if that is not known.
     #[serde(default)]
     pub bytes: u64,
 }
@@ -227,7 +228,7 @@ impl Status {
         })
     }
 
-    /// Describes the progress of an upgrade, if one is under way.
+    /// Describes the progress of an upgrade, if one is in progress.
     pub fn upgrade(&self) -> Option<String> {
         let members = || self.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left"));
         let old: Vec<&str> = members()
@@ -245,12 +246,12 @@ impl Status {
         })
     }
 
-    /// The servers that are followed, and the nodes that do it.
+    /// The sources of REPLICAOF, and the nodes that follow them.
     fn followed(&self) -> impl Iterator<Item = (&str, &Followed)> {
         self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.news.follows.as_ref()?)))
     }
 
-    /// What is wrong with the disks of other nodes, and with following a server.
+    /// Problems with the disks of other nodes, and with REPLICAOF.
     pub fn troubles(&self) -> Vec<String> {
         let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
             Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.news.trouble.as_ref()?))
@@ -325,7 +326,7 @@ impl Status {
             let unloaded = node.load.iter().flat_map(|load| &load.news.unloaded);
             warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
         }
-        // Until all copies are where they belong, nobody knows who gets none.
+        // Until rebalancing has ended, it is not known which nodes get no replica.
         let is_placed = self.together && self.moves.is_empty();
         for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.copies == 0) {
             warnings.push(format!(
@@ -334,8 +335,8 @@ impl Status {
                 self.spreading_advice()
             ));
         }
-        // Deleting little makes room for little: it stays in sight until there is some. A small database may
-        // use some per cent less than its limit after it has refused a write.
+        // Deleting a little frees only a little, so the warning stays until there is real headroom. A small database
+        // may be a few percent below its limit after it has refused a write.
         let is_full =
             |one: &&DatabaseMemory| one.policy == "noeviction" && one.max > 0 && one.used >= one.max / 100 * 90;
         for DatabaseMemory { database, .. } in self.databases.iter().filter(is_full) {
@@ -407,7 +408,7 @@ impl fmt::Display for Status {
             )?;
         }
         let mut moves: Vec<&Move> = self.moves.iter().collect();
-        // Those that are under way come first.
+        // Those that are in progress come first.
         moves.sort_by_key(|step| {
             Reverse(if step.arrived < step.bytes { 1 + 100 * step.arrived / step.bytes } else { 0 })
         });
@@ -437,7 +438,7 @@ impl fmt::Display for Status {
             let max = if *max == 0 { String::new() } else { format!(" of {}", size(*max)) };
             writeln!(f, "database {database}: {}{max}, {policy}", size(*used))?;
         }
-        // Where keys were never together, nobody needs to know that no command needed it.
+        // A count of zero is only of interest while keys are merged.
         if let Some(several) = self.several_slots.as_ref().filter(|several| several.commands > 0 || self.together) {
             writeln!(f, "{several}")?;
         }
@@ -554,7 +555,7 @@ mod tests {
         let shown = Status::new(&topology, cluster(true)).to_string();
         assert!(shown.contains("keys together") && shown.contains("6380 holds no keys"), "{shown}");
         assert!(!Status::new(&topology, cluster(false)).to_string().contains("together"));
-        // While copies are moved, it may get some yet.
+        // While replicas are moved, it may get some yet.
         let moves = vec![Move { partition: 0, from: Some(1), to: Some(2), bytes: 0, arrived: 0 }];
         let shown = Status::new(&topology, ClusterStatus { moves, ..cluster(true) }).to_string();
         assert!(!shown.contains("holds no keys"), "{shown}");

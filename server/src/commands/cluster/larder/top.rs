@@ -1,4 +1,4 @@
-//! LARDER TOP: the keys that matter, as a table, as JSON, and for the dashboard.
+//! LARDER TOP: hot keys, big keys and stats by prefix, as a table, as JSON and for the dashboard.
 
 use super::LARDER_ROW;
 use crate::clock;
@@ -96,7 +96,7 @@ fn show(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     }))
 }
 
-/// Takes out of a report what the user of a connection may not read.
+/// Returns a filter that removes from a report what the connection's user may not read.
 fn sight(session: &Session, delimiter: String) -> impl Fn(&mut KeyReport) + Send + 'static {
     let user = session.user().filter(|_| session.is_limited).cloned();
     move |report| {
@@ -116,16 +116,17 @@ fn sight(session: &Session, delimiter: String) -> impl Fn(&mut KeyReport) + Send
     }
 }
 
-/// What is shown. Names are text here, whatever bytes they have.
+/// The report as it is shown, with key names escaped as text.
 #[derive(Debug, Serialize)]
 struct Top {
     hot: Vec<Hot>,
     big: Vec<Big>,
     slots: Vec<BigSlot>,
     prefixes: Vec<Prefix>,
-    /// The age of the figures about memory and of the numbers of keys.
+    /// The age of the memory and key counts.
     sizes_age_seconds: Option<u64>,
-    /// Whether they have each partition once. Not while a node is out of reach, or has not counted what it has begun to lead.
+    /// Whether those counts cover each partition exactly once. False while a node is unreachable, or has not yet
+    /// scanned a partition that it newly leads.
     sizes_complete: bool,
 }
 
@@ -156,7 +157,7 @@ struct Prefix {
 }
 
 impl Top {
-    /// The report should be of so many `partitions`, if it is to be of all.
+    /// `partitions` is the number of partitions that a cluster-wide report must cover.
     fn new(mut report: KeyReport, partitions: Option<u16>) -> Self {
         report.shorten(KEYS_SHOWN, PREFIXES_SHOWN);
         let hot = report.hot.iter().map(|key| Hot {
@@ -227,7 +228,7 @@ impl fmt::Display for Top {
     }
 }
 
-/// Something to see where a key has no bytes.
+/// Substitutes a placeholder for the empty key.
 fn visible(key: &str) -> &str {
     if key.is_empty() { "(the empty key)" } else { key }
 }
@@ -241,8 +242,8 @@ pub fn shown(name: &KeyName) -> String {
     shown
 }
 
-/// Any bytes as text that neither steers a terminal nor turns the direction of what follows it. In double quotes redis-cli reads it
-/// as the same bytes.
+/// Escapes bytes as text without terminal control or bidirectional formatting characters. In double quotes, redis-cli
+/// parses it back to the same bytes.
 pub fn text(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     let escape = |text: &mut String, bytes: &[u8]| {
