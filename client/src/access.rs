@@ -1,4 +1,4 @@
-//! How to get a connection to any of several servers that serve the same keys.
+//! Connects to any of several servers that serve the same keys, and checks their liveness.
 
 use std::collections::hash_map::RandomState;
 use std::future::{pending, poll_fn};
@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::url::Seeds;
 use crate::{Address, Connection, Error, Options, Tls};
 
-/// If an address does not answer for so long, the next one is tried beside it.
+/// Delay after which the next address is tried in parallel with one that has not answered.
 const STAGGER: Duration = Duration::from_millis(200);
-/// How often a server that is waited for has to show that it is alive.
+/// Interval between liveness checks of a server while a caller waits for it.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
-/// How long a server may take for a new connection before it counts as hanging. Longer if the last one took more than a quarter of that.
+/// Minimum timeout of a liveness check. The timeout is longer if the last connect took more than a quarter of this.
 const ALIVE_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
-/// The addresses of servers, and what they want to know.
+/// Server addresses, with the credentials and settings for connecting to them.
 #[derive(Debug)]
 pub(crate) struct Access {
     pub addresses: Vec<Address>,
@@ -29,17 +29,17 @@ pub(crate) struct Access {
     pub tls: Option<Tls>,
     /// Selected on each new connection.
     pub database: u64,
-    /// What CLIENT LIST shows.
+    /// The connection name shown by CLIENT LIST.
     pub name: Option<String>,
     /// The address that is tried first.
     preferred: AtomicUsize,
-    /// How long the last connection took.
+    /// Duration of the last connect.
     connect_ms: AtomicU64,
-    /// For each address: when it was last seen to be alive or dead.
+    /// For each address: the time and result of its last liveness check.
     checks: Vec<Mutex<Option<(Instant, bool)>>>,
 }
 
-/// An attempt to connect to the address of this number.
+/// A connection attempt, with the index of its address.
 type Attempt<'a> = Pin<Box<dyn Future<Output = (usize, Result<Connection, Error>)> + Send + 'a>>;
 
 impl Access {
@@ -54,7 +54,7 @@ impl Access {
         Ok(Self { database, preferred: preferred.into(), ..Self::of(addresses, options, tls) })
     }
 
-    /// The only server that there is.
+    /// Creates an `Access` for a single server.
     pub fn single(address: Address, options: Options, tls: Option<Tls>) -> Self {
         Self::of(vec![address], options, tls)
     }
@@ -65,7 +65,7 @@ impl Access {
         Self { addresses, options, tls, database: 0, name: None, preferred, connect_ms, checks }
     }
 
-    /// A connection to the first address that answers, and the number of that address.
+    /// Connects to the first address that answers. Returns its index and the connection.
     pub async fn connect(&self) -> Result<(usize, Connection), Error> {
         let first = self.preferred.load(Ordering::Relaxed);
         let connected = self.connect_in_order((0..self.addresses.len()).map(|turn| self.after(first, turn))).await;
@@ -75,18 +75,18 @@ impl Access {
         connected
     }
 
-    /// Has the next connection go to another address than this one, if there is one.
+    /// Makes the next connection prefer an address other than `index`, if there is one.
     pub fn avoid(&self, index: usize) {
         let next = self.after(index, 1);
         let _ = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// A connection to another server, if that at `index` gives no sign of life and another one does.
+    /// Connects to another server if the one at `index` fails its liveness check and another one answers.
     pub async fn replace_if_dead(&self, index: usize) -> Option<(usize, Connection)> {
         if self.addresses.len() == 1 || self.is_alive(index, Duration::ZERO).await {
             return None;
         }
-        tracing::debug!(address = %self.addresses[index], "no sign of life");
+        tracing::debug!(address = %self.addresses[index], "liveness check failed");
         let others = (1..self.addresses.len()).map(|turn| self.after(index, turn));
         let replacement = self.connect_in_order(others).await.ok()?;
         self.preferred.store(replacement.0, Ordering::Relaxed);
@@ -111,7 +111,8 @@ impl Access {
         }
     }
 
-    /// Whether a server answers on a new connection. A result that is not older than `age` counts, so that many callers cause few checks.
+    /// Whether a server answers on a new connection. A result no older than `age` is reused, so that many callers cause
+    /// few checks.
     async fn is_alive(&self, index: usize, age: Duration) -> bool {
         let mut check = self.checks[index].lock().await;
         if let Some((at, is_alive)) = *check
@@ -121,7 +122,7 @@ impl Access {
         }
         let answer_max = ALIVE_TIMEOUT_MIN.max(Duration::from_millis(4 * self.connect_ms.load(Ordering::Relaxed)));
         let answer = Connection::open(&self.addresses[index], &self.options, self.tls.as_ref());
-        // A refusal, because there are too many clients for example, is an answer, too.
+        // A refusal (too many clients, for example) also proves that the server is alive.
         let is_alive = matches!(timeout(answer_max, answer).await, Ok(Ok(_) | Err(Error::Reply(_))));
         *check = Some((Instant::now(), is_alive));
         is_alive
@@ -144,7 +145,7 @@ impl Access {
             tokio::select! {
                 (index, connected) = first_of(&mut attempts) => match connected {
                     Ok(connection) => return Ok((index, connection)),
-                    // Errors that may pass come first: then it makes sense to try again.
+                    // Prefer transient errors, so that the caller retries.
                     Err(error) if error.is_refusal() || reason.is_none() => reason = Some(error),
                     Err(_) => {}
                 },
@@ -153,7 +154,7 @@ impl Access {
         }
     }
 
-    /// A connection that is ready for commands.
+    /// Opens a connection and prepares it for commands.
     async fn open(&self, index: usize) -> Result<Connection, Error> {
         let start = Instant::now();
         let mut connection = Connection::open(&self.addresses[index], &self.options, self.tls.as_ref()).await?;
@@ -171,7 +172,7 @@ impl Access {
     }
 }
 
-/// The first attempt that ends, which is removed.
+/// Waits for the first attempt to finish, and removes it.
 async fn first_of(attempts: &mut Vec<Attempt<'_>>) -> (usize, Result<Connection, Error>) {
     poll_fn(|context| {
         for index in 0..attempts.len() {

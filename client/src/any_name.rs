@@ -1,4 +1,4 @@
-//! Certificates that count whatever name is in them.
+//! Certificate verification without the host name check.
 
 use std::sync::Arc;
 
@@ -7,12 +7,12 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Accepts any name in a certificate that an authority has signed: for authorities that sign nothing else than the servers.
+/// Accepts a CA-signed certificate whatever name it has. Meant for CAs that sign only the servers' certificates.
 #[derive(Debug)]
 pub struct AnyName(Arc<WebPkiServerVerifier>);
 
 impl AnyName {
-    /// Leaves all but the name to `verifier`.
+    /// Delegates every check except that of the name to `verifier`.
     pub fn new(verifier: Arc<WebPkiServerVerifier>) -> Self {
         Self(verifier)
     }
@@ -27,7 +27,7 @@ impl ServerCertVerifier for AnyName {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // The name is checked last, when the rest was found right.
+        // The name is checked last, after all other checks have passed.
         match self.0.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },

@@ -1,4 +1,4 @@
-//! Commands, made of arguments of any types.
+//! Encodes commands from typed arguments.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Room for the header, which is written last, when the number of arguments is known.
+/// Space reserved for the header, which is written last, when the number of arguments is known.
 const HEADER_BYTES: usize = 16;
-/// Digits of the largest number of 64 bits.
+/// Digits of `u64::MAX`.
 const DIGITS_MAX: usize = 20;
-/// Most commands fit into this.
+/// Initial capacity, enough for most commands.
 const USUAL_BYTES: usize = 112;
 
-/// A command and its arguments, in the form in which they are sent.
+/// A command and its arguments, encoded in RESP.
 ///
-/// Most commands are written as a tuple, or as whatever else is [`ToArgs`]. This is for those that are put together in steps:
+/// Most commands are written as a tuple or another [`ToArgs`] type. Use this type to build a command step by step:
 ///
 /// ```
 /// use larder_client::Command;
@@ -32,13 +32,13 @@ const USUAL_BYTES: usize = 112;
 /// ```
 #[derive(Clone)]
 pub struct Command {
-    /// Room for the header, and the words as strings of RESP.
+    /// Space for the header, followed by the arguments as RESP bulk strings.
     bytes: Vec<u8>,
     count: usize,
 }
 
 impl Command {
-    /// A command of these words.
+    /// Creates a command from its name and arguments.
     pub fn new(args: impl ToArgs) -> Self {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + USUAL_BYTES);
         bytes.extend([0; HEADER_BYTES]);
@@ -53,7 +53,7 @@ impl Command {
         self
     }
 
-    /// Adds one argument of these bytes.
+    /// Adds `arg` as one argument.
     pub fn push(&mut self, arg: &[u8]) {
         self.bytes.reserve(arg.len() + DIGITS_MAX + 5);
         if arg.len() < 10 {
@@ -69,17 +69,17 @@ impl Command {
         self.count += 1;
     }
 
-    /// Number of words, with the name.
+    /// Number of arguments, including the name.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is not even a name.
+    /// Whether the command is empty, without even a name.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The words, beginning with the name.
+    /// The arguments, beginning with the name.
     pub fn words(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.bytes[HEADER_BYTES..];
         std::iter::from_fn(move || {
@@ -93,7 +93,7 @@ impl Command {
         })
     }
 
-    /// Writes the header, once all words are there.
+    /// Writes the header, after the last argument was added.
     pub(crate) fn finish(&mut self) {
         let mut digits = [0; DIGITS_MAX];
         let count = decimal(self.count as u64, &mut digits);
@@ -103,18 +103,18 @@ impl Command {
         self.bytes[HEADER_BYTES - 2..HEADER_BYTES].copy_from_slice(b"\r\n");
     }
 
-    /// The bytes to send of a command that is finished.
+    /// The encoded bytes of a finished command.
     pub(crate) fn encoded(&self) -> &[u8] {
         &self.bytes[header_start(decimal(self.count as u64, &mut [0; DIGITS_MAX]))..]
     }
 }
 
-/// Where the header `*COUNT\r\n` begins. No memory has room for a command whose number of words has more than 13 digits.
+/// Offset of the header `*COUNT\r\n`. A command whose argument count has more than 13 digits cannot fit in memory.
 fn header_start(count: &[u8]) -> usize {
     HEADER_BYTES - 3 - count.len()
 }
 
-/// The digits of a number.
+/// Formats `number` in decimal.
 fn decimal(mut number: u64, digits: &mut [u8; DIGITS_MAX]) -> &[u8] {
     let mut start = DIGITS_MAX;
     loop {
@@ -139,16 +139,17 @@ impl fmt::Debug for Command {
     }
 }
 
-/// What can be a command, or a part of one.
+/// A type that can be encoded as a command or as some of its arguments.
 ///
-/// Strings, bytes and numbers are one argument each. Tuples, lists and maps are one for each thing in them, and an `Option` is one or none.
-/// `Vec<u8>`, `[u8]` and `[u8; N]` are bytes, and not lists.
+/// Strings, bytes and numbers are one argument each. Tuples, lists and maps are one per element, and an `Option` is one
+/// or none. `Vec<u8>`, `[u8]` and `[u8; N]` are bytes, and not lists.
 ///
 /// ```
 /// use larder_client::Command;
 ///
 /// let (key, fields) = (String::from("user:1"), [("name", "Ann"), ("city", "Oslo")]);
-/// assert_eq!(format!("{:?}", Command::new(("HSET", &key, fields, "logins", 1))), "HSET user:1 name Ann city Oslo logins 1");
+/// let command = Command::new(("HSET", &key, fields, "logins", 1));
+/// assert_eq!(format!("{command:?}"), "HSET user:1 name Ann city Oslo logins 1");
 /// ```
 ///
 /// For a type of your own:
@@ -166,14 +167,14 @@ impl fmt::Debug for Command {
 /// assert_eq!(format!("{:?}", Command::new(("GET", UserId(7)))), "GET user:7");
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is no argument of a command",
-    note = "strings, bytes and numbers are, and tuples, lists and maps of them"
+    message = "`{Self}` cannot be a command argument",
+    note = "use strings, bytes, numbers, or tuples, lists and maps of them"
 )]
 pub trait ToArgs {
     /// Adds the arguments to `command`.
     fn write_to(&self, command: &mut Command);
 
-    /// Adds a list of these; only bytes do that in a way of their own.
+    /// Adds a slice of this type. Only `u8` overrides this, to write a single argument.
     #[doc(hidden)]
     fn write_list(list: &[Self], command: &mut Command)
     where

@@ -1,4 +1,4 @@
-//! Pauses between retries.
+//! Exponential backoff between retries.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use crate::Options;
 
-/// Pauses that double up to a maximum. Each is shortened at random by up to half, so that clients that failed together do not
-/// come back together.
+/// Delays that double up to a maximum. Each is shortened at random by up to half (jitter), so that clients that failed
+/// together do not retry together.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     next: Duration,
@@ -18,12 +18,12 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The pauses for one command, whose deadline counts from now.
+    /// Creates the backoff for one command, whose deadline counts from now.
     pub(crate) fn new(options: &Options) -> Self {
         Self { next: options.backoff_min, max: options.backoff_max, deadline: Instant::now() + options.deadline }
     }
 
-    /// The next pause, unless it would end after the deadline.
+    /// The next delay, unless it would end after the deadline.
     fn delay(&mut self) -> Option<Duration> {
         let full = self.next.min(self.max);
         self.next = (full * 2).min(self.max);
@@ -33,7 +33,7 @@ impl Backoff {
         (Instant::now() + delay < self.deadline).then_some(delay)
     }
 
-    /// Waits for the next pause. Returns false at once if that would end after the deadline.
+    /// Waits for the next delay. Returns false at once if that would end after the deadline.
     pub(crate) async fn wait(&mut self) -> bool {
         let Some(delay) = self.delay() else { return false };
         tracing::debug!(?delay, "waiting before trying again");

@@ -1,4 +1,4 @@
-//! A connection whose server does not answer commands one by one any more.
+//! A connection used as a raw byte stream.
 
 use std::io;
 
@@ -7,15 +7,15 @@ use tokio::io::Interest;
 
 use crate::tls::Socket;
 
-/// How much is read at once.
+/// Size of one read.
 const READ_BYTES: usize = 256 * 1024;
 
-/// Bytes to and from a server, for what is no longer requests and replies: a replication link, for example. Made by
+/// A raw byte stream to a server, for traffic other than commands and replies, such as a replication link. Created by
 /// [`Connection::into_bytes`](crate::Connection::into_bytes).
 #[derive(Debug)]
 pub struct BytesLink {
     socket: Socket,
-    /// What has arrived and was not taken yet.
+    /// Bytes received and not yet consumed.
     input: BytesMut,
 }
 
@@ -24,7 +24,7 @@ impl BytesLink {
         Self { socket, input }
     }
 
-    /// The next bytes; none if the server has closed the connection. Nothing is lost if the call is dropped half-way.
+    /// Reads the next bytes. The result is empty if the server has closed the connection. Cancel safe.
     ///
     /// # Errors
     /// If the connection is lost.
@@ -43,7 +43,7 @@ impl BytesLink {
         Ok(self.input.split())
     }
 
-    /// Gives back the end of what was read, to be read again.
+    /// Puts back the unconsumed end of the last read, to be read again.
     pub fn unread(&mut self, mut rest: BytesMut) {
         rest.unsplit(self.input.split());
         self.input = rest;

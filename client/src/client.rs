@@ -1,23 +1,24 @@
-//! A client of one address.
+//! A reconnecting client for one server.
 
 use crate::backoff::Backoff;
 use crate::kind::{Unit, only_reads, units};
 use crate::session::Session;
 use crate::{Address, Command, Connection, Error, FromValue, Options, Tls, ToArgs, Url, Value};
 
-/// Why a transaction, or the watched keys before it, are refused.
+/// The error for a transaction, or its watched keys, after the connection was lost.
 const LOST: &str = "the connection was lost, and with it an open transaction or watched keys";
 
-/// A client of one address, which connects when necessary.
+/// A client for one server, which connects and reconnects on demand.
 ///
-/// Commands that certainly did not take effect are retried until the deadline: those that could not be sent, and those that were
-/// refused temporarily (TRYAGAIN, CLUSTERDOWN, LOADING, READONLY). A command that was sent and not answered is retried only if
-/// it is known to only read.
+/// Commands that certainly did not take effect are retried until the deadline: those that could not be sent, and those
+/// that were refused temporarily (TRYAGAIN, CLUSTERDOWN, LOADING, READONLY). A command that was sent and not answered
+/// is retried only if it is known to be read-only.
 ///
-/// It has one connection at a time, which remembers what WATCH, MULTI, SELECT and the like change. If that connection is lost, the next
-/// one begins in the same database, but anew otherwise: after WATCH or MULTI, the next command fails instead of taking effect without them,
-/// and what AUTH, HELLO or CLIENT had set is forgotten, so it belongs into the [`Options`]. A transaction that is one [`Client::pipeline`],
-/// from MULTI to EXEC, is sent again as a whole where that is safe. Subscriptions need a [`Connection`].
+/// The client has one connection at a time, which holds the state set by WATCH, MULTI, SELECT and similar commands.
+/// After a reconnect, only the selected database is restored. If WATCH or MULTI was in effect, the next command fails
+/// instead of running without them. State set by AUTH, HELLO or CLIENT is lost, so put credentials and protocol into
+/// the [`Options`]. A transaction sent as one [`Client::pipeline`], from MULTI to EXEC, is retried as a whole where
+/// that is safe. Subscriptions need a [`Connection`].
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -43,8 +44,8 @@ impl Client {
         Self { address, options, tls: None, session: Session::default(), connection: None }
     }
 
-    /// A client of what a [`Url`] names. With `rediss://` it trusts the authorities that the machine trusts; for others there is
-    /// [`Client::with_tls`].
+    /// Creates a client from a [`Url`]. With `rediss://` it trusts the system's root certificates; use
+    /// [`Client::with_tls`] for other CAs.
     ///
     /// ```
     /// # fn main() -> Result<(), larder_client::Error> {
@@ -54,7 +55,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If that is no such address, or if the machine trusts nobody.
+    /// If the URL is invalid, or if TLS is needed and the system has no root certificates.
     pub fn open(url: &str) -> Result<Self, Error> {
         let url: Url = url.parse()?;
         let tls = if url.is_secure { Some(Tls::new(None, None)?) } else { None };
@@ -62,7 +63,7 @@ impl Client {
         Ok(Self { tls, session, ..Self::new(url.address, url.options) })
     }
 
-    /// The same client, which connects over TLS.
+    /// Makes the client connect over TLS.
     pub fn with_tls(self, tls: Tls) -> Self {
         Self { tls: Some(tls), connection: None, ..self }
     }
@@ -78,7 +79,7 @@ impl Client {
         results.pop().unwrap_or_else(|| Err(Error::Invalid("a command needs a name".into())))
     }
 
-    /// [`Client::call`] with arguments of any types, and the reply as any type: `client.query(("INCRBY", "visits", 2))`.
+    /// Like [`Client::call`], with typed arguments and a typed reply: `client.query(("INCRBY", "visits", 2))`.
     pub async fn query<T: FromValue>(&mut self, command: impl ToArgs) -> Result<T, Error> {
         let command = Command::new(command);
         self.call(&command.words().collect::<Vec<_>>()).await?.to()
@@ -86,8 +87,8 @@ impl Client {
 
     /// Sends several commands at once, and returns their replies in order.
     ///
-    /// Commands take effect in order, but one that has to be retried takes effect after those that were sent with it. Those from MULTI
-    /// to EXEC are a transaction, and are retried together:
+    /// Commands take effect in order, but one that has to be retried takes effect after those that were sent with it.
+    /// Those from MULTI to EXEC are a transaction, and are retried together:
     ///
     /// ```no_run
     /// # async fn example(mut client: larder_client::Client) -> Result<(), larder_client::Error> {
@@ -148,17 +149,17 @@ impl Client {
                     has_lost_reads = true;
                     results[0] = Err(Error::Unsent(std::mem::take(reason)));
                 }
-                // The keys that were watched before a transaction are not watched any more.
+                // A transaction that relied on an earlier WATCH is not retried: its keys are no longer watched.
                 is_refused(results) && !(was_bound && results.len() > 1)
             });
             if self.has_lost_session() {
                 return results;
             }
             if !self.session.is_bound && pending.iter().any(|unit| unit.commands.len() > 1) {
-                // Whether the server is still in the transaction that it has refused does not matter on a new connection.
+                // Reconnect, since the server may still be inside the transaction that it refused.
                 self.connection = None;
             }
-            // The first time, a lost read is sent again at once, even if its reply was waited for until after the deadline.
+            // After the first connection loss, reads are retried at once, even if the deadline has passed meanwhile.
             let is_immediate = is_first_loss && has_lost_reads;
             if !pending.is_empty() && !is_immediate && !backoff.wait().await {
                 for index in pending.drain(..).flat_map(|unit: Unit| unit.commands) {
@@ -171,12 +172,12 @@ impl Client {
         results
     }
 
-    /// Whether the connection remembers what a new one does not.
+    /// Whether the connection has no state that a new connection would lack.
     pub(crate) fn is_fresh(&self) -> bool {
         self.session.is_fresh()
     }
 
-    /// Whether a connection was lost with an open transaction or watched keys. This is said once.
+    /// Whether a connection was lost with an open transaction or watched keys. Reports each loss once.
     fn has_lost_session(&mut self) -> bool {
         let is_lost = self.session.is_bound && self.connection.as_mut().is_none_or(Connection::has_failed);
         self.session.is_bound &= !is_lost;

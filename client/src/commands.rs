@@ -1,4 +1,4 @@
-//! What the server's COMMAND says about its commands: which of them only read, and where their first key is.
+//! The server's command table, from COMMAND: which commands are read-only, and where their first key is.
 
 use std::collections::HashMap;
 
@@ -24,8 +24,9 @@ enum FirstKey {
     At(usize),
     /// If the number at the first position is not 0, the key is at the second position.
     Counted(usize, usize),
-    /// The key is `key` positions after `word`. The word is searched for from position `from` on, or backwards if `from` is
-    /// negative, which counts from the end. With `count`, the number that many positions after the word must not be 0.
+    /// The key is `key` positions after `word`. The word is searched for from position `from` on, or backwards if
+    /// `from` is negative, which counts from the end. With `count`, the number that many positions after the word must
+    /// not be 0.
     After { word: Vec<u8>, from: i64, key: usize, count: Option<usize> },
 }
 

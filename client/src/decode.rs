@@ -1,11 +1,12 @@
 //! Decodes replies.
 //!
-//! First, a [`Scanner`] finds the end of a reply. It keeps its position between reads, so the time for a reply in many pieces is
-//! proportional to its length. It refuses replies that are nested too deep or too long before memory is allocated for them. A
-//! complete reply is then taken from the input and converted to a [`Value`], whose strings share its memory.
+//! First, a [`Scanner`] finds the end of a reply. It keeps its position between reads, so the time for a reply in many
+//! pieces is proportional to its length. It refuses replies that are nested too deep or too long before memory is
+//! allocated for them. A complete reply is then taken from the input and converted to a [`Value`], whose strings share
+//! its memory.
 //!
-//! The tests compare this with `redis-protocol`, which cannot be used for Redis itself: it refuses sets whose elements are maps,
-//! which COMMAND returns in RESP3, and does not keep the order of maps.
+//! The tests compare this with `redis-protocol`, which cannot be used for Redis itself: it refuses sets whose elements
+//! are maps, which COMMAND returns in RESP3, and does not keep the order of maps.
 
 use bytes::{Bytes, BytesMut};
 use larder_protocol::scan::{self, Body, Malformed};
@@ -30,8 +31,8 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Takes the next complete reply from the front of `input`. The error says why the bytes are not a reply. RESP2 and RESP3 are
-    /// both accepted at any time, since the types tell them apart.
+    /// Takes the next complete reply from the front of `input`. The error says why the bytes are not a reply. RESP2 and
+    /// RESP3 are both accepted at any time, since the types tell them apart.
     pub(crate) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Value>, String> {
         let Some(length) = self.scanner.scan(input)? else { return Ok(None) };
         let reply = input.split_to(length).freeze();
@@ -100,7 +101,8 @@ impl Scanner {
     }
 }
 
-/// Decodes the value at `at` of a scanned reply, and moves `at` behind it. The recursion is as deep as the scanner allows.
+/// Decodes the value at `at` of a scanned reply, and moves `at` behind it. The recursion is as deep as the scanner
+/// allows.
 fn value(reply: &Bytes, at: &mut usize) -> Result<Value, String> {
     let header = scan::header(&reply[*at..]).map_err(|error| error.to_string())?.ok_or("half a reply")?;
     let kind = reply[*at];

@@ -7,8 +7,9 @@ use thiserror::Error;
 
 /// Why a command failed. It has taken no effect, with three exceptions:
 ///
-/// - After [`Error::Uncertain`] nobody knows.
-/// - [`Error::Invalid`] for a reply of another type than was asked for, such as that of INCR as `bool`: the command has taken effect.
+/// - After [`Error::Uncertain`] the outcome is unknown.
+/// - [`Error::Invalid`] for a reply of another type than was asked for, such as that of INCR as `bool`: the command has
+///   taken effect.
 /// - The error of one command in a transaction or a script: others in it have taken effect.
 ///
 /// ```no_run
@@ -37,8 +38,8 @@ pub enum Error {
     /// The connection was lost before the command was sent completely, so it did not take effect.
     #[error("connection lost before the command was sent: {0}")]
     Unsent(String),
-    /// The command may or may not have taken effect: the connection was lost before the reply came, or the server answered
-    /// `-UNCERTAIN`. A write is never sent again after this.
+    /// The command may or may not have taken effect: the connection was lost before the reply came, or the server
+    /// answered `-UNCERTAIN`. A write is never sent again after this.
     #[error("it is not known whether the command took effect: {0}")]
     Uncertain(String),
     /// The server answered with an error. The text begins with the error's prefix.
@@ -50,14 +51,14 @@ pub enum Error {
     /// A reply about the topology was invalid, or no node is known for a slot.
     #[error("topology: {0}")]
     Topology(String),
-    /// The caller passed an invalid command, address or similar, or wanted a reply as a type that it does not have. Only in the last
-    /// case did the command take effect.
+    /// The caller passed an invalid command, address or similar, or wanted a reply as a type that it does not have.
+    /// Only in the last case did the command take effect.
     #[error("invalid input: {0}")]
     Invalid(String),
 }
 
 impl Clone for Error {
-    /// Of the cause of [`Error::Connect`], the kind and the text are kept.
+    /// Keeps the kind and the text of the cause of [`Error::Connect`].
     fn clone(&self) -> Self {
         match self {
             Self::Connect { address, source } => {
@@ -94,7 +95,7 @@ impl Error {
     /// Whether the command certainly did not take effect and may be retried, on the same node or another.
     pub(crate) fn is_refusal(&self) -> bool {
         match self {
-            // A certificate that is not trusted, and a server that speaks another protocol, stay so.
+            // An untrusted certificate and a protocol mismatch are permanent.
             Self::Connect { source, .. } => source.kind() != io::ErrorKind::InvalidData,
             Self::Unsent(_) | Self::Topology(_) => true,
             Self::Reply(_) => matches!(

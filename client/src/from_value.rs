@@ -1,4 +1,4 @@
-//! Replies as the types of the program.
+//! Converts replies to Rust types.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, Hash};
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::{Error, Value};
 
-/// What a reply can be read as.
+/// A type that a reply can be converted to.
 ///
 /// | Type | Reply |
 /// |-|-|
@@ -18,7 +18,7 @@ use crate::{Error, Value};
 /// | `Vec<T>`, sets | a list |
 /// | maps, `Vec<(K, V)>` | pairs, in any form that the protocol has for them |
 /// | tuples | a list of this length |
-/// | `Option<Vec<(String, Vec<(String, HashMap<String, String>)>)>>` | XREAD and XREADGROUP: streams, each with its entries' ids and fields |
+/// | `Option<Vec<(String, Vec<(String, HashMap<String, String>)>)>>` | XREAD, XREADGROUP: streams, entry ids, fields |
 /// | `Result<T, Error>` | in a list: an element that may be an error |
 /// | [`Value`] | anything, as it came |
 /// | `()` | anything but an error |
@@ -45,7 +45,7 @@ pub trait FromValue: Sized {
     /// If the reply has another type, or is an error.
     fn from_value(value: Value) -> Result<Self, Error>;
 
-    /// Converts a list of these; only bytes and tuples do that in a way of their own.
+    /// Converts a reply to a list of this type. Only bytes and tuples override this.
     #[doc(hidden)]
     fn list(value: Value) -> Result<Vec<Self>, Error> {
         elements(value)?.into_iter().map(Self::from_value).collect()
@@ -53,7 +53,7 @@ pub trait FromValue: Sized {
 }
 
 impl Value {
-    /// The reply as another type.
+    /// Converts the reply to `T`.
     ///
     /// # Errors
     /// If it has another type, or is an error.
@@ -95,7 +95,7 @@ impl FromValue for Value {
 impl FromValue for () {
     fn from_value(value: Value) -> Result<Self, Error> {
         match value.into_result()? {
-            // Nobody would see the errors in the reply to EXEC.
+            // Otherwise errors inside the reply to EXEC would go unnoticed.
             Value::Array(elements) => elements.into_iter().try_for_each(|element| element.into_result().map(drop)),
             _ => Ok(()),
         }

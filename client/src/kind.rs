@@ -1,30 +1,30 @@
-//! What commands do beside answering: to the connection that they are sent on, and to the data.
+//! Classifies commands by their effect on the connection and on the data.
 
 use std::ops::Range;
 
 /// Longest name that is looked up.
 const NAME_BYTES_MAX: usize = 24;
 
-/// What a command means for a connection that others use before and after it.
+/// The effect of a command on a shared connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// It leaves no traces on the connection.
+    /// Leaves the connection's state unchanged.
     Plain,
-    /// It may wait for other clients, and so hold up what is sent after it.
+    /// May block, and so delay the commands sent after it.
     Blocking,
-    /// WAIT and WAITAOF: they may block, and are about the writes of their own connection.
+    /// WAIT and WAITAOF: they may block, and refer to the writes of their own connection.
     Wait,
     /// MULTI.
     Begin,
     /// EXEC or DISCARD.
     End,
-    /// SUBSCRIBE and its like.
+    /// SUBSCRIBE and similar commands.
     Subscription,
-    /// It changes how the server shows or treats the connection, and no replies.
+    /// Changes how the server lists or treats the connection, without affecting replies.
     Label,
-    /// It changes what later commands on the connection mean, or who sends them.
+    /// Changes the meaning of later commands on the connection, or their user.
     State,
-    /// It changes what comes back on the connection, so that later replies cannot be told apart.
+    /// Changes the reply stream, so that later replies cannot be matched to their commands.
     Stream,
 }
 
@@ -34,7 +34,7 @@ impl Kind {
         Self::of_words(command.iter().map(AsRef::as_ref))
     }
 
-    /// The kind of a command of these words.
+    /// Like [`Kind::of`], for an iterator over the arguments.
     pub fn of_words<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Self {
         let name = words.next().unwrap_or_default();
         // All of these names begin with one of these letters, which most commands do not.
@@ -72,12 +72,12 @@ impl Kind {
     }
 }
 
-/// Whether a command only reads, so that it may be sent again after its reply was lost. False for commands that are not known.
+/// Whether a command is read-only, and so safe to retry after its reply was lost. False for unknown commands.
 pub(crate) fn only_reads<A: AsRef<[u8]>>(command: &[A]) -> bool {
     words_only_read(command.iter().map(AsRef::as_ref))
 }
 
-/// [`only_reads`] for a command of these words.
+/// Like [`only_reads`], for an iterator over the arguments.
 pub(crate) fn words_only_read<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> bool {
     let mut next = || Upper::new(words.next().unwrap_or_default());
     let (name, second) = (next(), next());
@@ -96,7 +96,7 @@ pub(crate) fn words_only_read<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> 
         }
 }
 
-/// Commands that only read.
+/// Read-only commands.
 const READS: &[&str] = &[
     "BITCOUNT",
     "BITFIELD_RO",
@@ -213,7 +213,7 @@ impl Upper {
     }
 }
 
-/// A part of a pipeline that is sent, and sent again, as a whole: one command, or MULTI to EXEC.
+/// A part of a pipeline that is sent and retried as a whole: one command, or MULTI to EXEC.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Unit {
     /// The commands' positions.
@@ -222,15 +222,15 @@ pub(crate) struct Unit {
     pub refusal: Option<&'static str>,
 }
 
-/// Why a client without a fixed connection does not send a command.
+/// The error for a stateful command on a client without a fixed connection.
 pub(crate) const STATE: &str =
     "this command changes the state of one connection, which a client may replace at any time: use a Connection";
 pub(crate) const SUBSCRIPTION: &str = "messages come to one connection: use Larder::subscribe, or a Connection";
 pub(crate) const HALF: &str = "MULTI and EXEC belong in one pipeline: use Larder::transaction, or a Connection";
-const INSIDE: &str = "this transaction has a command in it that no transaction can have";
+const INSIDE: &str = "this transaction contains a command that is not allowed in transactions";
 
-/// Splits a pipeline into its units. `is_kept` says that one connection carries them, and later ones as long as it lives: then it may
-/// remember what they change, and a transaction may begin or end in another pipeline.
+/// Splits a pipeline into its units. `is_kept` means that one connection carries this pipeline and later ones for as
+/// long as it lives. Stateful commands are then allowed, and a transaction may span pipelines.
 pub(crate) fn units<C, A>(commands: &[C], is_kept: bool) -> Vec<Unit>
 where
     C: AsRef<[A]>,

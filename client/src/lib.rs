@@ -1,6 +1,6 @@
 //! An asynchronous client for Larder, Redis and Redis Cluster.
 //!
-//! An application makes one [`Larder`], and clones it for each of its tasks:
+//! An application creates one [`Larder`], and clones it for each of its tasks:
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), larder_client::Error> {
@@ -18,23 +18,24 @@
 //! # }
 //! ```
 //!
-//! | For | there is |
+//! | Task | Type |
 //! |-|-|
 //! | commands, in a [`pipeline`](Larder::pipeline) or a [`transaction`](Larder::transaction) | [`Larder`] |
-//! | [scripts](Larder::eval), [all keys](Larder::scan), [messages](Larder::subscribe) | [`Larder`] |
-//! | values that are read far more often than they change | [`NearCache`], which keeps them in the program |
-//! | WATCH, MONITOR, CLIENT TRACKING, and other protocols than requests and replies | [`Connection`]: one socket |
-//! | the cluster port of Larder, or Redis Cluster | [`ClusterClient`]: sends each command to the node that serves its slot |
+//! | [scripts](Larder::eval), [SCAN](Larder::scan), [pub/sub](Larder::subscribe) | [`Larder`] |
+//! | client-side caching of values that are read far more often than they change | [`NearCache`] |
+//! | WATCH, MONITOR, CLIENT TRACKING, and raw byte streams | [`Connection`]: one socket |
+//! | the cluster port of Larder, or Redis Cluster | [`ClusterClient`]: routes each command by its slot |
 //! | one server and one task | [`Client`] |
 //!
-//! [`Connection`], [`Client`] and [`ClusterClient`] are each owned by one task (`&mut self`), and start no tasks themselves. All types run on
-//! any tokio runtime, including `current_thread` ones.
+//! [`Connection`], [`Client`] and [`ClusterClient`] are each owned by one task (`&mut self`), and start no tasks
+//! themselves. All types run on any tokio runtime, including `current_thread` ones.
 //!
 //! # Errors
 //!
-//! The type of an error says what it means for the command: only after [`Error::Uncertain`] may a write have taken effect that has no reply,
-//! and no write is ever sent again after that. Errors that may pass are not reported before the [deadline](Options::deadline); those that
-//! stay, such as a wrong password or a certificate that is not trusted, are reported at once.
+//! The error variant says what happened to the command. Only after [`Error::Uncertain`] may an unanswered write have
+//! taken effect, and such a write is never retried. Transient errors are retried until the
+//! [deadline](Options::deadline). Permanent ones, such as a wrong password or an untrusted certificate, are reported at
+//! once.
 
 #![warn(missing_docs)]
 

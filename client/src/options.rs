@@ -11,7 +11,7 @@ use larder_protocol::ProtocolVersion;
 /// use larder_client::Options;
 ///
 /// let options = Options { user: Some("shop".into()), password: Some("secret".into()), ..Options::default() };
-/// assert!(!format!("{options:?}").contains("secret"), "logs do not tell passwords");
+/// assert!(!format!("{options:?}").contains("secret"), "logs do not show passwords");
 /// ```
 #[derive(Clone)]
 pub struct Options {
@@ -21,17 +21,17 @@ pub struct Options {
     pub password: Option<String>,
     /// The protocol to ask for: RESP3 by default. If the server does not know HELLO, RESP2 is used instead of RESP3.
     pub protocol: ProtocolVersion,
-    /// The longest wait for a connection: 5 s by default. As long again for the server's greeting.
+    /// The longest wait for a connection: 5 s by default. The HELLO and AUTH handshake gets the same time again.
     pub connect_timeout: Duration,
-    /// The longest wait for a reply: 30 s by default; `None` for no limit. After that the connection is closed, and the outcome of its
-    /// unanswered commands is unknown. Also the longest wait for the server to take more of a command.
+    /// The longest wait for a reply: 30 s by default; `None` for no limit. After that the connection is closed, and the
+    /// outcome of its unanswered commands is unknown. Also the longest wait for the server to take more of a command.
     pub reply_timeout: Option<Duration>,
-    /// How long clients retry commands that were refused or could not be sent: 10 s by default. A [`Connection`](crate::Connection)
-    /// retries nothing.
+    /// How long clients retry commands that were refused or could not be sent: 10 s by default. A
+    /// [`Connection`](crate::Connection) retries nothing.
     pub deadline: Duration,
-    /// The first pause before a retry: 5 ms by default. It doubles each time.
+    /// The first delay before a retry: 5 ms by default. It doubles each time.
     pub backoff_min: Duration,
-    /// The longest pause before a retry: 500 ms by default.
+    /// The longest delay before a retry: 500 ms by default.
     pub backoff_max: Duration,
     /// The shortest time between two updates of the topology: 100 ms by default.
     pub refresh_interval_min: Duration,

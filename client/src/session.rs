@@ -1,9 +1,9 @@
-//! What a connection remembers for its client.
+//! Tracks the server-side state of a connection.
 
 use crate::kind::Kind;
 use crate::{Error, Value};
 
-/// What the connection of a [`Client`](crate::Client) remembers, as far as the client can restore it, or has to say that it is lost.
+/// The connection state of a [`Client`](crate::Client) that the client restores after a reconnect, or reports as lost.
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     /// Selected on each new connection.
@@ -15,12 +15,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Whether a new connection would do as well.
+    /// Whether a reconnect would lose no state.
     pub fn is_fresh(&self) -> bool {
         self.database == 0 && !self.is_bound
     }
 
-    /// Learns from a command that was sent, and from its reply.
+    /// Updates the state from a sent command and its reply.
     pub fn note<A: AsRef<[u8]>>(&mut self, command: &[A], result: &Result<Value, Error>) {
         let kind = Kind::of(command);
         if !matches!(kind, Kind::Begin | Kind::End | Kind::State) {

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::{Address, AnyName, Error};
 
-/// Whom a client trusts, and which certificate it shows.
+/// TLS settings: the trusted CAs and an optional client certificate.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -31,18 +31,18 @@ use crate::{Address, AnyName, Error};
 pub struct Tls(Arc<ClientConfig>);
 
 impl From<Arc<ClientConfig>> for Tls {
-    /// For all that [`Tls::new`] does not offer.
+    /// Wraps a rustls configuration, for settings that [`Tls::new`] does not offer.
     fn from(config: Arc<ClientConfig>) -> Self {
         Self(config)
     }
 }
 
 impl Tls {
-    /// Trusts the authorities in the PEM file `authorities`, or else those that the machine trusts. Shows the certificate of `own`, if
-    /// there is one: the files of the certificate and of its key.
+    /// Trusts the CAs in the PEM file `authorities`, or else the system's root certificates. `own` holds the paths of a
+    /// client certificate and its key, if one is to be presented.
     ///
     /// # Errors
-    /// If a file is missing or makes no sense; the text names it.
+    /// If a file is missing or invalid. The message names the file.
     pub fn new(authorities: Option<&Path>, own: Option<(&Path, &Path)>) -> Result<Self, Error> {
         let roots = match authorities {
             Some(path) => read_authorities(path)?,
@@ -57,8 +57,9 @@ impl Tls {
         Ok(Self(Arc::new(config(Arc::new(roots), own)?)))
     }
 
-    /// The same for servers that are asked by a name or an address that their certificates do not have. Any certificate of the
-    /// authorities will do, so they should sign nothing else than servers and clients of the cache.
+    /// Like [`Tls::new`], without host name verification, for servers whose certificates lack the name or address used
+    /// to reach them. Any certificate from these CAs is accepted, so they should sign only the cache's servers and
+    /// clients.
     ///
     /// # Errors
     /// As for [`Tls::new`].
@@ -79,10 +80,10 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
         reason = "the successor takes minutes to build; what it has besides is a key exchange for later decades"
     )]
     let provider = ring::default_provider();
-    // Without P-384: a server of rustls takes that from every client that knows it, whatever order either has, and a handshake then takes
-    // several times as long. Who speaks TLS knows one of these, too.
+    // P-384 is left out: a rustls server picks it whenever the client offers it, whatever the order of preference, and
+    // the handshake then takes several times as long. Every TLS peer supports one of these groups, too.
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
-    // SHA-256 first, and with it AES-128: SHA-384 took 8 % of the processor time of a handshake.
+    // SHA-256 first, and with it AES-128: SHA-384 took 8 % of the CPU time of a handshake.
     let mut cipher_suites = provider.cipher_suites;
     cipher_suites.sort_by_key(|suite| match suite {
         SupportedCipherSuite::Tls13(suite) => (0, suite.common.hash_provider.output_len()),
@@ -127,7 +128,7 @@ fn about(path: &Path, reason: impl std::fmt::Display) -> Error {
     Error::Invalid(format!("{}: {reason}", path.display()))
 }
 
-/// The socket of a connection. Like tokio's, it is waited for first, and then tried.
+/// The socket of a connection. As with tokio's, callers await readiness and then try the I/O.
 #[derive(Debug)]
 pub(crate) struct Socket {
     tcp: TcpStream,
@@ -154,7 +155,7 @@ impl Write for Records<'_> {
 }
 
 impl Socket {
-    /// Connects, and agrees on keys if `tls` is given.
+    /// Connects, and performs the TLS handshake if `tls` is given.
     pub async fn connect(address: &Address, tls: Option<&Tls>) -> io::Result<Self> {
         let tcp = TcpStream::connect((address.host.as_str(), address.port)).await?;
         tcp.set_nodelay(true)?;
@@ -168,7 +169,7 @@ impl Socket {
                 Some(rustls::Error::InvalidMessage(_)) => {
                     io::Error::new(io::ErrorKind::InvalidData, "it speaks no TLS at this port")
                 }
-                // One of both does not trust the other, and waiting changes nothing about that.
+                // One side rejected the other's certificate, so a retry cannot help.
                 Some(_) => io::Error::new(io::ErrorKind::InvalidData, error),
                 _ => error,
             }
@@ -210,7 +211,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Takes as much of `bytes` as there is room for.
+    /// Writes as much of `bytes` as possible without blocking.
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return self.tcp.try_write(bytes) };
         let taken = tls.writer().write(bytes)?;
@@ -240,8 +241,8 @@ impl Socket {
         let mut count = 0;
         let read = self.tcp.try_io(Interest::READABLE, || {
             count = self.tcp.try_read_buf(buffer)?;
-            // A short read has emptied the socket, so it is not readable any more. Without this, each reply costs a second system call,
-            // which finds nothing.
+            // A short read has emptied the socket, so it is not readable any more. Without this, each reply costs a
+            // second system call, which finds nothing.
             let is_empty = cfg!(unix) && count > 0 && count < room;
             if is_empty { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
         });
@@ -256,7 +257,7 @@ impl Socket {
             count => count?,
         };
         if let Err(error) = tls.process_new_packets() {
-            // The server learns why.
+            // Sends the TLS alert to the server.
             let _ = self.send();
             return Err(io::Error::other(error));
         }

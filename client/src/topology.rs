@@ -13,7 +13,7 @@ pub struct SlotRange {
     pub end: u16,
     /// The node that serves reads and writes.
     pub leader: Address,
-    /// The nodes that have other copies.
+    /// The nodes that hold the other replicas.
     pub replicas: Vec<Address>,
 }
 
@@ -35,7 +35,7 @@ impl Topology {
         let list = reply.as_slice().ok_or_else(|| Error::Topology("CLUSTER SLOTS did not return a list".into()))?;
         let ranges = list
             .iter()
-            .map(|entry| range(entry, asked).ok_or_else(|| Error::Topology(format!("strange slot range {entry:?}"))))
+            .map(|entry| range(entry, asked).ok_or_else(|| Error::Topology(format!("invalid slot range {entry:?}"))))
             .collect::<Result<Vec<_>, _>>()?;
         let mut topology = Self { ranges: vec![], nodes: vec![], owners: vec![NOBODY; usize::from(SLOTS)] };
         for range in &ranges {

@@ -1,4 +1,4 @@
-//! Addresses that say how to get in, as most clients of Redis take them.
+//! Parses `redis://` and `rediss://` URLs.
 
 use std::str::FromStr;
 
@@ -8,8 +8,8 @@ use crate::{Address, Error, Options};
 const USUAL_PORT: u16 = 6379;
 const NO_URL: &str = "neither redis://HOST:PORT nor rediss://HOST:PORT";
 
-/// What `redis://user:password@host:port/database` says, or `rediss://` for TLS. All but the host may be missing, and special
-/// characters be written as `%40`.
+/// A parsed `redis://user:password@host:port/database`, or `rediss://` for TLS. Only the host is required. Special
+/// characters may be percent-encoded, as in `%40`.
 ///
 /// ```
 /// # fn example() -> Result<(), larder_client::Error> {
@@ -28,9 +28,9 @@ const NO_URL: &str = "neither redis://HOST:PORT nor rediss://HOST:PORT";
 /// ```
 #[derive(Clone, Debug)]
 pub struct Url {
-    /// Where the server is.
+    /// The server's address.
     pub address: Address,
-    /// The user and the password; the rest is as by default.
+    /// The user and the password; all other options have their defaults.
     pub options: Options,
     /// The database to select.
     pub database: Option<u64>,
@@ -42,18 +42,18 @@ impl FromStr for Url {
     type Err = Error;
 
     fn from_str(url: &str) -> Result<Self, Error> {
-        // Without the text, which may have a password in it.
+        // The error omits the URL, which may contain a password.
         read(url).map_err(|reason| Error::Invalid(reason.into()))
     }
 }
 
-/// What the addresses say with which a client of several servers begins.
+/// The parsed seed addresses of a client of several servers.
 #[derive(Debug)]
 pub(crate) struct Seeds {
     pub addresses: Vec<Address>,
-    /// Those that were given, with the user and the password of the addresses if they had none.
+    /// The caller's options, with the user and password of the addresses if the caller set none.
     pub options: Options,
-    /// Whether one of them says that the servers speak TLS.
+    /// Whether any address asks for TLS.
     pub is_secure: bool,
     /// The database to select.
     pub database: u64,
@@ -76,7 +76,7 @@ impl Seeds {
             let Url { options: Options { user, password, .. }, database, is_secure, .. } = url.clone();
             (user, password, database.unwrap_or(0), is_secure)
         };
-        // All nodes have the same users, and the client asks whichever answers.
+        // The credentials must agree: all nodes have the same users, and the client may connect to any of them.
         if urls.windows(2).any(|pair| access(&pair[0]) != access(&pair[1])) {
             return Err(Error::Invalid(
                 "the addresses of one cluster name different users, passwords, databases or protocols".into(),
@@ -117,7 +117,9 @@ fn read(url: &str) -> Result<Url, &'static str> {
     let (host, database) = host.split_once('/').unwrap_or((host, ""));
     let database = match database {
         "" => None,
-        number => Some(number.parse().map_err(|_| "the database, which follows the host and a slash, is no number")?),
+        number => {
+            Some(number.parse().map_err(|_| "the database, which follows the host and a slash, is not a number")?)
+        }
     };
     let address = host.parse().unwrap_or_else(|_| Address::new(host.trim_matches(['[', ']']), USUAL_PORT));
     let (user, password) = access.map_or((None, None), |access| match access.split_once(':') {
@@ -131,7 +133,7 @@ fn read(url: &str) -> Result<Url, &'static str> {
     Ok(Url { address, options, database, is_secure: secure.is_some() })
 }
 
-/// Replaces `%40` and its like.
+/// Decodes percent-encoding.
 fn decoded(text: &str) -> String {
     let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
     while let Some((first, others)) = rest.split_first() {

@@ -267,7 +267,7 @@ async fn a_silent_node_is_given_up_when_it_has_been_replaced() {
         ["CLUSTER", "SLOTS"] => map_of(&to_b),
         _ => reply("+from b\r\n"),
     });
-    // Without the news from `b`, this would take an hour.
+    // Without the new topology from `b`, this would take an hour.
     let hour = Some(Duration::from_secs(3600));
     let mut client = connect(&[&a], Options { reply_timeout: hour, ..options() }).await;
     let replies = client.pipeline(&[vec!["GET", "b"], vec!["SET", "b", "1"]]).await;

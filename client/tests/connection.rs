@@ -1,5 +1,5 @@
-//! Tests [`Connection`](larder_client::Connection) and [`Client`](larder_client::Client) with a server that misbehaves on
-//! purpose.
+//! Tests [`Connection`](larder_client::Connection) and [`Client`](larder_client::Client) with a server that misbehaves
+//! on purpose.
 
 mod common;
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use common::{Answer, Mock, options, reply};
 use larder_client::{Batch, Command, Error, Larder, Options, Settings, Value};
 
-/// Answers as a server that has done everything.
+/// Answers as a server on which every command succeeds.
 fn ready(words: &[&str]) -> Answer {
     match words {
         ["GET", ..] => reply("$1\r\nv\r\n"),
@@ -220,7 +220,7 @@ async fn one_string_can_name_all_servers() {
     b.answer(ready);
     for scheme in ["", "redis://"] {
         let larder = Larder::connect([format!("{scheme}{},,{scheme}{},", a.address, b.address)]).await.unwrap();
-        // Whichever it has begun with, it goes on with the other one.
+        // Whichever server the client started with, it fails over to the other one.
         for (gone, left) in [(&a, &b), (&b, &a)] {
             gone.answer_all(|_| Answer::Close);
             left.answer(ready);

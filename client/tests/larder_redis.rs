@@ -44,7 +44,7 @@ async fn many_tasks_get_their_own_replies() {
                 for turn in 0..100 {
                     let text = format!("{task} {turn}");
                     if turn % 10 == 3 {
-                        // Whoever stops waiting does not shift the replies of others.
+                        // A cancelled call does not shift the replies to other calls.
                         let abandoned = larder.run(("ECHO", "nobody waits"));
                         let _ = tokio::time::timeout(Duration::ZERO, abandoned).await;
                     }
@@ -180,7 +180,7 @@ async fn what_was_opened_for_one_runtime_serves_the_others() {
     let Some(redis) = Redis::start(&[]) else { return };
     let larder = connect(&redis).await;
     larder.run(("RPUSH", "queue", 1, 2, 3)).await.unwrap();
-    // Each of these runtimes rests after its call, and none of them is dropped before the end.
+    // Each of these runtimes is no longer driven after its call, and none of them is dropped before the end.
     let mut resting = Vec::new();
     let mut subscriptions = Vec::new();
     for expected in 1..=3 {

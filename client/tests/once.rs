@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use common::{Answer, Mock, options, reply};
 use larder_client::{Batch, Client, Error, Larder, Settings};
 
-/// Numbers that look random, and are the same in each run.
+/// A seeded RNG.
 struct Dice(u64);
 
 impl Dice {

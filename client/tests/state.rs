@@ -129,7 +129,7 @@ async fn a_subscriber_sends_other_commands_too() {
     }
     assert_eq!(kinds, ["subscribe", "subscribe", "message"]);
 
-    // Without `call`, the messages alone tell.
+    // Without `call`, the confirmations arrive only as push messages.
     subscriber.send(&[b"PSUBSCRIBE", b"x*"]).unwrap();
     subscriber.send(&[b"GET", b"k"]).unwrap();
     assert_eq!(subscriber.receive().await.unwrap().as_str(), Some("v"));
@@ -160,7 +160,7 @@ async fn refused_subscriptions_do_not_shift_the_replies() {
     assert_eq!(connection.receive_push().await.unwrap_err().prefix(), Some("NOPERM"));
 }
 
-/// Errors that no waiting heals.
+/// Permanent errors are not retried.
 #[tokio::test]
 async fn lasting_errors_are_reported_at_once() {
     let mock = Mock::start().await;

@@ -1,4 +1,4 @@
-//! Tests TLS, and what clients say when one side does not trust the other.
+//! Tests TLS, and the errors that clients report when one side does not trust the other.
 
 mod common;
 

@@ -3,7 +3,8 @@
 /// Largest number without a fraction that is written as an integer, as in Redis's `double2ll`.
 const INTEGER_MAX: f64 = (i64::MAX / 2) as f64;
 
-/// The text of a number: the shortest one that reads back as the same number, with an exponent only where Redis writes one.
+/// The text of a number: the shortest one that reads back as the same number, with an exponent only where Redis writes
+/// one.
 #[derive(Clone, Copy, Debug)]
 pub struct DoubleText {
     bytes: [u8; Self::LENGTH_MAX],
@@ -98,7 +99,8 @@ impl Digits {
     }
 }
 
-/// The digits of ryu's text, and the power of ten that the last digit stands for: `12.5` gives 125 and -1, `1e21` gives 1 and 21.
+/// The digits of ryu's text, and the power of ten that the last digit stands for: `12.5` gives 125 and -1, `1e21` gives
+/// 1 and 21.
 fn digits(text: &str) -> (Digits, i32) {
     let (mantissa, exponent) = text.split_once('e').unwrap_or((text, "0"));
     let mut scale: i32 = exponent.parse().unwrap_or(0);

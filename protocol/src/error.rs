@@ -1,4 +1,5 @@
-//! The first words of error replies, which clients match on. Error texts in the server spell them out where they are written.
+//! Error prefixes: the first words of error replies, which clients match on. Error texts in the server spell them out
+//! where they are written.
 
 /// Any error without a more precise prefix.
 pub const ERR: &str = "ERR";
@@ -28,11 +29,12 @@ pub const NOPROTO: &str = "NOPROTO";
 pub const LOADING: &str = "LOADING";
 /// A script is running.
 pub const BUSY: &str = "BUSY";
-/// A write reached a copy that may not take it.
+/// A write reached a read-only replica.
 pub const READONLY: &str = "READONLY";
 /// A transaction was discarded because of an earlier error.
 pub const EXECABORT: &str = "EXECABORT";
-/// A write was proposed, but its outcome is unknown. The server never sends it again, and clients do not retry on this prefix.
+/// A write was proposed, but its outcome is unknown. The server never sends it again, and clients do not retry on this
+/// prefix.
 pub const UNCERTAIN: &str = "UNCERTAIN";
 /// The target key of COPY or RESTORE exists.
 pub const BUSYKEY: &str = "BUSYKEY";

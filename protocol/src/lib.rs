@@ -1,5 +1,5 @@
-//! What both ends of Larder's client protocol share: the request decoder, the reply encoder, the error prefixes, the slot hash,
-//! and the types that describe a command. No I/O, no async, no server state.
+//! The RESP code that Larder's client and server share: the request decoder, the reply encoder, the error prefixes, the
+//! slot hash, and the types that describe a command. No I/O, no async, no server state.
 
 #![warn(missing_docs)]
 

@@ -19,8 +19,8 @@ const MOVED_BYTES_MIN: usize = 1024 * 1024;
 
 /// A buffer that encodes replies.
 ///
-/// Every method appends one whole reply, except the `*_header` methods: the caller must append as many replies as they announce.
-/// If RESP2 lacks a type, the form that Redis sends to RESP2 clients is written.
+/// Every method appends one whole reply, except the `*_header` methods: the caller must append as many replies as they
+/// announce. If RESP2 lacks a type, the form that Redis sends to RESP2 clients is written.
 #[derive(Debug)]
 pub struct ReplyBuffer {
     version: ProtocolVersion,
@@ -87,31 +87,32 @@ impl ReplyBuffer {
         self.bytes.truncate(length);
     }
 
-    /// Limits what is written from now on to `bytes`. What does not fit is left out, and [`ReplyBuffer::unbound`] reports that.
-    /// Errors and nulls are always written.
+    /// Limits what is written from now on to `bytes`. What does not fit is left out, and [`ReplyBuffer::unbound`]
+    /// reports that. Errors and nulls are always written.
     ///
-    /// A reply can be many times as long as its command (MGET of one key, again and again). This bounds the memory that it takes,
-    /// on whichever node the command runs.
+    /// A reply can be many times as long as its command (MGET of one key, again and again). This bounds the memory that
+    /// it takes, on whichever node the command runs.
     pub fn bound(&mut self, bytes: usize) {
         self.length_max = self.bytes.len().saturating_add(bytes);
         self.exceeded = false;
     }
 
-    /// Ends the limit of [`ReplyBuffer::bound`]. Returns whether something was left out; then the bytes written since are not a
-    /// valid reply.
+    /// Ends the limit of [`ReplyBuffer::bound`]. Returns whether something was left out; then the bytes written since
+    /// are not a valid reply.
     pub fn unbound(&mut self) -> bool {
         self.length_max = usize::MAX;
         std::mem::take(&mut self.exceeded)
     }
 
-    /// Whether the limit of [`ReplyBuffer::bound`] is passed, also by errors and nulls. If so, [`ReplyBuffer::unbound`] reports it,
-    /// and the writer may stop.
+    /// Whether the limit of [`ReplyBuffer::bound`] is passed, also by errors and nulls. If so, [`ReplyBuffer::unbound`]
+    /// reports it, and the writer may stop.
     pub fn is_over_bound(&mut self) -> bool {
         self.exceeded |= self.bytes.len() > self.length_max;
         self.exceeded
     }
 
-    /// An empty buffer for a part of a reply whose header is not known yet. It is limited to what this one may still take.
+    /// Creates a buffer for the part of a reply whose header is not known yet. It inherits the remaining limit of this
+    /// buffer.
     pub fn nested(&self) -> Self {
         Self { length_max: self.length_max.saturating_sub(self.bytes.len()), ..Self::new(self.version) }
     }
@@ -128,7 +129,7 @@ impl ReplyBuffer {
         self.raw_owned(encoded);
     }
 
-    /// [`ReplyBuffer::raw`], which takes over the memory of long replies if it is not shared, so that they are held once.
+    /// Like [`ReplyBuffer::raw`], but takes over the memory of a long, unshared reply instead of copying it.
     pub fn raw_owned(&mut self, encoded: Bytes) {
         let (before, length) = (self.bytes.len(), encoded.len());
         if length < MOVED_BYTES_MIN.max(before) || !self.fits(length) {

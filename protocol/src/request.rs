@@ -7,10 +7,10 @@
 //!   CommandBatch: ranges    RequestDecoder: how far this one was read, its ranges so far
 //! ```
 //!
-//! The decoder never copies an argument and allocates nothing for a command that arrives in one piece. For a command that is
-//! still arriving it remembers its position between calls, so the time for a large command is proportional to its length, however
-//! small the reads are. Limits are checked as soon as a length is read, before anybody reserves memory for it.
-//! `docs/internals/decisions/0001-request-decoder.md` says why this is not `redis-protocol`'s decoder.
+//! The decoder never copies an argument and allocates nothing for a command that arrives in one piece. For a command
+//! that is still arriving it remembers its position between calls, so the time for a large command is proportional to
+//! its length, however small the reads are. Limits are checked as soon as a length is read, before any memory is
+//! reserved for it. `docs/internals/decisions/0001-request-decoder.md` says why this is not `redis-protocol`'s decoder.
 
 mod batch;
 mod error;
@@ -35,8 +35,8 @@ pub struct Limits {
     pub args_max: u32,
     /// Longest inline command, and longest line that holds a count: 64 KiB.
     pub inline_bytes_max: u32,
-    /// Longest command in its encoded form, `client-query-buffer-limit`: 1 GiB. This must be below 4 GiB, so that 32 bits hold
-    /// any position within a command.
+    /// Longest command in its encoded form, `client-query-buffer-limit`: 1 GiB. This must be below 4 GiB, so that 32
+    /// bits hold any position within a command.
     pub command_bytes_max: u32,
 }
 
@@ -118,8 +118,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Sets whether the client is authenticated. An unauthenticated client may only send 10 arguments of 16,384 bytes, as in
-    /// Redis, so that it cannot make the server hold much memory. Applies to lengths that are read from now on.
+    /// Sets whether the client is authenticated. An unauthenticated client may only send 10 arguments of 16,384 bytes,
+    /// as in Redis, so that it cannot make the server hold much memory. Applies to lengths that are read from now on.
     pub fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
     }
@@ -141,12 +141,12 @@ impl RequestDecoder {
         self.ranges.capacity() * size_of::<(u32, u32)>()
     }
 
-    /// Decodes every complete command in `buffer`, at most `limit`, into `batch`, and returns how many bytes they took. Earlier
-    /// contents of `batch` are cleared.
+    /// Decodes every complete command in `buffer`, at most `limit`, into `batch`, and returns how many bytes they took.
+    /// Earlier contents of `batch` are cleared.
     ///
-    /// After handling the commands, the caller removes exactly the consumed bytes from the front of `buffer` and calls again,
-    /// until the batch stays empty. Only then does it read more. An error ends the connection. If complete commands precede the
-    /// error, they are returned first, and the next call returns the error.
+    /// After handling the commands, the caller removes exactly the consumed bytes from the front of `buffer` and calls
+    /// again, until the batch stays empty. Only then does it read more. An error ends the connection. If complete
+    /// commands precede the error, they are returned first, and the next call returns the error.
     pub fn decode(&mut self, buffer: &[u8], batch: &mut CommandBatch, limit: usize) -> Result<usize, ProtocolError> {
         batch.clear();
         if let Some(error) = self.failed {
@@ -180,9 +180,9 @@ impl RequestDecoder {
         Ok(start)
     }
 
-    /// Passes over the incomplete array at the beginning of `buffer`, in place of [`RequestDecoder::decode`]. Returns how many bytes
-    /// the caller removes from the front of `buffer`, and whether the command ends there. Until it does, the caller reads more and
-    /// calls this again.
+    /// Skips the incomplete array at the beginning of `buffer`, in place of [`RequestDecoder::decode`]. Returns how
+    /// many bytes the caller removes from the front of `buffer`, and whether the command ends there. Until it does, the
+    /// caller reads more and calls this again.
     pub fn discard(&mut self, buffer: &[u8]) -> Result<(usize, bool), ProtocolError> {
         let mut progress = std::mem::take(&mut self.progress);
         (self.ranges, self.missing_bytes) = (Vec::new(), 0);
@@ -242,8 +242,8 @@ impl RequestDecoder {
             self.ranges = ranges;
             return Ok(Step::Incomplete(progress));
         }
-        // The batch is empty, since this is the first command in the buffer. Usual numbers of ranges are copied, so that both
-        // vectors keep their capacity and a command that arrives in two reads allocates nothing.
+        // The batch is empty, since this is the first command in the buffer. Usual numbers of ranges are copied, so
+        // that both vectors keep their capacity and a command that arrives in two reads allocates nothing.
         if ranges.len() <= RANGES_COPIED {
             batch.ranges.extend_from_slice(&ranges);
             ranges.clear();
@@ -257,8 +257,8 @@ impl RequestDecoder {
         Ok(Step::Next(progress.at))
     }
 
-    /// Reads an array of bulk strings as far as it has arrived. Returns whether it is complete. `start` is the position of the
-    /// array; positions and ranges count from the beginning of `buffer`.
+    /// Reads an array of bulk strings as far as it has arrived. Returns whether it is complete. `start` is the position
+    /// of the array; positions and ranges count from the beginning of `buffer`.
     #[inline]
     fn array(
         &self,

@@ -1,8 +1,9 @@
 //! Finds where encoded replies end, without decoding them.
 //!
-//! A command that was split over several partitions or nodes has several encoded replies. They are merged by taking arrays apart
-//! and copying their elements. The bytes may come from another node, so they are not trusted: the code here does not recurse,
-//! allocate or panic. The streamed types of RESP3 (`$?`, `*?`) count as malformed, since Redis sends none.
+//! A command that was split over several partitions or nodes has several encoded replies. They are merged by taking
+//! arrays apart and copying their elements. The bytes may come from another node, so they are not trusted: the code
+//! here does not recurse, allocate or panic. The streamed types of RESP3 (`$?`, `*?`) count as malformed, since Redis
+//! sends none.
 
 use thiserror::Error;
 
@@ -14,7 +15,8 @@ pub struct Malformed;
 /// Length of the reply at the beginning of `bytes`, or `None` if its end has not arrived.
 pub fn reply_len(bytes: &[u8]) -> Result<Option<usize>, Malformed> {
     let mut at = 0;
-    // Number of replies that are still to come, including nested ones. Which array they belong to does not matter for the length.
+    // Number of replies that are still to come, including nested ones. Which array they belong to does not matter for
+    // the length.
     let mut due: u64 = 1;
     while due > 0 {
         let Some(header) = header(&bytes[at..])? else { return Ok(None) };
@@ -39,8 +41,8 @@ pub fn reply_len(bytes: &[u8]) -> Result<Option<usize>, Malformed> {
     Ok(Some(at))
 }
 
-/// Iterates over the elements of an encoded array, set, push message or map (key, value, key, value, ...). The reply must be
-/// complete.
+/// Iterates over the elements of an encoded array, set, push message or map (key, value, key, value, ...). The reply
+/// must be complete.
 pub fn elements(reply: &[u8]) -> Result<Elements<'_>, Malformed> {
     let header = header(reply)?.ok_or(Malformed)?;
     match header.body {

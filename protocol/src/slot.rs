@@ -6,8 +6,8 @@ pub const SLOTS: u16 = 16_384;
 /// One of the 16,384 hash slots.
 pub type Slot = u16;
 
-/// Tables for CRC16/XMODEM (polynomial 0x1021). Table `n` holds the checksum of each byte with `n` zeros behind it. So eight
-/// bytes take eight lookups that do not wait for each other ("slicing by 8", Kounavis and Berry 2005).
+/// Tables for CRC16/XMODEM (polynomial 0x1021). Table `n` holds the checksum of each byte with `n` zeros behind it. So
+/// eight bytes take eight lookups that do not wait for each other ("slicing by 8", Kounavis and Berry 2005).
 static CRC16: [[u16; 256]; 8] = {
     let mut tables = [[0u16; 256]; 8];
     let mut byte = 0;
@@ -52,7 +52,8 @@ pub fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, byte| (crc << 8) ^ CRC16[0][usize::from((crc >> 8) as u8 ^ byte)])
 }
 
-/// The part of `key` that is hashed: the bytes between the first `{` and the next `}`, or the whole key if there are none.
+/// The part of `key` that is hashed: the bytes between the first `{` and the next `}`, or the whole key if there are
+/// none.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];
@@ -62,7 +63,8 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// The slot of `key`. Hash tags count, as in <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
+/// The slot of `key`. Hash tags count, as in
+/// <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
 pub fn slot_of(key: &[u8]) -> Slot {
     crc16(hash_tag(key)) % SLOTS
 }

@@ -1,7 +1,7 @@
 //! Types that describe a command: how many arguments it takes, what it does, and where its keys are.
 //!
-//! They follow `COMMAND INFO` (<https://redis.io/docs/latest/commands/command/>), from which cluster clients learn the positions
-//! of keys.
+//! They follow `COMMAND INFO` (<https://redis.io/docs/latest/commands/command/>), from which cluster clients learn the
+//! positions of keys.
 
 use crate::Args;
 
@@ -127,8 +127,8 @@ pub enum KeySpec {
         /// Position of the count.
         count: u16,
     },
-    /// A destination key just before the count at position `count`, which is followed by that many keys (ZUNIONSTORE and similar
-    /// commands).
+    /// A destination key just before the count at position `count`, which is followed by that many keys (ZUNIONSTORE
+    /// and similar commands).
     StoreCounted {
         /// Position of the count.
         count: u16,
@@ -160,8 +160,8 @@ impl KeySpec {
     }
 }
 
-/// The positions of the keys of XREAD or XREADGROUP, whose arguments are `words`. `None` if the syntax is wrong, or there are not
-/// as many ids as keys.
+/// The positions of the keys of XREAD or XREADGROUP, whose arguments are `words`. `None` if the syntax is wrong, or
+/// there are not as many ids as keys.
 ///
 /// STREAMS can also be the name of a group, a consumer or a key, so the options are read one by one.
 pub fn stream_keys<'a>(mut words: impl ExactSizeIterator<Item = &'a [u8]>) -> Option<std::ops::Range<usize>> {
@@ -251,8 +251,8 @@ impl KeySpec {
         destination.into_iter().chain((first..end).step_by(step))
     }
 
-    /// The positions of the keys that options name; of a repeated option the last one counts. Only [`KeySpec::WithStore`] has
-    /// any.
+    /// The positions of the keys that options name; of a repeated option the last one counts. Only
+    /// [`KeySpec::WithStore`] has any.
     pub fn stores(self, args: Args<'_>) -> Vec<usize> {
         let Self::WithStore { options, words, takes, .. } = self else { return Vec::new() };
         let (mut at, mut stores) = (usize::from(options), Vec::new());

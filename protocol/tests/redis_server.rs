@@ -1,4 +1,4 @@
-//! Protocol errors, compared with those of a real `redis-server`. Passes, and says so, where none is installed.
+//! Protocol errors, compared with those of a real `redis-server`. Passes with a notice if none is installed.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
 
-/// A server of its own, killed at the end. It listens on a Unix socket, since two tests might pick the same free port.
+/// A private redis-server, killed on drop. It listens on a Unix socket, since two tests might pick the same free port.
 struct Redis {
     process: Child,
     socket: PathBuf,
@@ -45,7 +45,7 @@ impl Redis {
         Some(server)
     }
 
-    /// What it answers to `wire` until it closes the connection.
+    /// Sends `wire` and returns all output until the server closes the connection.
     fn answer(&self, wire: &[u8]) -> Vec<u8> {
         let mut stream = UnixStream::connect(&self.socket).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -71,7 +71,7 @@ impl Drop for Redis {
     }
 }
 
-/// What we answer when every command is a PING.
+/// Larder's output for `wire`, with every command answered as a PING.
 fn ours(wire: &[u8], authenticated: bool) -> Vec<u8> {
     let mut decoder = RequestDecoder::default();
     decoder.set_authenticated(authenticated);
@@ -130,7 +130,7 @@ fn errors_are_those_of_redis() {
     ];
     for case in cases {
         let (theirs, ours) = (redis.answer(case), ours(case, true));
-        // A long text is reset while it is sent, now and then before the answer could be read.
+        // With long input, the connection is sometimes reset during the send, before the reply can be read.
         if theirs.is_empty() && case.len() > 1000 {
             continue;
         }

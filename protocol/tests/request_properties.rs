@@ -1,4 +1,4 @@
-//! What was encoded is what is decoded, wherever the reads cut it, and as an independent decoder sees it.
+//! Round-trip properties of the request decoder, for any split of the input, and against an independent decoder.
 
 use bytes::{Buf, Bytes, BytesMut};
 use larder_protocol::{CommandBatch, RequestDecoder};
@@ -7,7 +7,7 @@ use redis_protocol::resp2::types::{BytesFrame, OwnedFrame, Resp2Frame};
 
 type Command = Vec<Vec<u8>>;
 
-/// Commands of arbitrary bytes, with many of those that mean something to the decoder.
+/// Commands of arbitrary bytes, biased towards RESP's special characters.
 fn commands() -> impl Strategy<Value = Vec<Command>> {
     let byte = prop_oneof![any::<u8>(), prop::sample::select(b"\r\n$*'\"\\ 0123456789".to_vec())];
     let argument = prop::collection::vec(byte, 0..20);

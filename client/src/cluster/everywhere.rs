@@ -1,4 +1,4 @@
-//! Commands about the keys of all nodes.
+//! Commands that fan out to all nodes.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,7 +7,7 @@ use crate::backoff::Backoff;
 use crate::kind::only_reads;
 use crate::{Address, Error, Value};
 
-/// What one answer is made of that all nodes have a part of.
+/// How the replies of all nodes are merged into one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Merge {
     /// The sum of all numbers.
@@ -16,7 +16,7 @@ pub(super) enum Merge {
     Keys,
     /// Any key.
     Key,
-    /// That all nodes have done it.
+    /// Success once all nodes have succeeded.
     Done,
     /// One call cannot reach all keys.
     Scan,
@@ -60,7 +60,7 @@ impl Merge {
 }
 
 impl ClusterClient {
-    /// Sends a command to all nodes that serve slots, and puts the answers together.
+    /// Sends a command to all nodes that serve slots, and merges the replies.
     pub(super) async fn call_everywhere<A: AsRef<[u8]>>(
         &mut self,
         command: &[A],
@@ -88,7 +88,7 @@ impl ClusterClient {
                 return Err(error);
             }
             if only_reads(command) {
-                // The keys of the lost node may be at one that was asked before.
+                // The keys of the lost node may have moved to a node that was already asked.
                 parts.clear();
             }
             self.refresh_wanted = true;

@@ -1,4 +1,4 @@
-//! A client of all nodes of a cluster.
+//! A cluster-aware client that routes commands by slot.
 
 mod everywhere;
 mod refresh;
@@ -21,24 +21,26 @@ use crate::{
     Address, Client, Command, CommandTable, Connection, Error, FromValue, Options, Tls, ToArgs, Topology, Value,
 };
 
-/// This many rounds of redirections are followed without a pause. After that, the client waits between rounds, since the nodes
-/// seem to disagree about who serves the slot.
+/// This many rounds of redirections are followed without a pause. After that, the client waits between rounds, since
+/// the nodes seem to disagree about who serves the slot.
 const REDIRECTS_AT_ONCE: usize = 4;
-/// Why no transaction is sent.
+/// The error for a transaction on a cluster of several nodes.
 const TRANSACTION: &str = "a transaction needs a connection to one node: use Larder::transaction, or Client::pipeline";
 
 /// A client of a Larder or Redis cluster.
 ///
-/// Each command goes to the node that serves the slot of its first key, according to CLUSTER SLOTS and COMMAND. A command
-/// without keys goes to one node, each time to another one. MOVED and ASK are followed. A command that certainly did not take
-/// effect (it could not be sent, or was refused with TRYAGAIN, CLUSTERDOWN, LOADING or READONLY) is retried until the deadline. A
-/// command that was sent and not answered is retried only if it is read-only; otherwise the result is [`Error::Uncertain`].
+/// Each command goes to the node that serves the slot of its first key, according to CLUSTER SLOTS and COMMAND. A
+/// command without keys goes to one node, each time to another one. MOVED and ASK are followed. A command that
+/// certainly did not take effect (it could not be sent, or was refused with TRYAGAIN, CLUSTERDOWN, LOADING or READONLY)
+/// is retried until the deadline. A command that was sent and not answered is retried only if it is read-only;
+/// otherwise the result is [`Error::Uncertain`].
 ///
-/// A node that has been silent for half a second is given up once another one has taken over its slots.
+/// The client abandons a node that has been silent for half a second once another node has taken over its slots.
 ///
-/// DBSIZE, KEYS, RANDOMKEY, FLUSHDB and FLUSHALL are about the keys of all nodes, and [`ClusterClient::scan`] walks through them. Commands
-/// that change the state of a connection (MULTI, WATCH, SUBSCRIBE and the like) are refused with [`Error::Invalid`] where there are several
-/// nodes: they need a [`Connection`] to the right one, or [`Larder`](crate::Larder). A single server gets them as from a [`Client`].
+/// DBSIZE, KEYS, RANDOMKEY, FLUSHDB and FLUSHALL cover the keys of all nodes, and [`ClusterClient::scan`] iterates over
+/// them. Commands that change the state of a connection (MULTI, WATCH, SUBSCRIBE and the like) are refused with
+/// [`Error::Invalid`] where there are several nodes: they need a [`Connection`] to the right one, or
+/// [`Larder`](crate::Larder). With a single server they work as on a [`Client`].
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -52,8 +54,8 @@ const TRANSACTION: &str = "a transaction needs a connection to one node: use Lar
 /// # }
 /// ```
 ///
-/// User and password are in the [`Options`], or in the addresses. TLS needs no more than `rediss://` if the machine trusts who has
-/// signed the servers' certificates:
+/// User and password come from the [`Options`] or from the addresses. For TLS, `rediss://` is enough if the system
+/// trusts the CA of the servers' certificates:
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -79,21 +81,21 @@ pub struct ClusterClient {
     /// Set when the topology may have changed.
     refresh_wanted: bool,
     refreshed_at: Instant,
-    /// Counter for choosing nodes in turn.
+    /// Round-robin counter for choosing nodes.
     turn: usize,
-    /// For transactions and the like, where there is one node.
+    /// The client for transactions and other stateful commands, if there is only one node.
     single: Option<Box<Client>>,
 }
 
 impl ClusterClient {
     /// Reads the topology and the command table from the first of `seeds` that answers. Retries until the deadline.
     ///
-    /// A seed is `HOST:PORT`, or what a [`Url`](crate::Url) can be. User and password of the latter count if `options` has neither. With
-    /// `rediss://` all nodes are spoken to over TLS, and the client trusts the authorities that the machine trusts; for others there is
-    /// [`ClusterClient::connect_tls`].
+    /// A seed is `HOST:PORT` or a [`Url`](crate::Url). The URL's user and password apply if `options` has neither. With
+    /// `rediss://` the client uses TLS to all nodes and trusts the system's root certificates; use
+    /// [`ClusterClient::connect_tls`] for other CAs.
     ///
     /// # Errors
-    /// If a seed makes no sense, if the cluster refuses the user, or if no node answers until the deadline.
+    /// If a seed is invalid, if the cluster refuses the user, or if no node answers until the deadline.
     pub async fn connect<S: AsRef<str>>(seeds: &[S], options: Options) -> Result<Self, Error> {
         Self::begin(seeds, options, None).await
     }
@@ -152,7 +154,7 @@ impl ClusterClient {
         results.pop().unwrap_or_else(|| Err(Error::Invalid("a command needs a name".into())))
     }
 
-    /// [`ClusterClient::call`] with arguments of any types, and the reply as any type: `cluster.query(("INCRBY", "visits", 2))`.
+    /// Like [`ClusterClient::call`], with typed arguments and a typed reply: `cluster.query(("INCRBY", "visits", 2))`.
     pub async fn query<T: FromValue>(&mut self, command: impl ToArgs) -> Result<T, Error> {
         let command = Command::new(command);
         self.call(&command.words().collect::<Vec<_>>()).await?.to()
@@ -163,10 +165,11 @@ impl ClusterClient {
         self.connection(node).await?.call(command).await
     }
 
-    /// Sends several commands, each to its node, to all nodes at the same time. Returns the replies in the order of `commands`.
+    /// Sends several commands, each to its node, to all nodes at the same time. Returns the replies in the order of
+    /// `commands`.
     ///
-    /// Commands for the same node take effect in order, but one that has to be retried takes effect after those that were sent
-    /// with it.
+    /// Commands for the same node take effect in order, but one that has to be retried takes effect after those that
+    /// were sent with it.
     pub async fn pipeline<C, A>(&mut self, commands: &[C]) -> Vec<Result<Value, Error>>
     where
         C: AsRef<[A]>,
@@ -216,7 +219,7 @@ impl ClusterClient {
             rounds += 1;
             let is_lost = pending.iter().any(|command| matches!(command.refusal, Some(Error::Unsent(_))));
             if is_lost && !std::mem::replace(&mut has_lost, true) {
-                // The first time, they are sent again at once, even if a reply was waited for until after the deadline.
+                // The first retry is immediate, even if the deadline passed while waiting for a reply.
                 continue;
             }
             let refused = pending.iter().any(|command| command.refusal.is_some());

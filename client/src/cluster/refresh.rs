@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::ClusterClient;
 use crate::{Address, CommandTable, Error, Topology};
 
-/// How long one node is waited for when another one could say the same.
+/// Timeout for one node when other nodes can report the topology, too.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ClusterClient {
@@ -52,7 +52,7 @@ impl ClusterClient {
             Err(Error::Reply(text)) if text.contains("cluster support disabled") => {
                 return Ok(Topology::single(node.clone()));
             }
-            // The question has no effect, so it may be repeated.
+            // The query has no effect, so it is safe to retry.
             Err(Error::Uncertain(reason)) => return Err(Error::Unsent(reason)),
             reply => reply?,
         };
@@ -64,8 +64,8 @@ impl ClusterClient {
         Ok(topology)
     }
 
-    /// Updates the topology if it may have changed, unless that was tried just now. If this fails, the commands that need it
-    /// report the error.
+    /// Updates the topology if it may have changed, unless that was tried just now. If this fails, the commands that
+    /// need it report the error.
     pub(super) async fn refresh_if_wanted(&mut self) {
         if self.refresh_wanted
             && self.refreshed_at.elapsed() >= self.options.refresh_interval_min

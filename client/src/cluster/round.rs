@@ -1,4 +1,4 @@
-//! Sends commands to their nodes, and decides what happens to those that have no result.
+//! Sends commands to their nodes, and decides which of them to retry.
 
 use larder_protocol::slot_of;
 
@@ -116,7 +116,8 @@ impl ClusterClient {
         again
     }
 
-    /// Receives the replies to a group. If another node takes over meanwhile, the connection is given up, and the new topology returned.
+    /// Receives the replies to a group. If another node takes over meanwhile, the connection is closed, and the new
+    /// topology returned.
     pub(super) async fn replies(
         &self,
         connection: &mut Connection,

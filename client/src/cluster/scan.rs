@@ -1,4 +1,4 @@
-//! Walks through the keys of all nodes.
+//! SCAN over all nodes of a cluster.
 
 use std::collections::VecDeque;
 
@@ -9,12 +9,13 @@ use super::ClusterClient;
 use crate::backoff::Backoff;
 use crate::{Address, Error, Value};
 
-/// How many keys a node looks at for one call.
+/// The COUNT argument of each SCAN call.
 const COUNT: &[u8] = b"1000";
 
-/// All keys of a cluster, made by [`ClusterClient::scan`].
+/// An iterator over all keys of a cluster, created by [`ClusterClient::scan`].
 ///
-/// A key that exists all the time comes at least once, also when slots move or a node fails. It may come more than once then.
+/// A key that exists throughout the scan is returned at least once, even if slots move or a node fails. In those cases
+/// it may be returned more than once.
 #[derive(Debug)]
 pub struct ClusterScan<'a> {
     client: &'a mut ClusterClient,
@@ -27,7 +28,7 @@ pub struct ClusterScan<'a> {
 }
 
 impl ClusterClient {
-    /// Walks through all keys, or those that match `pattern`.
+    /// Iterates over all keys, or those that match `pattern`.
     ///
     /// ```no_run
     /// # async fn example(mut cluster: larder_client::ClusterClient) -> Result<(), larder_client::Error> {
@@ -53,7 +54,7 @@ impl ClusterScan<'_> {
     /// The next key; `None` after the last one.
     ///
     /// # Errors
-    /// If a node refuses SCAN, or if slots have no node until the deadline. The next call goes on where this one ended.
+    /// If a node refuses SCAN, or if slots have no node until the deadline. The next call resumes at the same position.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let mut backoff = None;
         loop {
@@ -78,7 +79,7 @@ impl ClusterScan<'_> {
         }
     }
 
-    /// Asks one node once. Returns false if there is nothing left to ask for.
+    /// Sends one SCAN to one node. Returns false if the scan is complete.
     async fn step(&mut self) -> Result<bool, Error> {
         if self.walk.is_none() {
             let Some(slot) = (0..SLOTS).find(|&slot| !self.is_done[usize::from(slot)]) else { return Ok(false) };
@@ -100,7 +101,7 @@ impl ClusterScan<'_> {
             Some([next, keys]) => next.as_bytes().zip(keys.as_slice()),
             _ => None,
         }
-        .ok_or_else(|| Error::Invalid("the reply to SCAN is no cursor and keys".into()))?;
+        .ok_or_else(|| Error::Invalid("the reply to SCAN is not a cursor and a list of keys".into()))?;
         self.found.extend(keys.iter().filter_map(Value::as_bytes).cloned());
         if next == "0" {
             slots.iter().for_each(|&slot| self.is_done[usize::from(slot)] = true);

@@ -1,4 +1,4 @@
-//! Transactions and other commands that one connection remembers, where the cluster is a single server.
+//! Transactions and other stateful commands, if the cluster is a single server.
 
 use super::ClusterClient;
 use super::round::Pending;
@@ -7,7 +7,7 @@ use crate::topology::Redirect;
 use crate::{Client, Error, Value};
 
 impl ClusterClient {
-    /// Whether these commands have to go over one connection, and can.
+    /// Whether these commands need one stateful connection, and the cluster is a single server.
     pub(super) fn needs_single<C, A>(&self, commands: &[C]) -> bool
     where
         C: AsRef<[A]>,
@@ -21,7 +21,7 @@ impl ClusterClient {
             && (self.single.as_ref().is_some_and(|single| !single.is_fresh()) || has_state())
     }
 
-    /// Sends commands to the only node, over the connection that remembers.
+    /// Sends commands to the only node, over the stateful connection.
     pub(super) async fn pipeline_single<C, A>(&mut self, commands: &[C]) -> Vec<Result<Value, Error>>
     where
         C: AsRef<[A]>,

@@ -1,15 +1,15 @@
-//! Notices that a silent node has been replaced.
+//! Detects that an unresponsive node has been replaced.
 
 use std::time::Duration;
 
 use super::ClusterClient;
 use crate::{Address, Connection, Topology};
 
-/// After so much silence the other nodes are asked, and as often from then on.
+/// Silence after which the other nodes are asked, and the interval between further checks.
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 
 impl ClusterClient {
-    /// All nodes that are known: first those that serve slots, then their replicas, and those that the client began with.
+    /// All known nodes: those that serve slots, then their replicas and the seeds.
     pub(super) fn nodes_known(&self) -> Vec<Address> {
         let mut nodes = self.topology.nodes().to_vec();
         let replicas = self.topology.ranges().iter().flat_map(|range| &range.replicas);
@@ -21,8 +21,8 @@ impl ClusterClient {
         nodes
     }
 
-    /// Completes when another node says that `silent` serves no slots any more. A node that only takes long does not count: it would not
-    /// be replaced.
+    /// Completes when another node reports that `silent` serves no slots any more. A node that is merely slow is not
+    /// replaced, so it does not count.
     pub(super) async fn successor(&self, silent: &Address) -> Topology {
         tokio::time::sleep(SILENCE_MAX).await;
         let mut others = self.nodes_known();

@@ -1,10 +1,10 @@
-//! Commands that are answered by push messages: SUBSCRIBE and its like in RESP3.
+//! Commands that are answered by push messages: SUBSCRIBE and similar commands in RESP3.
 
 use std::collections::VecDeque;
 
 use crate::Value;
 
-/// Tells which commands on a connection wait for push messages instead of replies.
+/// Tracks the commands on a connection that await push messages instead of replies.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmations {
     awaited: VecDeque<Awaited>,
@@ -16,9 +16,9 @@ pub(crate) struct Confirmations {
 struct Awaited {
     /// The command's name in lower case, which its messages begin with.
     name: Vec<u8>,
-    /// How many replies the connection gets before it.
+    /// Number of replies that precede it on the connection.
     replies_before: u64,
-    /// One message for each channel; `None` if the command names none, and so means all that there are.
+    /// Confirmations still expected, one per channel; `None` if the command names no channel and so applies to all.
     due: Option<usize>,
     /// Whether the caller waits for the outcome, and does not look for it among the push messages.
     is_called: bool,
@@ -32,7 +32,7 @@ impl Confirmations {
         self.awaited.push_back(Awaited { name, replies_before, due, is_called });
     }
 
-    /// Whether messages are missing that are certain to come.
+    /// Whether confirmations are outstanding that are certain to arrive.
     pub fn are_due(&self) -> bool {
         self.awaited.iter().any(|awaited| awaited.due.is_some())
     }
@@ -41,7 +41,7 @@ impl Confirmations {
         self.last.take()
     }
 
-    /// Takes note of a push message.
+    /// Records a push message.
     pub fn pushed(&mut self, push: &Value) {
         let Some(Awaited { name, due, .. }) = self.awaited.front_mut() else { return };
         let kind = push.as_slice().and_then(|parts| parts.first()?.as_bytes());
@@ -57,8 +57,8 @@ impl Confirmations {
         }
     }
 
-    /// Takes note of the reply that follows `replies_before` others. Returns it if it answers another command, and else whether it is to
-    /// be shown among the push messages.
+    /// Records the reply that follows `replies_before` others. Returns it if it answers another command; otherwise
+    /// returns whether to deliver it among the push messages.
     pub fn replied(&mut self, reply: Value, replies_before: u64, others_wait: bool) -> Result<Value, Option<Value>> {
         while let Some(awaited) = self.awaited.front().filter(|awaited| awaited.replies_before <= replies_before) {
             let (is_called, is_done) = (awaited.is_called, awaited.due.is_none() && others_wait);

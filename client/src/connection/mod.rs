@@ -21,8 +21,8 @@ use crate::{Address, BytesLink, Command, Error, FromValue, Options, ToArgs, Valu
 
 /// A connection to one server.
 ///
-/// It does not reconnect. Once it has failed, unanswered commands end with [`Error::Uncertain`], or with [`Error::Unsent`] if
-/// they were not sent completely. All later commands fail with [`Error::Unsent`].
+/// It does not reconnect. Once it has failed, unanswered commands end with [`Error::Uncertain`], or with
+/// [`Error::Unsent`] if they were not sent completely. All later commands fail with [`Error::Unsent`].
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -38,14 +38,14 @@ use crate::{Address, BytesLink, Command, Error, FromValue, Options, ToArgs, Valu
 /// # }
 /// ```
 ///
-/// In RESP3 a subscriber sends other commands, too. The messages wait until they are asked for:
+/// In RESP3 a subscriber can send other commands, too. Messages are buffered until the caller reads them:
 ///
 /// ```no_run
 /// # async fn example(mut connection: larder_client::Connection) -> Result<(), larder_client::Error> {
 /// connection.call(&[b"SUBSCRIBE", b"news"]).await?;
 /// connection.call(&[b"SET", b"key", b"value"]).await?;
 /// loop {
-///     // `subscribe` with the channel and the number of subscriptions, and then `message` with the channel and the text.
+///     // First `subscribe` with the channel and the subscription count, then `message` with the channel and text.
 ///     let message = connection.receive_push().await?;
 ///     println!("{:?}", message.as_slice());
 /// }
@@ -69,14 +69,14 @@ pub struct Connection {
     pushes: VecDeque<Value>,
     /// Commands that are answered by push messages. They are not in `ends`.
     confirmations: Confirmations,
-    /// How many replies have been asked for, and how many of them have come.
+    /// Number of replies requested, and number received.
     requested: u64,
     answered: u64,
-    /// Whether the server was asked to show all commands, which come like replies.
+    /// Whether MONITOR was sent. Its output arrives in the form of replies.
     is_monitor: bool,
     /// Why the connection has failed, once it has.
     failure: Option<String>,
-    /// Whether it has failed for a reason that stays: the other side speaks another protocol, or there is no trust.
+    /// Whether the failure is permanent: the peer speaks another protocol, or certificate verification failed.
     is_incompatible: bool,
 }
 
@@ -96,7 +96,8 @@ impl Connection {
         self.version
     }
 
-    /// Leaves the protocol of requests and replies, as before PSYNC. What has arrived and belongs to no reply is read first.
+    /// Converts the connection into a raw byte stream, as needed for PSYNC. Buffered bytes that belong to no reply are
+    /// read first.
     pub fn into_bytes(self) -> BytesLink {
         BytesLink::new(self.socket, self.input)
     }
@@ -104,8 +105,8 @@ impl Connection {
     /// Whether the connection is known to be lost. Does not wait.
     pub fn has_failed(&mut self) -> bool {
         if self.failure.is_none() && self.ends.is_empty() {
-            // This notices that the server has closed an idle connection, before a command is sent on it and its outcome becomes
-            // unknown.
+            // This notices that the server has closed an idle connection, before a command is sent on it and its
+            // outcome becomes unknown.
             self.read_ready();
             self.decode();
         }
@@ -114,9 +115,10 @@ impl Connection {
 
     /// Sends one command and waits for its reply. An error reply is [`Error::Reply`].
     ///
-    /// Skips replies to earlier commands that nobody received, for example because the call was dropped half-way.
+    /// Discards unread replies to earlier commands, for example those of a cancelled call.
     ///
-    /// SUBSCRIBE and its like return the message that confirms the last channel; the push messages have it, too.
+    /// SUBSCRIBE and similar commands return the message that confirms the last channel; the push messages have it,
+    /// too.
     pub async fn call(&mut self, command: &[&[u8]]) -> Result<Value, Error> {
         self.skip_abandoned().await;
         match Kind::of(command) {
@@ -130,13 +132,13 @@ impl Connection {
         self.receive().await?.into_result()
     }
 
-    /// [`Connection::call`] with arguments of any types, and the reply as any type.
+    /// Like [`Connection::call`], with typed arguments and a typed reply.
     ///
     /// ```no_run
     /// # async fn example(mut connection: larder_client::Connection) -> Result<(), larder_client::Error> {
     /// use larder_client::Value;
     ///
-    /// // Counts down, unless somebody else changes the number meanwhile: EXEC returns null then.
+    /// // Counts down, unless another client changes the number meanwhile: EXEC returns null then.
     /// connection.query::<()>(("WATCH", "left")).await?;
     /// let left: i64 = connection.query(("GET", "left")).await?;
     /// connection.query::<()>("MULTI").await?;
@@ -168,8 +170,8 @@ impl Connection {
         results
     }
 
-    /// Encodes a command, to be sent by [`Connection::flush`] or [`Connection::receive`]. Push messages answer SUBSCRIBE and its like, so
-    /// [`Connection::receive`] does not wait for these.
+    /// Encodes a command, to be sent by [`Connection::flush`] or [`Connection::receive`]. Push messages answer
+    /// SUBSCRIBE and similar commands, so [`Connection::receive`] does not wait for these.
     pub fn send(&mut self, command: &[&[u8]]) -> Result<(), Error> {
         self.encode(command)
     }
@@ -181,7 +183,7 @@ impl Connection {
 
     fn encode_as<A: AsRef<[u8]>>(&mut self, command: &[A], is_called: bool) -> Result<(), Error> {
         let Some(name) = command.first() else { return Err(Error::Invalid("a command needs a name".into())) };
-        // No other names are as long as these, or nearly none.
+        // The length check is a cheap filter: few other command names are this long.
         let is_subscription = name.as_ref().len() >= 9 && Kind::of(command) == Kind::Subscription;
         if is_subscription && self.version == ProtocolVersion::Resp2 {
             return Err(Error::Invalid("subscriptions need RESP3".into()));
@@ -204,8 +206,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the encoded commands. It also reads, since a server may stop reading while its own replies are not read. Errors are
-    /// reported by [`Connection::receive`], for each command according to what is known about it.
+    /// Sends the encoded commands. It also reads, since a server may stop reading while its own replies are not read.
+    /// Errors are reported by [`Connection::receive`], for each command according to what is known about it.
     pub async fn flush(&mut self) {
         while self.has_output() && self.failure.is_none() {
             let ready = self.socket.ready(Interest::READABLE | Interest::WRITABLE);
@@ -266,7 +268,7 @@ impl Connection {
         }
     }
 
-    /// Reads and drops the replies that nobody waits for any more.
+    /// Reads and drops the replies to cancelled calls.
     async fn skip_abandoned(&mut self) {
         while !self.ends.is_empty() {
             let _ = self.receive().await;
@@ -283,7 +285,7 @@ impl Connection {
         self.failure.as_deref()
     }
 
-    /// Ends the use of a connection whose server does not answer.
+    /// Marks the connection as failed because its server does not answer.
     pub(crate) fn give_up(&mut self, reason: &str) {
         self.fail(reason.into());
     }

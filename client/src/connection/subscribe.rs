@@ -4,12 +4,12 @@ use super::Connection;
 use crate::{Error, Value};
 
 impl Connection {
-    /// Sends SUBSCRIBE or its like, and waits until it is confirmed.
+    /// Sends SUBSCRIBE or similar commands, and waits until it is confirmed.
     pub(super) async fn subscribe(&mut self, command: &[&[u8]]) -> Result<Value, Error> {
         self.encode_as(command, true)?;
         self.confirmations.take_last();
         if command.len() == 1 {
-            // Nobody knows how many messages confirm this, but the next reply comes after them.
+            // The number of confirmations is unknown, but the reply to this PING follows the last one.
             self.encode(&["PING"])?;
             self.receive().await?;
         }

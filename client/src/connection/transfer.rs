@@ -1,4 +1,4 @@
-//! Moves bytes between the buffers of a connection and its socket, and replies to those who wait.
+//! Socket I/O of a connection: writes encoded commands, reads and decodes replies.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use crate::{Error, Value};
 const READ_BYTES: usize = 16 * 1024;
 
 impl Connection {
-    /// Waits until the socket has something or takes something, and moves that. Returns whether something has come.
+    /// Waits until the socket is readable or writable, and transfers what it can. Returns whether input arrived.
     pub(crate) async fn step(&mut self) -> bool {
         let interest = if self.has_output() { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         let ready = self.socket.ready(interest).await;
@@ -21,7 +21,7 @@ impl Connection {
         self.input.len() > before
     }
 
-    /// Whether not all commands have been sent.
+    /// Whether encoded commands remain to be written.
     pub(crate) fn has_output(&self) -> bool {
         !self.output.is_empty() || self.socket.has_unsent()
     }
@@ -104,7 +104,7 @@ impl Connection {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
-                // Some servers say only after the handshake that they do not trust the client.
+                // Some servers reject the client's certificate only after the handshake.
                 self.is_incompatible = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
                 self.fail(error.to_string());
             }
@@ -129,7 +129,7 @@ impl Connection {
                         Ok(shown) if self.is_monitor => self.pushes.push_back(shown),
                         Ok(_) => {
                             self.input.clear();
-                            self.fail("a reply to no command".into());
+                            self.fail("unsolicited reply".into());
                         }
                         Err(refusal) => self.pushes.extend(refusal),
                     }
@@ -137,7 +137,7 @@ impl Connection {
                 Ok(None) => break,
                 Err(reason) => {
                     self.input.clear();
-                    // Before the first reply, this is no server of this protocol, or wants TLS.
+                    // An invalid first reply means that the server speaks another protocol or expects TLS.
                     self.is_incompatible = self.answered == 0;
                     let hint = if self.is_incompatible { "; does the port speak TLS, or HTTP?" } else { "" };
                     self.fail(format!("{reason}{hint}"));

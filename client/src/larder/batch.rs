@@ -1,4 +1,4 @@
-//! Commands that are sent together.
+//! Pipelines and transactions.
 
 use tokio::sync::oneshot;
 
@@ -10,7 +10,7 @@ use crate::{Command, Error, FromValue, ToArgs, Value};
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const EXEC: &[u8] = b"*1\r\n$4\r\nEXEC\r\n";
 
-/// Commands of any lengths, for [`Larder::pipeline`] and [`Larder::transaction`].
+/// A list of commands, for [`Larder::pipeline`] and [`Larder::transaction`].
 ///
 /// ```
 /// use larder_client::Batch;
@@ -28,7 +28,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// No commands yet.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self::default()
     }
@@ -51,13 +51,13 @@ impl Batch {
         self.commands.is_empty()
     }
 
-    /// Fails if there is a command in it that cannot be sent together with others. Then none of them may be sent.
+    /// Fails if any command is not allowed in a batch. In that case none may be sent.
     fn check(&self, is_transaction: bool) -> Result<(), Error> {
         for (index, command) in self.commands.iter().enumerate() {
             let reason = match Kind::of_words(command.words()) {
                 _ if command.is_empty() => NAMELESS,
                 Kind::Plain => continue,
-                // In a transaction the server does not wait.
+                // Blocking commands do not block inside a transaction.
                 Kind::Blocking if is_transaction => continue,
                 kind => refusal(kind),
             };
@@ -73,8 +73,9 @@ impl Batch {
 impl Larder {
     /// Sends commands together, and returns the result of each.
     ///
-    /// They take effect in order, but others' commands may come in between, and one that has to be tried again takes effect after those that
-    /// were sent with it. If the client itself refuses one of them, it sends nothing, and each result is that [`Error::Invalid`].
+    /// They take effect in order, but commands of other callers may interleave, and one that is retried takes effect
+    /// after those that were sent with it. If the client itself refuses one of them, it sends nothing, and each result
+    /// is that [`Error::Invalid`].
     ///
     /// ```no_run
     /// # async fn example(cache: larder_client::Larder) -> Result<(), larder_client::Error> {
@@ -127,8 +128,8 @@ impl Larder {
         results
     }
 
-    /// [`Larder::pipeline`] for commands that all should succeed: a tuple or a list of the replies, or else the first error. The other
-    /// commands may have taken effect then.
+    /// Like [`Larder::pipeline`], for commands that should all succeed. Returns a tuple or a list of the replies, or
+    /// the first error. After an error, the other commands may have taken effect.
     ///
     /// ```no_run
     /// # async fn example(cache: larder_client::Larder) -> Result<(), larder_client::Error> {
@@ -148,7 +149,7 @@ impl Larder {
         Value::Array(replies).to()
     }
 
-    /// Has all commands take effect at once (MULTI and EXEC), or none of them. Returns a tuple or a list of the replies.
+    /// Executes the commands atomically with MULTI and EXEC. Returns a tuple or a list of the replies.
     ///
     /// ```no_run
     /// # async fn example(cache: larder_client::Larder) -> Result<(), larder_client::Error> {
@@ -160,12 +161,14 @@ impl Larder {
     /// # }
     /// ```
     ///
-    /// A command that fails in the transaction, for example because a key has another type, does not keep the others from taking effect, as
-    /// in Redis. To see which failed, take the replies as `Vec<Result<Value, Error>>`. Commands such as BLPOP do not wait in a transaction.
+    /// A command that fails in the transaction, for example because a key has another type, does not keep the others
+    /// from taking effect, as in Redis. To see which failed, take the replies as `Vec<Result<Value, Error>>`. Commands
+    /// such as BLPOP do not wait in a transaction.
     ///
     /// # Errors
-    /// Why the server refused a command: then none took effect. [`Error::Uncertain`]: all or none did. The error of a command in it, if the
-    /// type of the replies has no place for errors, and [`Error::Invalid`] if the replies have other types: then the rest took effect.
+    /// The server's error if it refused a command: then none took effect. [`Error::Uncertain`]: all or none took
+    /// effect. The error of a failed command if `T` cannot hold errors, or [`Error::Invalid`] if the replies have other
+    /// types: in these two cases the other commands took effect.
     pub async fn transaction<T: FromValue>(&self, batch: &Batch) -> Result<T, Error> {
         batch.check(true)?;
         if batch.is_empty() {
@@ -206,7 +209,7 @@ impl Larder {
     }
 }
 
-/// Commands one after the other, and the length of each.
+/// Concatenates encoded commands. Returns the bytes and the length of each command.
 fn joined<'a>(commands: impl Iterator<Item = &'a [u8]>) -> (Vec<u8>, Vec<usize>) {
     let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
     for command in commands {

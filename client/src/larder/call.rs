@@ -1,4 +1,4 @@
-//! A command of one task, and the wait for its reply.
+//! The future of a single command.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -11,7 +11,8 @@ use super::{Larder, ended};
 use crate::kind::Kind;
 use crate::{Command, Error, FromValue, Value};
 
-/// The reply to come, from [`Larder::call`] or [`Larder::run`]. It holds a clone of the client, so `tokio::spawn` takes it.
+/// The future returned by [`Larder::call`] and [`Larder::run`]. It holds a clone of the client, so it can be passed to
+/// `tokio::spawn`.
 #[must_use = "a command is only sent when its future is awaited"]
 pub struct Call<T> {
     larder: Larder,
@@ -22,9 +23,9 @@ pub struct Call<T> {
 
 enum State {
     New,
-    /// The connection has the command, or will take it. Most calls end here, and need no memory for more.
+    /// The command is queued or sent. Most calls finish in this state, without a further allocation.
     Sent(oneshot::Receiver<Result<Value, Error>>),
-    /// All else: waiting for room, trying again, and commands that may block.
+    /// The slow path: backpressure, retries and blocking commands.
     Long(Pin<Box<dyn Future<Output = Result<Value, Error>> + Send>>),
 }
 
@@ -46,7 +47,7 @@ impl<T> Call<T> {
         self.go_on(None)
     }
 
-    /// Leaves the command to [`Larder::send`], after an attempt that has failed.
+    /// Hands the command to [`Larder::send`] after a failed attempt.
     fn go_on(&mut self, failure: Option<Error>) -> State {
         let command = std::mem::replace(&mut self.command, Command::new(()));
         State::Long(Box::pin(self.larder.clone().send(command, failure)))

@@ -7,23 +7,23 @@ use super::{Inner, Larder, Retries};
 use crate::kind::words_only_read;
 use crate::{Command, Connection, Error, Value};
 
-/// Connections that are kept for the next blocking commands.
+/// Maximum number of idle connections pooled for blocking commands.
 const IDLE_MAX: usize = 8;
-/// Firewalls may have forgotten older ones.
+/// Maximum idle time of a pooled connection. Firewalls may have dropped older ones.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A connection that nobody uses at present.
+/// An idle connection in the pool.
 #[derive(Debug)]
 pub(super) struct Idle {
     since: Instant,
-    /// The number of the server's address.
+    /// The index of the server's address.
     index: usize,
     connection: Connection,
 }
 
 impl Larder {
-    /// Sends a command over a connection that nobody else uses meanwhile. Waits for the reply as long as the server is alive. To be called
-    /// by [`Larder::at_home`] alone, since the connection is kept for others.
+    /// Sends a command over a dedicated connection, and waits for the reply as long as the server is alive. Call this
+    /// only through [`Larder::at_home`], since the connection returns to the pool.
     pub(super) async fn call_dedicated(&self, command: Command) -> Result<Value, Error> {
         let words: Vec<&[u8]> = command.words().collect();
         let mut retries = Retries::default();
@@ -35,14 +35,14 @@ impl Larder {
             let error = match connected {
                 Ok((index, mut connection)) => {
                     let reply_timeout = self.inner.access.options.reply_timeout;
-                    // Without an end, any silence is as good as another.
+                    // A command without a timeout may stay silent for any length of time.
                     let wait_max =
                         reply_timeout.zip(block_max(&words)).map(|(reply, block)| block.saturating_add(reply));
                     connection.set_reply_timeout(wait_max);
                     let result = tokio::select! {
                         biased;
                         result = connection.call(&words) => result,
-                        () = self.inner.access.dead(index) => Err(Error::Uncertain("the server gives no sign of life".into())),
+                        () = self.inner.access.dead(index) => Err(Error::Uncertain("the server is unresponsive".into())),
                     };
                     if matches!(result, Ok(_) | Err(Error::Reply(_))) {
                         self.inner.keep(index, connection);
@@ -61,7 +61,7 @@ impl Larder {
     }
 }
 
-/// How long a blocking command waits at most; `None` if it has no end.
+/// The timeout of a blocking command; `None` if it may block forever.
 fn block_max(words: &[&[u8]]) -> Option<Duration> {
     let is = |word: &[u8], other: &str| word.eq_ignore_ascii_case(other.as_bytes());
     let [name, args @ ..] = words else { return None };

@@ -1,7 +1,8 @@
 //! The task that owns the connection of a [`Larder`](crate::Larder).
 //!
-//! It sends what is in the queue, and hands out the replies in order. When the connection is lost, everything without a reply fails, each
-//! command according to whether it was sent; the callers decide what is tried again. The next connection goes to another address.
+//! It sends the queued commands and delivers the replies in order. When the connection is lost, every unanswered
+//! command fails with an error that reflects whether it was sent; the callers decide what to retry. The next connection
+//! goes to another address.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -18,13 +19,13 @@ use crate::access::Access;
 use crate::{Connection, Error, Value};
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
-/// Asks the server to say so before it stops. Most servers do not know that.
+/// Asks the server for a notice before it shuts down. Most servers do not support this.
 const WANTS_FAREWELL: &[u8] =
     b"*5\r\n$6\r\nCLIENT\r\n$19\r\nMAINT_NOTIFICATIONS\r\n$2\r\nON\r\n$20\r\nmoving-endpoint-type\r\n$4\r\nnone\r\n";
-/// The first and the longest pause after no address could be reached.
+/// Minimum and maximum backoff when no address is reachable.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
-/// Ends the queue when the task ends, in whatever way. Nobody waits for ever then.
+/// The connection task. Closes the queue when dropped, so that no caller waits forever.
 pub(super) struct Driver {
     pub queue: Arc<Queue>,
     pub access: Arc<Access>,
@@ -42,7 +43,7 @@ impl Driver {
     pub async fn run(self) {
         let mut pause = PAUSES.0;
         let mut next = None;
-        // A connection that is there already is looked after from now on, whether there are commands or not.
+        // An existing connection is served at once, even if no commands are queued.
         while next.is_some() || self.queue.has_commands().await {
             let connected = match next.take() {
                 Some(connected) => Ok(connected),
@@ -71,19 +72,19 @@ impl Driver {
 /// One connection in use.
 struct Link<'a> {
     driver: &'a Driver,
-    /// The number of the server's address.
+    /// The index of the server's address.
     index: usize,
     connection: Connection,
-    /// Who waits for replies, in the order of the commands.
+    /// The callers that await replies, in command order.
     waiters: VecDeque<Waiter>,
-    /// The bytes of commands that were answered since the queue was told.
+    /// Bytes of commands answered since the last report to the queue.
     answered: usize,
-    /// When to go elsewhere, since the server is about to stop.
+    /// When to switch to another server, because this one is shutting down.
     leaves: Option<Instant>,
 }
 
 impl Drop for Link<'_> {
-    /// The replies that are missing will not come.
+    /// Fails the commands that are still unanswered.
     fn drop(&mut self) {
         let error = Error::Uncertain("the client has ended".into());
         for waiter in self.waiters.drain(..) {
@@ -128,7 +129,7 @@ impl<'a> Link<'a> {
                     queue.ask_for_other();
                 }
                 () = queue.changed() => if is_busy {
-                    // More commands come together meanwhile, and the server is busy anyway.
+                    // Yielding lets more commands accumulate while the server is busy anyway.
                     yield_now().await;
                 },
                 health = watch.next(is_busy) => match health {
@@ -138,7 +139,7 @@ impl<'a> Link<'a> {
                     }
                     Health::Silent(_) => {}
                     Health::Dead(next) => {
-                        self.connection.give_up("the server gives no sign of life");
+                        self.connection.give_up("the server is unresponsive");
                         replacement = Some(*next);
                     }
                 },
@@ -150,18 +151,18 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Sends an encoded command whose reply nobody waits for.
+    /// Sends an encoded command whose reply is discarded.
     fn send_own(&mut self, command: &[u8]) {
         self.connection.append(&mut command.into(), [command.len()].into_iter());
         self.waiters.push_back(Waiter::Nobody);
     }
 
-    /// Gives all results that there are to those who wait for them.
+    /// Delivers all available results to their waiters.
     fn hand_out(&mut self) {
         self.connection.decode();
         while let Some(push) = self.connection.take_push() {
             if let Some(grace) = grace_of(&push) {
-                // With one address, something else has to answer there first, such as another server behind a load balancer.
+                // With a single address, another server has to take it over first, for example behind a load balancer.
                 let is_only = self.driver.access.addresses.len() == 1;
                 self.leaves = Some(Instant::now() + if is_only { grace / 2 } else { Duration::ZERO });
             }
@@ -184,7 +185,7 @@ async fn until(instant: Option<Instant>) {
     }
 }
 
-/// How long a server goes on serving that says by this message that it is about to stop.
+/// The grace period in a shutdown notice: how long the server keeps serving. `None` for other push messages.
 fn grace_of(push: &Value) -> Option<Duration> {
     match push.as_slice()? {
         [kind, _, seconds, ..] if kind.as_str() == Some("MOVING") => {

@@ -8,7 +8,8 @@ use crate::Error;
 impl Larder {
     /// Runs `work` on the runtime that called [`Larder::connect`], until this call is dropped.
     ///
-    /// A socket belongs to the runtime on which it was opened. Those of callers may end, or rest, while the socket is still in use.
+    /// A socket belongs to the runtime on which it was opened. A caller's runtime may shut down or stop being driven
+    /// while the socket is still in use.
     pub(super) async fn at_home<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
@@ -16,7 +17,7 @@ impl Larder {
         if self.inner.queue.is_closed() {
             return Err(Error::Unsent(RUNTIME_ENDED.into()));
         }
-        // Unlike a single task, a set ends when it is dropped.
+        // Unlike a `JoinHandle`, a `JoinSet` aborts its task when dropped.
         let mut tasks = JoinSet::new();
         tasks.spawn_on(work, &self.inner.runtime);
         match tasks.join_next().await {

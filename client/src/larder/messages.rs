@@ -1,4 +1,4 @@
-//! Messages that are published on channels.
+//! Pub/sub subscriptions.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,27 +13,29 @@ use super::{Larder, RUNTIME_ENDED};
 use crate::access::Access;
 use crate::{Command, Connection, Error, ToArgs, Value};
 
-/// Messages that wait for the program. After that they wait at the server, which closes the connection in the end.
+/// Maximum number of messages buffered for the application. Further ones queue up at the server, which eventually
+/// closes the connection.
 const WAITING_MAX: usize = 128;
 /// How often a silent connection is checked, and how long the answer may take.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
-/// The first and the longest pause between attempts to connect.
+/// Minimum and maximum backoff between connection attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// A subscription, made by [`Larder::subscribe`] or [`Larder::subscribe_patterns`].
 ///
-/// It has a connection of its own, driven by a task that ends when this is dropped. After a loss it subscribes again, by itself.
+/// It has a connection of its own, driven by a task that ends when this is dropped. It resubscribes automatically after
+/// a connection loss.
 #[derive(Debug)]
 pub struct Messages {
     events: mpsc::Receiver<Event>,
 }
 
-/// What a subscription brings.
+/// An event of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Somebody has published this.
+    /// A published message.
     Message(Message),
-    /// The connection was lost, and there is a new one. Messages that were published in between are missing.
+    /// The connection was lost and re-established. Messages published in between were missed.
     Gap,
 }
 
@@ -42,7 +44,7 @@ pub enum Event {
 pub struct Message {
     /// The channel that it was published on.
     pub channel: Bytes,
-    /// The pattern that the channel matches, if the subscription is one to patterns.
+    /// The matching pattern, for a pattern subscription.
     pub pattern: Option<Bytes>,
     /// The message itself.
     pub payload: Bytes,
@@ -67,7 +69,7 @@ impl Larder {
     /// ```
     ///
     /// # Errors
-    /// If the user may not do that, or if no address answers.
+    /// If the user lacks the permission, or if no address answers.
     pub async fn subscribe(&self, channels: impl ToArgs) -> Result<Messages, Error> {
         self.listen(Command::new(("SUBSCRIBE", channels))).await
     }
@@ -111,14 +113,14 @@ impl Larder {
 }
 
 impl Messages {
-    /// The next event. `None` if there will be none: the server refuses the subscription now, or the runtime has ended. Nothing is lost if
-    /// the call is dropped half-way.
+    /// The next event. `None` if there will be none: the server refuses the subscription now, or the runtime has ended.
+    /// Cancel safe.
     pub async fn next(&mut self) -> Option<Event> {
         self.events.recv().await
     }
 
-    /// [`Messages::next`] for futures that are polled by hand. `futures::stream::poll_fn(move |context| messages.poll_next(context))` is a
-    /// `Stream`.
+    /// [`Messages::next`] for futures that are polled by hand. `futures::stream::poll_fn(move |context|
+    /// messages.poll_next(context))` is a `Stream`.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Event>> {
         self.events.poll_recv(context)
     }
@@ -136,7 +138,7 @@ async fn subscribe(access: &Access, command: &Command) -> Result<(usize, Connect
     }
 }
 
-/// Passes on messages, over one connection after the other.
+/// Forwards messages to the application, reconnecting as needed.
 async fn serve(access: &Access, command: &Command, mut connected: (usize, Connection), events: &mpsc::Sender<Event>) {
     loop {
         listen_on(&mut connected.1, events).await;
@@ -161,7 +163,7 @@ async fn serve(access: &Access, command: &Command, mut connected: (usize, Connec
     }
 }
 
-/// Passes on messages until the connection is lost.
+/// Forwards messages until the connection is lost.
 async fn listen_on(connection: &mut Connection, events: &mpsc::Sender<Event>) {
     loop {
         match timeout(CHECK_PERIOD, connection.receive_push()).await {

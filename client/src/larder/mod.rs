@@ -1,4 +1,4 @@
-//! The client that a whole program shares.
+//! The multiplexed client that all tasks of an application share.
 
 mod batch;
 mod call;
@@ -31,7 +31,7 @@ use crate::backoff::Backoff;
 use crate::kind::{Kind, STATE, SUBSCRIPTION, words_only_read};
 use crate::{Command, Connection, Error, FromValue, NearCache, ToArgs, Value};
 
-/// A client for a whole program: clone it, and use it from any number of tasks at once.
+/// A multiplexed client: clone it, and use it from any number of tasks at once.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -47,36 +47,38 @@ use crate::{Command, Connection, Error, FromValue, NearCache, ToArgs, Value};
 ///
 /// # The connection
 ///
-/// The commands of all clones go over one connection, those of many tasks in few packets. A task on the runtime that called
-/// [`Larder::connect`] drives it, and ends when all clones are dropped. Other runtimes may use the client as long as that one runs: a
-/// `current_thread` runtime only runs inside its `block_on`, and calls wait meanwhile.
+/// The commands of all clones share one connection and are pipelined automatically. A task on the runtime that called
+/// [`Larder::connect`] drives it, and ends when all clones are dropped. Other runtimes may use the client as long as
+/// that one runs: a `current_thread` runtime only runs inside its `block_on`, and calls wait meanwhile.
 ///
-/// The addresses are client ports of nodes of one cluster, each of which serves every key. The client begins with any of them. If that node
-/// fails, stops, or gives no sign of life for half a second while a reply is due, the client goes on with another one, within a second.
-/// That needs the address of each node: behind a single one, a node that hangs is only noticed after
-/// [`Options::reply_timeout`](crate::Options::reply_timeout).
+/// The addresses are client ports of nodes of one cluster, each of which serves every key. The client starts with any
+/// of them. If that node fails, shuts down, or is unresponsive for half a second while a reply is due, the client fails
+/// over to another one within a second. This needs the address of each node: behind a single address, a hung node is
+/// detected only after [`Options::reply_timeout`](crate::Options::reply_timeout).
 ///
 /// # What happens to commands
 ///
-/// - A command that certainly did not take effect is tried again, until [`Options::deadline`](crate::Options::deadline).
-/// - A command that only reads is tried again in any case.
+/// - A command that certainly did not take effect is retried, until [`Options::deadline`](crate::Options::deadline).
+/// - A read-only command is always retried.
 /// - A write whose reply was lost ends with [`Error::Uncertain`]. It is never sent again.
-/// - If no server can be reached, or all refuse, a call ends at the deadline (10 s). If the only server hangs, a write ends within a minute,
-///   and a read, which is sent twice, within one and a half; [`Options`](crate::Options) has the times that make this up.
-/// - `tokio::time::timeout` bounds any call, but the command may still take effect. Around BLPOP it may lose an element, which the server
-///   gives to nobody: use the limit of the command itself, or BLMOVE.
-/// - Callers wait while commands of more than 64 MB have no answer.
-/// - Commands that may block, such as BLPOP, get a connection of their own, and hold up nobody. Each that waits counts for the server's
-///   `maxclients`. Let them end now and then: a connection that a firewall has forgotten is only noticed after that.
+/// - If no server can be reached, or all refuse, a call ends at the deadline (10 s). If the only server hangs, a write
+///   ends within a minute, and a read, which is sent twice, within one and a half; [`Options`](crate::Options) has the
+///   timeouts behind these bounds.
+/// - `tokio::time::timeout` bounds any call, but the command may still take effect. Around BLPOP it may lose an
+///   element, which the server pops for the abandoned call: use the command's own timeout, or BLMOVE.
+/// - Callers wait while more than 64 MB of commands are unanswered.
+/// - Blocking commands, such as BLPOP, get a dedicated connection and delay no other caller. Each counts towards the
+///   server's `maxclients` while it blocks. Give them a timeout: a connection that a firewall has dropped is detected
+///   only after it.
 /// - Commands that change the state of a connection are refused with [`Error::Invalid`]. [`Larder::transaction`],
-///   [`Larder::subscribe`], [`Settings::name`] and [`Larder::connection`] are there for what they do.
+///   [`Larder::subscribe`], [`Settings::name`] and [`Larder::connection`] replace them.
 #[derive(Clone)]
 pub struct Larder {
     inner: Arc<Inner>,
 }
 
 impl fmt::Debug for Larder {
-    /// The addresses, without passwords.
+    /// Shows the addresses, without passwords.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let addresses: Vec<String> = self.inner.access.addresses.iter().map(ToString::to_string).collect();
         formatter.debug_tuple("Larder").field(&addresses).finish()
@@ -86,9 +88,9 @@ impl fmt::Debug for Larder {
 struct Inner {
     queue: Arc<Queue>,
     access: Arc<Access>,
-    /// Where the connections are driven.
+    /// The runtime that drives the connections.
     runtime: Handle,
-    /// Connections for blocking commands that nobody uses at present. All were opened on that runtime.
+    /// The pool of idle connections for blocking commands. All were opened on `runtime`.
     idle: Mutex<Vec<Idle>>,
 }
 
@@ -99,13 +101,15 @@ impl Drop for Inner {
 }
 
 impl Larder {
-    /// Connects to the first of `addresses` that answers. The tokio runtime that calls this has to run as long as the client is used.
+    /// Connects to the first of `addresses` that answers. The tokio runtime that calls this has to run as long as the
+    /// client is used.
     ///
-    /// An address is `HOST:PORT`, or `redis://user:password@host:port/database`, with `rediss://` for TLS (see [`Url`](crate::Url)). One
-    /// string may have several of them, with commas in between, as environment variables do. For all else there are [`Settings`].
+    /// An address is `HOST:PORT`, or `redis://user:password@host:port/database`, with `rediss://` for TLS (see
+    /// [`Url`](crate::Url)). One string may hold several, separated by commas, as is usual in environment variables.
+    /// Use [`Settings`] for further options.
     ///
     /// # Errors
-    /// If an address makes no sense, if the user is refused, or if no address answers until the deadline.
+    /// If an address is invalid, if the user is refused, or if no address answers until the deadline.
     pub async fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, Error> {
         Settings::new(addresses).connect().await
     }
@@ -113,13 +117,13 @@ impl Larder {
     /// Sends a command, and returns its reply as any type that is [`FromValue`].
     ///
     /// # Errors
-    /// What the server answers, [`Error::Uncertain`] if nobody knows whether a write took effect, and [`Error::Invalid`] for a reply of
-    /// another type: then the command has taken effect.
+    /// The server's error reply; [`Error::Uncertain`] if the outcome of a write is unknown; [`Error::Invalid`] for a
+    /// reply of another type, in which case the command has taken effect.
     pub fn call<T: FromValue>(&self, command: impl ToArgs) -> Call<T> {
         Call::new(self, Command::new(command))
     }
 
-    /// Sends a command whose reply does not matter, as long as it is no error.
+    /// Sends a command and discards its reply, unless that is an error.
     ///
     /// # Errors
     /// As for [`Larder::call`].
@@ -127,7 +131,7 @@ impl Larder {
         self.call(command)
     }
 
-    /// A connection of its own, for WATCH, MONITOR, and all else that belongs to one connection. It does not reconnect.
+    /// Opens a dedicated connection, for WATCH, MONITOR and other stateful commands. It does not reconnect.
     ///
     /// ```no_run
     /// use larder_client::{Error, Larder, Value};
@@ -141,7 +145,7 @@ impl Larder {
     ///         let Some(stock @ 1..) = stock else { return Ok(None) };
     ///         connection.query::<()>("MULTI").await?;
     ///         connection.query::<()>(("SET", "stock", stock - 1)).await?;
-    ///         // Null if somebody has changed the stock since WATCH: then nothing was done, and it is tried again.
+    ///         // Null if another client has changed the stock since WATCH: nothing was done, so retry.
     ///         if connection.query::<Option<Vec<Value>>>("EXEC").await?.is_some() {
     ///             return Ok(Some(stock - 1));
     ///         }
@@ -155,15 +159,15 @@ impl Larder {
         self.inner.access.connect().await.map(|(_, connection)| connection)
     }
 
-    /// A cache of up to `bytes_max` bytes in this program, of strings that are read far more often than they change. It has a connection
-    /// of its own, and outlives this client. After writes of one's own there is [`NearCache::forget`].
+    /// Creates a client-side cache of up to `bytes_max` bytes, for strings that are read far more often than they
+    /// change. It has its own connection and can outlive this client. Call [`NearCache::forget`] after your own writes.
     pub fn near_cache(&self, bytes_max: usize) -> NearCache {
         let (cache, connection) = NearCache::begin(Arc::clone(&self.inner.access), bytes_max);
         self.inner.runtime.spawn(connection);
         cache
     }
 
-    /// Sends a command until it has a result. `failure` is that of an attempt that was made already.
+    /// Sends a command, with retries, until it has a result. `failure` is the error of an earlier attempt.
     async fn send(self, mut command: Command, mut failure: Option<Error>) -> Result<Value, Error> {
         if command.is_empty() {
             return Err(Error::Invalid(NAMELESS.into()));
@@ -200,10 +204,10 @@ impl Larder {
 }
 
 const NAMELESS: &str = "a command needs a name";
-/// Why nothing can be sent any more.
+/// The error after the client's runtime has shut down.
 const RUNTIME_ENDED: &str = "the tokio runtime on which this client was made has ended";
 
-/// Why a client that many tasks share refuses a command.
+/// The error for a kind of command that a shared connection cannot carry.
 fn refusal(kind: Kind) -> &'static str {
     match kind {
         Kind::Subscription => SUBSCRIPTION,
@@ -211,9 +215,9 @@ fn refusal(kind: Kind) -> &'static str {
             "Larder::transaction sends MULTI and EXEC by itself: give it the commands that belong between them"
         }
         Kind::Blocking => "a command that may block holds up the others that are sent with it: send it by itself",
-        Kind::Wait => "WAIT is about the writes of one connection: send both over Larder::connection",
+        Kind::Wait => "WAIT refers to the writes of one connection: send both over Larder::connection",
         Kind::Label => {
-            "this is about one connection, which many tasks share and which may be replaced: use Settings::name, or Larder::connection"
+            "this command applies to one connection, which many tasks share and which may be replaced: use Settings::name, or Larder::connection"
         }
         Kind::State | Kind::Stream | Kind::Plain => STATE,
     }
@@ -223,7 +227,7 @@ fn ended() -> Error {
     Error::Uncertain("the client has ended".into())
 }
 
-/// Decides whether a command is tried again, and waits before it is.
+/// The retry policy of one command, with its backoff.
 #[derive(Default)]
 struct Retries {
     backoff: Option<Backoff>,
@@ -246,7 +250,7 @@ impl Retries {
             return Err(error);
         }
         if self.backoff.is_some() && matches!(error, Error::Reply(_)) && access.addresses.len() > 1 {
-            // The node may have lost the others.
+            // The node may be cut off from the rest of the cluster.
             queue.ask_for_other();
         }
         let backoff = self.backoff.get_or_insert_with(|| Backoff::new(&access.options));

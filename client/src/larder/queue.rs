@@ -1,4 +1,4 @@
-//! Commands of many tasks on their way to one connection.
+//! The queue of commands from many tasks to one connection.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -8,20 +8,20 @@ use tokio::sync::{Notify, oneshot};
 use super::RUNTIME_ENDED;
 use crate::{Connection, Error, Value};
 
-/// Most bytes of commands that have no answer yet. Whoever wants to send more waits.
+/// Maximum bytes of unanswered commands. Beyond this, callers wait.
 const BYTES_MAX: usize = 64 << 20;
-/// What a waiting command takes beside its bytes.
+/// Memory overhead of a pending command, in addition to its encoded bytes.
 const WAITER_BYTES: usize = 128;
-/// Buffers that have grown beyond this are given back.
+/// Buffers that have grown beyond this are freed.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// Encoded commands that wait until the connection takes them.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
-    /// Tells the connection that there is something to do.
+    /// Wakes the connection task.
     wake: Notify,
-    /// Tells callers that there is room again.
+    /// Wakes callers that wait for capacity.
     room: Notify,
 }
 
@@ -29,10 +29,10 @@ pub(super) struct Queue {
 struct State {
     bytes: BytesMut,
     waiters: Vec<Waiter>,
-    /// What all commands without an answer take, here and on the connection.
+    /// Bytes of all unanswered commands, queued or sent.
     bytes_unanswered: usize,
     is_crowded: bool,
-    /// A caller was refused by this server, and would rather ask another one.
+    /// Set when this server refused a command and the caller wants to try another server.
     wants_other: bool,
     is_closed: bool,
 }
@@ -43,21 +43,21 @@ impl State {
     }
 }
 
-/// Who waits for the results of commands that were sent together.
+/// The receiver of the results of commands that were sent together.
 #[derive(Debug)]
 pub(super) enum Waiter {
     /// One command of this length.
     One(usize, oneshot::Sender<Result<Value, Error>>),
-    /// Several.
+    /// Several commands.
     Many(Many),
-    /// One command of the connection itself.
+    /// An internal command of the connection, whose reply is discarded.
     Nobody,
 }
 
 #[derive(Debug)]
 pub(super) struct Many {
     lengths: Vec<usize>,
-    /// What they take together. It is wanted at each reply, and there may be very many.
+    /// Total bytes of the commands. Cached, because every reply needs it and a batch can be very long.
     bytes: usize,
     results: Vec<Result<Value, Error>>,
     done: oneshot::Sender<Vec<Result<Value, Error>>>,
@@ -72,7 +72,7 @@ impl Many {
 }
 
 impl Waiter {
-    /// What its commands take in the queue's account.
+    /// The bytes that its commands count towards the queue's limit.
     pub fn bytes(&self) -> usize {
         match self {
             Self::One(length, _) => length + WAITER_BYTES,
@@ -92,7 +92,7 @@ impl Waiter {
     /// Adds a result. Returns the waiter if it waits for more.
     pub fn add(self, result: Result<Value, Error>) -> Option<Self> {
         match self {
-            // Whoever has stopped waiting does not want the result.
+            // The send fails only if the caller was cancelled.
             Self::One(_, done) => drop(done.send(result)),
             Self::Many(mut many) => {
                 many.results.push(result);
@@ -106,7 +106,7 @@ impl Waiter {
         None
     }
 
-    /// Answers all that has no result yet.
+    /// Fails all commands that have no result yet.
     pub fn fail(self, error: &Error) {
         let mut left = Some(self);
         while let Some(waiter) = left {
@@ -115,13 +115,13 @@ impl Waiter {
     }
 }
 
-/// What the connection is to do after it has looked into the queue.
+/// What the connection does after it has drained the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     GoOn,
     /// Once everything is answered, go to another server.
     Leave,
-    /// Nobody uses the client any more.
+    /// All clones of the client were dropped.
     End,
 }
 
@@ -164,7 +164,7 @@ impl Queue {
         state.bytes.extend_from_slice(commands);
         state.waiters.push(waiter);
         if state.waiters.len() == 1 {
-            // The connection takes everything at once.
+            // One wake-up is enough: the connection drains the whole queue.
             drop(state);
             self.wake.notify_one();
         }
@@ -190,7 +190,8 @@ impl Queue {
         }
     }
 
-    /// Moves all commands to the connection, and who waits for them to `waiters`. `answered` are the bytes of those that are done.
+    /// Moves all commands to the connection, and their waiters to `waiters`. `answered` is the byte count of completed
+    /// commands.
     pub fn take(&self, connection: &mut Connection, waiters: &mut impl Extend<Waiter>, answered: usize) -> Next {
         let mut state = self.lock();
         self.make_room(&mut state, answered);
@@ -211,7 +212,7 @@ impl Queue {
         Next::GoOn
     }
 
-    /// Ends the wait for all commands that no connection has taken.
+    /// Fails all commands that are still queued.
     pub fn fail(&self, error: &Error) {
         let mut state = self.lock();
         let waiters = std::mem::take(&mut state.waiters);
@@ -222,7 +223,7 @@ impl Queue {
         waiters.into_iter().for_each(|waiter| waiter.fail(error));
     }
 
-    /// Frees the room of commands that are done.
+    /// Releases the capacity of completed commands.
     pub fn answered(&self, bytes: usize) {
         self.make_room(&mut self.lock(), bytes);
     }
@@ -241,7 +242,7 @@ impl Queue {
         self.wake.notify_one();
     }
 
-    /// Whether it takes no commands any more.
+    /// Whether the queue is closed to new commands.
     pub fn is_closed(&self) -> bool {
         self.lock().is_closed
     }

@@ -1,4 +1,4 @@
-//! Walks through all keys.
+//! Iterates over keys with SCAN.
 
 use std::marker::PhantomData;
 use std::vec;
@@ -6,7 +6,7 @@ use std::vec;
 use super::Larder;
 use crate::{Error, FromValue, Value};
 
-/// How many keys the server looks at for one call.
+/// The COUNT argument of each SCAN call.
 const COUNT: u32 = 1000;
 
 /// The keys that match a pattern, made by [`Larder::scan`].
@@ -14,16 +14,17 @@ const COUNT: u32 = 1000;
 pub struct Scan<T> {
     larder: Larder,
     pattern: String,
-    /// Where to go on; `None` at the end.
+    /// The next cursor; `None` at the end.
     cursor: Option<String>,
     found: vec::IntoIter<Value>,
     kind: PhantomData<fn() -> T>,
 }
 
 impl Larder {
-    /// Walks through all keys that match `pattern`, on all nodes.
+    /// Iterates over all keys that match `pattern`, on all nodes.
     ///
-    /// A key that exists all the time comes at least once. It may come more than once, and one that comes or goes meanwhile may be missed.
+    /// A key that exists throughout the scan is returned at least once, and possibly more often. A key that is created
+    /// or deleted meanwhile may be missed.
     ///
     /// ```no_run
     /// # async fn example(cache: larder_client::Larder) -> Result<(), larder_client::Error> {
@@ -49,7 +50,7 @@ impl<T: FromValue> Scan<T> {
     /// The next key; `None` after the last one.
     ///
     /// # Errors
-    /// As for [`Larder::call`]. The next call goes on where this one ended.
+    /// As for [`Larder::call`]. The next call resumes at the same position.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
         loop {
             if let Some(key) = self.found.next() {

@@ -23,12 +23,12 @@ use crate::{Command, Error, FromValue, ToArgs};
 #[derive(Debug)]
 pub struct Script {
     source: Cow<'static, str>,
-    /// What the server calls it.
+    /// The SHA-1 digest, for EVALSHA.
     digest: OnceLock<String>,
 }
 
 impl Script {
-    /// A script of this text.
+    /// Creates a script from its source.
     pub const fn new(source: &'static str) -> Self {
         Self { source: Cow::Borrowed(source), digest: OnceLock::new() }
     }
@@ -43,10 +43,11 @@ impl From<String> for Script {
 impl Larder {
     /// Runs a script with these `KEYS` and `ARGV`: one or several, or `()` for none.
     ///
-    /// The text is sent once, and from then on EVALSHA is. If the server has forgotten the script, the text is sent again.
+    /// The source is sent once; later calls use EVALSHA. If the server no longer has the script, the source is sent
+    /// again.
     ///
     /// # Errors
-    /// Those of the script, and as for [`Larder::call`].
+    /// The script's errors, and those of [`Larder::call`].
     pub async fn eval<T: FromValue>(&self, script: &Script, keys: impl ToArgs, args: impl ToArgs) -> Result<T, Error> {
         let keys = Command::new(keys);
         let rest = Command::new((keys.len(), keys, args));

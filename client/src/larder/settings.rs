@@ -1,4 +1,4 @@
-//! What a [`Larder`] is told before it connects.
+//! The builder of a [`Larder`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub struct Settings {
 }
 
 impl fmt::Debug for Settings {
-    /// Without the addresses, which may have passwords in them.
+    /// Omits the addresses, which may contain passwords.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { options, database, name, .. } = self;
         let mut shown = formatter.debug_struct("Settings");
@@ -60,7 +60,7 @@ impl Settings {
         }
     }
 
-    /// Users, timeouts and pauses. User and password of the addresses count if there are none here.
+    /// Sets credentials, timeouts and backoff. The user and password of the addresses apply if `options` has none.
     pub fn options(mut self, options: Options) -> Self {
         self.options = options;
         self
@@ -101,7 +101,7 @@ impl Settings {
         runtime.spawn(driver.run());
         let larder = Larder { inner: Arc::new(Inner { queue, access, runtime, idle: Default::default() }) };
         match larder.run("PING").await {
-            // Not everybody may send PING, but the answer shows that there is a server.
+            // NOPERM is fine: the user may lack the permission for PING, but the server has answered.
             Err(error) if error.prefix() != Some("NOPERM") => Err(error),
             _ => Ok(larder),
         }

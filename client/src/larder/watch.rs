@@ -1,4 +1,4 @@
-//! Notices that a server hangs, or that a connection is not there any more.
+//! Detects a hung server or a dead connection.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -9,24 +9,24 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::Connection;
 use crate::access::Access;
 
-/// How often a connection that owes replies is looked after.
+/// Interval between checks of a connection with outstanding replies.
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
-/// After so many checks without a byte, another connection finds out whether the server is alive.
+/// Consecutive checks without input after which a second connection probes the server.
 const CHECKS_SILENT: u32 = 4;
-/// The same for a server that has shown to be alive, and only takes long.
+/// The same threshold for a server that has passed a probe and is merely slow.
 const CHECKS_SILENT_MAX: u32 = 10;
-/// After so long without commands, a PING shows that the connection is still there, and firewalls on the way that it is in use.
+/// Idle time after which a PING verifies the connection and keeps firewalls from dropping it.
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Looks after one connection.
+/// The health monitor of one connection.
 pub(super) struct Watch<'a> {
     access: &'a Access,
-    /// The number of the server's address.
+    /// The index of the server's address.
     index: usize,
     next: Pin<Box<Sleep>>,
     /// Whether replies are due.
     is_busy: bool,
-    /// Checks since the last byte came, and the number of them after which the server has to show that it is alive.
+    /// Checks since the last input, and the count at which the server is probed.
     silent: u32,
     silent_max: u32,
     /// The search for another server.
@@ -35,11 +35,11 @@ pub(super) struct Watch<'a> {
 
 type Replacement<'a> = Pin<Box<dyn Future<Output = Option<(usize, Connection)>> + Send + 'a>>;
 
-/// What is the matter with a connection.
+/// A finding of the health monitor.
 pub(super) enum Health {
     /// The connection has not been used for long.
     Idle,
-    /// Nothing has come for this time, although replies are due.
+    /// No input has arrived for this long, although replies are due.
     Silent(Duration),
     /// The server is dead, and this connection goes to another one.
     Dead(Box<(usize, Connection)>),
@@ -51,7 +51,7 @@ impl<'a> Watch<'a> {
         Self { access, index, next, is_busy: false, silent: 0, silent_max: CHECKS_SILENT, replacement: None }
     }
 
-    /// Takes note of whether replies are due. Costs nothing while that is so, or not so, for long.
+    /// Records whether replies are due. Free of cost while that does not change.
     pub fn expect(&mut self, is_busy: bool) {
         if is_busy && !self.is_busy {
             (self.is_busy, self.silent) = (true, 0);
@@ -59,13 +59,13 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Takes note that the server has sent something.
+    /// Records that input has arrived from the server.
     pub fn heard(&mut self) {
         (self.silent, self.silent_max) = (0, CHECKS_SILENT);
         self.replacement = None;
     }
 
-    /// Waits for news. `is_busy` says whether replies are due. Nothing is lost if the call is dropped half-way.
+    /// Waits for the next finding. `is_busy` says whether replies are due. Cancel safe.
     pub async fn next(&mut self, is_busy: bool) -> Health {
         loop {
             let found = tokio::select! {

@@ -1,4 +1,4 @@
-//! A cache in the program itself, in front of a server.
+//! Client-side caching: an in-process cache in front of a server.
 
 mod serve;
 
@@ -14,18 +14,18 @@ use crate::access::Access;
 use crate::url::Seeds;
 use crate::{Address, Error, FromValue, Options, Tls, Value};
 
-/// What an entry takes beside its key and value.
+/// Memory overhead of an entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 160;
 
 /// A string, or `None` if the key does not exist.
 type Answer = Result<Option<Bytes>, Error>;
 
-/// Keeps the strings that were read lately, and drops them when the server says that they have changed (CLIENT TRACKING). So a value
-/// that many tasks read often costs one GET for each change.
+/// A client-side cache of recently read strings. The server invalidates them when they change (CLIENT TRACKING), so a
+/// value that many tasks read often costs one GET per change.
 ///
-/// Its clones share one cache. When many tasks miss a key at once, one GET is sent for all of them. A value can be seen for a moment
-/// after another client's write was answered, as long as the message takes. The program's own writes are no exception: call
-/// [`NearCache::forget`] after them.
+/// Its clones share one cache. When many tasks miss a key at once, one GET is sent for all of them. After another
+/// client's write was acknowledged, the old value stays visible until the invalidation arrives. The program's own
+/// writes are no exception: call [`NearCache::forget`] after them.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), larder_client::Error> {
@@ -39,7 +39,7 @@ type Answer = Result<Option<Bytes>, Error>;
 /// # }
 /// ```
 ///
-/// [`NearCache::open`] takes several addresses, and goes on with another one if a server fails. A program that has a
+/// [`NearCache::open`] takes several addresses, and fails over to another one if a server fails. A program that has a
 /// [`Larder`](crate::Larder) gets a cache from [`Larder::near_cache`](crate::Larder::near_cache).
 #[derive(Clone)]
 pub struct NearCache {
@@ -48,22 +48,22 @@ pub struct NearCache {
 }
 
 impl fmt::Debug for NearCache {
-    /// Without the values, which may be secret.
+    /// Omits the values, which may be secret.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_tuple("NearCache").field(&self.figures()).finish()
     }
 }
 
-/// How well a [`NearCache`] does.
+/// Stats of a [`NearCache`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NearFigures {
-    /// Answers from this process.
+    /// Reads served from the cache.
     pub hits: u64,
-    /// Answers that the server was asked for, by this call or one before it.
+    /// Reads that needed a GET, sent by this call or by a concurrent one.
     pub misses: u64,
-    /// Keys that are kept.
+    /// Number of cached keys.
     pub keys: usize,
-    /// Memory that they take, approximately.
+    /// Approximate memory of the cached entries.
     pub bytes: usize,
 }
 
@@ -73,18 +73,18 @@ struct Kept {
     uses: BTreeMap<u64, Bytes>,
     clock: u64,
     bytes_max: usize,
-    /// Who waits for a key that was asked for.
+    /// The callers that wait for each key being fetched.
     waiting: HashMap<Bytes, Waiting>,
     figures: NearFigures,
 }
 
-/// Who waits for a key.
+/// The callers that wait for one key.
 #[derive(Default)]
 struct Waiting {
     readers: Vec<oneshot::Sender<Answer>>,
-    /// Whether the key was forgotten since it was asked for. The answer may be older than that, and is not kept.
+    /// Whether [`NearCache::forget`] was called during the fetch. The reply may then be stale, and is not cached.
     is_forgotten: bool,
-    /// Those who came after that. The key is asked for once more for them.
+    /// Callers that arrived after that. The key is fetched again for them.
     later: Vec<oneshot::Sender<Answer>>,
 }
 
@@ -93,8 +93,8 @@ fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
 }
 
 impl NearCache {
-    /// A cache of up to `bytes_max` bytes in front of the server at `address`. The future is its connection: spawn it. It ends when all
-    /// clones of the cache are dropped.
+    /// A cache of up to `bytes_max` bytes in front of the server at `address`. The future is its connection: spawn it.
+    /// It ends when all clones of the cache are dropped.
     pub fn new(
         address: Address,
         options: Options,
@@ -113,10 +113,10 @@ impl NearCache {
         Self::begin(Access::single(address, options, Some(tls)), bytes_max)
     }
 
-    /// [`NearCache::new`] for several servers of the same keys: `HOST:PORT`, or what a [`Url`](crate::Url) can be.
+    /// [`NearCache::new`] for several servers of the same keys: `HOST:PORT`, or a [`Url`](crate::Url) each.
     ///
     /// # Errors
-    /// If an address makes no sense.
+    /// If an address is invalid.
     pub fn open<S: AsRef<str>>(
         addresses: &[S],
         options: Options,
@@ -138,7 +138,7 @@ impl NearCache {
             figures: NearFigures::default(),
         }));
         let (wanted, keys) = mpsc::unbounded_channel();
-        // Made here, so that nobody waits for ever if the future is dropped before it has run.
+        // Created outside the future, so that no caller waits forever if the future is dropped before its first poll.
         let requests = Requests { keys, kept: Arc::clone(&kept) };
         let connection = serve(access.into(), requests);
         (Self { kept, wanted }, connection)
@@ -147,7 +147,7 @@ impl NearCache {
     /// The string at a key; `None` if there is none.
     ///
     /// # Errors
-    /// Those of GET, and that no server could be reached.
+    /// The errors of GET, or a connection error if no server is reachable.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let answer = {
             let mut kept = lock(&self.kept);
@@ -171,16 +171,18 @@ impl NearCache {
         answer.await.unwrap_or_else(|_| Err(Error::Unsent("the cache's connection is not running".into())))
     }
 
-    /// [`NearCache::get`], with the string as any type that is [`FromValue`]. An `Option` takes a key that does not exist.
+    /// [`NearCache::get`], with the string as any type that is [`FromValue`]. Use an `Option` for a key that may not
+    /// exist.
     ///
     /// # Errors
-    /// As for [`NearCache::get`], and [`Error::Invalid`] for a string that is no such type.
+    /// As for [`NearCache::get`], and [`Error::Invalid`] for a string that does not convert to `T`.
     pub async fn get_as<T: FromValue>(&self, key: impl AsRef<[u8]>) -> Result<T, Error> {
         let value = self.get(key.as_ref()).await?;
         value.map_or(Value::Null, Value::Bulk).to()
     }
 
-    /// Drops a key. Call it when a write of one's own was answered: whoever reads the key after that sees the write, or a later one.
+    /// Invalidates a key. Call this after your own write was acknowledged: later reads of the key then see that write
+    /// or a newer one.
     ///
     /// ```no_run
     /// # async fn example(larder: larder_client::Larder) -> Result<(), larder_client::Error> {
@@ -199,7 +201,7 @@ impl NearCache {
         }
     }
 
-    /// How well it does.
+    /// Returns the cache's stats.
     pub fn figures(&self) -> NearFigures {
         lock(&self.kept).figures
     }
@@ -216,7 +218,7 @@ impl Kept {
         Some(value)
     }
 
-    /// Keeps a value, and drops those that were not used for longest if there are too many bytes.
+    /// Caches a value, and evicts the least recently used entries while the cache exceeds its limit.
     fn keep(&mut self, key: Bytes, value: Option<Bytes>) {
         self.drop_key(&key);
         self.clock += 1;
@@ -248,7 +250,7 @@ impl Kept {
         self.waiting.get(key).is_some_and(|waiting| waiting.is_forgotten)
     }
 
-    /// Answers those who wait for a key. Returns whether there are others, who want a newer answer.
+    /// Answers the callers that wait for a key. Returns whether later callers need another fetch.
     fn answer(&mut self, key: &[u8], answer: &Answer) -> bool {
         let Some((key, waiting)) = self.waiting.remove_entry(key) else { return false };
         for done in waiting.readers {

@@ -1,4 +1,4 @@
-//! The connection of a cache: asks for keys, and hears which have changed.
+//! The connection of a client-side cache: fetches keys and receives invalidations.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::access::Access;
 use crate::backoff::Backoff;
 use crate::{Connection, Error, Value};
 
-/// Most keys that are asked for at once.
+/// Maximum number of keys fetched in one pipeline.
 const BATCH_KEYS: usize = 256;
-/// If nothing is asked for, the connection is checked this often. A value may be out of date for about twice as long if the server
-/// has gone silently.
+/// Interval between checks of an idle connection. If the server disappears silently, a value may be stale for about
+/// twice as long.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// The requests of all clones of a cache. Nobody waits any more once this is dropped.
+/// The requests of all clones of a cache. Dropping this releases all waiting callers.
 pub(super) struct Requests {
     pub keys: mpsc::UnboundedReceiver<Bytes>,
     pub kept: Arc<Mutex<Kept>>,
@@ -36,11 +36,11 @@ impl Drop for Requests {
 /// Answers requests until all caches are dropped.
 pub(super) async fn serve(access: Arc<Access>, mut requests: Requests) {
     let kept = Arc::clone(&requests.kept);
-    // Keys that were asked for, but not answered, and the pauses between attempts since the last answer.
+    // Keys requested but not yet answered, and the backoff since the last answer.
     let (mut open, mut backoff) = (Vec::new(), None);
     loop {
         if open.is_empty() {
-            // Without a connection nothing is kept, and nobody waits.
+            // Without a connection, the cache is empty and no caller is waiting.
             let Some(key) = requests.keys.recv().await else { return };
             open.push(key);
         }
@@ -66,7 +66,7 @@ pub(super) async fn serve(access: Arc<Access>, mut requests: Requests) {
             // A wrong password, for example, does not go away by waiting.
             let error = Err(if is_refusal { Error::Deadline(Box::new(error)) } else { error });
             let mut kept = lock(&kept);
-            // No answer is newer than this.
+            // The error is current, so it answers the later callers, too.
             for key in open.drain(..) {
                 while kept.answer(&key, &error) {}
             }
@@ -77,7 +77,7 @@ pub(super) async fn serve(access: Arc<Access>, mut requests: Requests) {
 /// A server that is connected.
 struct Server<'a> {
     access: &'a Access,
-    /// The number of its address.
+    /// The index of its address.
     index: usize,
     connection: Connection,
 }
@@ -139,7 +139,7 @@ async fn use_connection(
     }
 }
 
-/// Asks the server for the open keys, and answers who waits. Those that are to be asked for again stay open. Returns false if the
+/// Fetches the open keys and answers their waiters. Keys that need another fetch stay open. Returns false if the
 /// connection is lost.
 async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>) -> bool {
     let Server { access, index, connection } = server;
@@ -150,7 +150,7 @@ async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>)
         () = access.dead(*index) => return false,
     };
     let mut kept = lock(kept);
-    // Whether a change came before a reply or after it is not known, so what has changed is not kept.
+    // The order of invalidations and replies is unknown here, so invalidated keys are not cached.
     let mut changed = Vec::new();
     let mut all = false;
     while let Some(push) = connection.take_push() {
@@ -162,7 +162,7 @@ async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>)
     let mut is_whole = true;
     for (key, answer) in std::mem::take(open).into_iter().zip(answers) {
         let answer = match answer {
-            // Reading again does no harm.
+            // Reads are safe to retry.
             Err(Error::Unsent(_) | Error::Uncertain(_)) => {
                 is_whole = false;
                 open.push(key);
@@ -175,7 +175,7 @@ async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>)
             && !changed.contains(&key)
             && !kept.is_forgotten(&key)
         {
-            // A copy, so that it does not hold the buffer that it came in.
+            // Copied, so that the value does not pin the receive buffer.
             kept.keep(key.clone(), value.as_deref().map(Bytes::copy_from_slice));
         }
         if kept.answer(&key, &answer) {
@@ -185,7 +185,7 @@ async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>)
     is_whole
 }
 
-/// Drops what a message names, and returns the keys; `None` if it says to drop everything.
+/// Applies an invalidation message and returns its keys; `None` if it invalidates everything.
 fn invalidate(kept: &mut Kept, push: &Value) -> Option<Vec<Bytes>> {
     let [kind, what] = push.as_slice().unwrap_or_default() else { return Some(Vec::new()) };
     if kind.as_str() != Some("invalidate") {

@@ -23,7 +23,8 @@ impl<'a> Args<'a> {
         self.ranges.is_empty()
     }
 
-    /// Length in bytes from the beginning of the first argument to the end of the last, with the protocol's bytes between them.
+    /// Length in bytes from the beginning of the first argument to the end of the last, with the protocol's bytes
+    /// between them.
     pub fn span_bytes(&self) -> usize {
         match self.ranges {
             [(start, _), .., (_, end)] | [(start, end)] => (end - start) as usize,
@@ -74,8 +75,9 @@ const CAPACITY_KEPT: usize = 16 * 1024;
 
 /// The commands that were decoded from one buffer, as ranges of it.
 ///
-/// Quoted arguments of inline commands have to be unescaped, so they are not slices of the buffer. A command with such arguments
-/// is copied to `unescaped` as a whole. So all arguments of a command are in one buffer, and [`Args`] is a pair of slices.
+/// Quoted arguments of inline commands have to be unescaped, so they are not slices of the buffer. A command with such
+/// arguments is copied to `unescaped` as a whole. So all arguments of a command are in one buffer, and [`Args`] is a
+/// pair of slices.
 #[derive(Default, Debug)]
 pub struct CommandBatch {
     pub(super) ranges: Vec<(u32, u32)>,
@@ -103,7 +105,8 @@ impl CommandBatch {
         self.commands.is_empty()
     }
 
-    /// The arguments of the command at `index`. `buffer` must be the one that the command was decoded from, not advanced since.
+    /// The arguments of the command at `index`. `buffer` must be the one that the command was decoded from, not
+    /// advanced since.
     pub fn args<'a>(&'a self, buffer: &'a [u8], index: usize) -> Args<'a> {
         let command = self.commands[index];
         let start = index.checked_sub(1).map_or(0, |before| self.commands[before].ranges_end as usize);
@@ -121,7 +124,8 @@ impl CommandBatch {
         self.ranges.clear();
         self.commands.clear();
         self.unescaped.clear();
-        // After a command with a million arguments, the memory of its ranges must not be kept as long as the connection exists.
+        // After a command with a million arguments, the memory of its ranges must not be kept as long as the connection
+        // exists.
         if self.ranges.capacity() > CAPACITY_KEPT {
             self.ranges.shrink_to(CAPACITY_KEPT);
         }

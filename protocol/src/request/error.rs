@@ -34,8 +34,8 @@ pub enum ProtocolError {
     /// A longer argument than an unauthenticated client may send.
     #[error("Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulk,
-    /// The whole command is longer than `client-query-buffer-limit`. Redis closes the connection without a reply; Larder says
-    /// why.
+    /// The whole command is longer than `client-query-buffer-limit`. Redis closes the connection without a reply;
+    /// Larder says why.
     #[error("Protocol error: too big request")]
     TooBigRequest,
 }

@@ -1,7 +1,8 @@
 //! Inline commands: one line, split at blanks, with quotes as in `redis-cli`.
 //!
-//! The rules are those of `sdssplitargs` in Redis. Inside `"`, a backslash escapes (`\n \r \t \b \a \xHH`; any other byte stands
-//! for itself). Inside `'`, only `\'` is an escape. A closing quote must be followed by a blank or the end of the line.
+//! The rules are those of `sdssplitargs` in Redis. Inside `"`, a backslash escapes (`\n \r \t \b \a \xHH`; any other
+//! byte stands for itself). Inside `'`, only `\'` is an escape. A closing quote must be followed by a blank or the end
+//! of the line.
 
 use super::{CommandBatch, ProtocolError};
 
