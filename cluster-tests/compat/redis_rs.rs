@@ -77,8 +77,9 @@ pub fn cluster(port: u16, tls: Option<&TlsCertificates>) -> RedisResult<()> {
         for number in 0..PIPE {
             pipe.cmd("SET").arg(key(number)).arg(number);
         }
-        // redis-rs returns a MOVED in the middle of a pipeline to its caller, whatever the server, and does not update its slot
-        // map; after a MOVED to a single command it does. In a young cluster leaderships are still being evened out.
+        // redis-rs returns a MOVED in the middle of a pipeline to its caller, whatever the server, and does not update
+        // its slot map; after a MOVED to a single command it does. In a young cluster leaderships are still being
+        // evened out.
         let mut stored: RedisResult<Vec<String>> = pipe.query(&mut connection);
         for _ in 0..TRIES_MAX {
             if stored.is_ok() {

@@ -1,5 +1,5 @@
-//! Tests of whole clusters: simulations, real processes, stock clients, long runs, and a checker of the histories that clients
-//! record.
+//! Tests of whole clusters: simulations, real processes, stock clients, long runs, and a checker of the histories that
+//! clients record.
 
 pub mod linearizability;
 pub mod process;

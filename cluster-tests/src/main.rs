@@ -18,7 +18,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run simulated clusters, one a seed, and say which broke a promise
+    /// Run simulated clusters, one per seed, and report invariant violations
     Simulate {
         /// Seeds, as A..B, or one
         #[arg(long, default_value = "0..1000", value_parser = seeds)]
@@ -26,7 +26,7 @@ enum Command {
         /// Threads; all cores unless given
         #[arg(long)]
         threads: Option<usize>,
-        /// Stop after so many seeds that fail
+        /// Stop after this many failed seeds
         #[arg(long, default_value_t = 1)]
         failures: usize,
         /// Print what happens in the first seed of the range, or in the first that fails
@@ -42,9 +42,9 @@ enum Command {
         #[arg(long, value_parser = bug)]
         bug: Option<Bug>,
     },
-    /// Keep a cluster of real nodes at work, with kills, restarts and drains, and see whether it stays what it was
+    /// Load a real cluster through kills, restarts and drains, and check for leaks and lost writes
     Soak {
-        /// Answered operations, at least
+        /// Minimum number of acknowledged operations
         #[arg(long, default_value_t = 1_000_000)]
         operations: u64,
     },
@@ -129,6 +129,6 @@ fn replay(seed: u64, kind: Kind<'_>, bug: Option<Bug>) -> ExitCode {
 fn say(seed: u64, run: &Run) {
     match &run.violation {
         Some(violation) => println!("seed {seed}: {violation}"),
-        None => println!("seed {seed}: all promises kept"),
+        None => println!("seed {seed}: all invariants hold"),
     }
 }

@@ -1,7 +1,7 @@
 //! Stock clients with their default settings. Each is a small script in `compat/` that prints OK.
 //!
-//! Python packages are installed in `target/compat/venv`, npm packages in `target/compat/node`. If a tool or its registry is not
-//! available, the test says so and passes; with `LARDER_COMPAT=required`, as in `.ci/run`, it fails.
+//! Python packages are installed in `target/compat/venv`, npm packages in `target/compat/node`. If a tool or its
+//! registry is not available, the test says so and passes; with `LARDER_COMPAT=required`, as in `.ci/run`, it fails.
 
 #[path = "../compat/redis_rs.rs"]
 mod redis_rs;
@@ -202,7 +202,7 @@ fn stock_clients_work_with_three_nodes() {
     conclude(&failed, &missing);
 }
 
-/// Clients that know one node, and ask to be told when it stops, go to another one in time. No command is lost.
+/// Clients that know one node and ask for a shutdown notice move to another node in time. No command is lost.
 #[test]
 fn stock_clients_leave_a_node_before_it_stops() {
     // redis-py knows the node that it goes to by the host alone.
@@ -243,7 +243,7 @@ fn stock_clients_work_over_tls() {
     authority.sign("node");
     authority.sign("client");
     let (mut failed, mut missing) = (String::new(), String::new());
-    // The scripts are right about redis-server.
+    // The scripts also pass against redis-server.
     let port = free_ports(1)[0];
     let flags = [authority.flags("node"), vec!["--tls-port".to_owned(), port.to_string()]].concat();
     match RedisServer::start_with(false, &flags) {

@@ -1,7 +1,7 @@
 //! The files in `docker/`: their commands form clusters that start in any order, and again after a full stop.
 //!
-//! This needs no containers: each command runs in a network namespace of its own, under the host name that the file gives its
-//! container. Namespaces need root; if they cannot be had, the test says so and passes.
+//! This needs no containers: each command runs in a network namespace of its own, under the host name that the file
+//! gives its container. Namespaces need root; if they cannot be had, the test says so and passes.
 
 use cluster_tests::process::{Client, Network, Node, NodeOptions, Place, Ports, run_larder, wait_until};
 use parking_lot::Mutex;
@@ -59,7 +59,8 @@ impl Containers {
     }
 
     fn start(&self, number: usize) -> Node {
-        // Leaves out the flags for what only a container has, its volume and its secret; the address comes with the place.
+        // Leaves out the flags for what only a container has, its volume and its secret; the address comes with the
+        // place.
         let of_container = ["--data-dir", "--cluster-secret-file", "--bind"];
         let given = |flag: &&String| !of_container.iter().any(|name| flag.starts_with(name));
         let flags = self.flags[number].iter().filter(given).cloned().collect();

@@ -1,8 +1,8 @@
-//! Real faults under traffic whose history is checked: nodes in network namespaces are killed, stopped, cut off and slowed, disks
-//! are full, and clocks jump. Each test prints how long writes failed.
+//! Real faults under traffic whose history is checked: nodes in network namespaces are killed, stopped, cut off and
+//! slowed, disks are full, and clocks jump. Each test prints how long writes failed.
 //!
-//! The namespaces need root and iptables, the clocks libfaketime. If they cannot be had, a test says so and passes; with
-//! `LARDER_COMPAT=required`, as in `.ci/run`, it fails if only a package is missing.
+//! The namespaces need root and iptables, the clocks libfaketime. If they cannot be had, a test says so and passes;
+//! with `LARDER_COMPAT=required`, as in `.ci/run`, it fails if only a package is missing.
 
 use cluster_tests::process::{
     Client, Cluster, Load, Network, Node, Place, SmallDisk, Value, WallClock, Windows, leave_out, miss, run_larder,
@@ -21,11 +21,12 @@ const PARTITIONS: u16 = 12;
 const PHASE: u64 = 500;
 /// A partition counts as served after this many writes.
 const SERVED: u64 = 40;
-/// Promised upper bounds of the time without a successful write: after a crash, and after a partition of the network. They are
-/// printed with the measurements.
+/// Promised upper bounds of the time without a successful write: after a crash, and after a partition of the network.
+/// They are printed with the measurements.
 const CRASH_PROMISE: Duration = Duration::from_millis(1500);
 const PARTITION_PROMISE: Duration = Duration::from_secs(2);
-/// The asserted upper bound. It only makes sure that writes resume, because other programs may take the processors for seconds.
+/// The asserted upper bound. It only makes sure that writes resume, because other programs may take the CPUs for
+/// seconds.
 const WINDOW_LIMIT: Duration = Duration::from_secs(30);
 /// The longest wait for anything else.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -133,14 +134,14 @@ fn a_network_that_is_cut_holds_writes_up_for_a_moment() {
         field.cluster.wait_even();
         let leader = field.cluster.foremost_leader();
         let other = (leader + 1) % 3;
-        // `succeeded` has the nodes that end up leading nothing. Of two nodes that cannot hear each other it is both, because the
-        // third node hears all.
+        // `succeeded` has the nodes that end up leading nothing. Of two nodes that cannot reach each other it is both,
+        // because the third node reaches all.
         let (what, succeeded, cuts): (_, &[usize], Cuts) = match round {
             0 => ("is cut off", &[leader], to(leader).chain(from(leader)).collect()),
-            1 => ("hears nobody", &[leader], to(leader).collect()),
-            2 => ("is not heard", &[leader], from(leader).collect()),
-            3 => ("and another do not hear each other", &[leader, other], vec![(leader, other), (other, leader)]),
-            _ => ("is not heard by another", &[leader, other], vec![(leader, other)]),
+            1 => ("receives nothing", &[leader], to(leader).collect()),
+            2 => ("cannot send", &[leader], from(leader).collect()),
+            3 => ("and another cannot reach each other", &[leader, other], vec![(leader, other), (other, leader)]),
+            _ => ("cannot send to another", &[leader, other], vec![(leader, other)]),
         };
         let what = format!("{} {what}", field.cluster[leader].name());
         field.windows.begin();
@@ -161,7 +162,7 @@ fn a_network_that_is_cut_holds_writes_up_for_a_moment() {
     field.end();
 }
 
-/// The full disk is that of the first node, which usually leads the directory.
+/// The full disk is that of the first node, which is usually the metadata leader.
 #[test]
 fn a_full_disk_stops_one_node_at_most() {
     let disk = match SmallDisk::mount(16 * 1024 * 1024) {
@@ -170,12 +171,12 @@ fn a_full_disk_stops_one_node_at_most() {
     };
     let mut places = vec![Place::default(); 3];
     places[0].data = Some(disk.path().join("data"));
-    // The directory records this at each start, so its file grows.
+    // The metadata group records this at each start, so its file grows.
     let zone = "z".repeat(16 * 1024);
     let mut field = Field::with(places, &["--zone", &zone]);
     field.windows.begin();
     eprintln!("the disk had {} bytes left", disk.fill());
-    // Restarts make the directory write: registrations of the other nodes, and changes of voters.
+    // Restarts make the metadata group write: registrations of the other nodes, and changes of voters.
     for restarts in 0.. {
         let node = 2 - restarts % 2;
         field.cluster[node].kill();
@@ -185,13 +186,13 @@ fn a_full_disk_stops_one_node_at_most() {
         let waits =
             matches!(field.cluster[0].http("/readyz"), Ok((503, reason)) if reason.contains("until there is room"));
         eprintln!(
-            "{} was a full member after {took:?}; the directory waits for room: {waits}",
+            "{} was a full member after {took:?}; the metadata group waits for disk space: {waits}",
             field.cluster[node].name()
         );
         if waits && restarts > 0 {
             break;
         }
-        assert!(restarts < 40, "the directory's file does not grow");
+        assert!(restarts < 40, "the metadata file does not grow");
     }
     field.windows.progress(SERVED, LIMIT);
     field.load.progress(PHASE);
@@ -348,7 +349,7 @@ fn count_up(address: SocketAddr, name: usize, stop: &AtomicBool, counted: &Atomi
     }
 }
 
-/// What was on its way when the two lost each other is answered, also if the leader goes on.
+/// Writes in flight when the link between two nodes fails are answered, also if the leader stays the same.
 #[test]
 fn two_nodes_that_lose_each_other_for_a_moment_owe_no_answer() {
     let Some(network) = Network::or_leave_out(3) else { return };

@@ -1,5 +1,5 @@
-//! Checks the load and its checker with redis-server, if it is installed. It is a single correct copy, so nothing may be found;
-//! and when the test deletes data behind the clients' backs, the loss must be found.
+//! Checks the load and its checker with redis-server, if it is installed. It is a single correct server, so nothing may
+//! be found; and when the test deletes data behind the clients' backs, the loss must be found.
 
 use cluster_tests::process::{Load, RedisServer, miss};
 

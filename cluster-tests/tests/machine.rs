@@ -1,4 +1,5 @@
-//! Trouble on the machine of a node: its terminal closes, its disk is full, its clock is changed, or all connections are taken.
+//! Trouble on the machine of a node: its terminal closes, its disk is full, its clock is changed, or all connections
+//! are taken.
 
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, SmallDisk, Value, WallClock};
 use cluster_tests::process::{free_ports, larder_binary, leave_out, miss, run_larder, wait_until};
@@ -58,7 +59,7 @@ fn a_full_disk_is_waited_for() {
     let mut client = alone.connect().unwrap();
     assert_eq!(say(&mut client, "SET k v"), "OK");
     let mut second = disk.while_full(|| {
-        // A node joins, and the cluster's directory must record it. Its zone has a name so long that the file has to grow.
+        // A node joins, and the metadata group must record it. Its zone has a name so long that the file has to grow.
         let flags = vec!["--zone".to_owned(), "z".repeat(100_000)];
         let options = NodeOptions { join: vec![alone.peer_address()], flags, ..Default::default() };
         let second = Node::start("second", directory.path(), options);
@@ -74,14 +75,14 @@ fn a_full_disk_is_waited_for() {
     second.wait_ready(LIMIT);
     assert_eq!(say(&mut client, "GET k"), "w");
     assert_eq!(alone.log().matches("cannot be written").count(), 1, "it is said once");
-    // An orderly stop does not wait for room on the disk either.
+    // A clean shutdown does not wait for disk space either.
     disk.while_full(|| {
         second.kill();
         alone.stop(LIMIT);
     });
 }
 
-/// With a log on disk, each write gets an answer, and those that count are there after a crash, on the disk that is still full.
+/// With a WAL, each write gets a reply, and the acknowledged ones survive a crash while the disk is still full.
 #[test]
 fn a_full_disk_holds_up_no_writes_and_a_crashed_node_starts_on_it() {
     let disk = match SmallDisk::mount(32 * 1024 * 1024) {

@@ -68,8 +68,8 @@ fn write_through_all(cluster: &Cluster) -> (Vec<u64>, Vec<String>) {
     })
 }
 
-/// A single node evicts exactly the least recently used keys, over all its partitions. Some keys are read again first, over
-/// several connections, one by one and in pipelines.
+/// A single node evicts exactly the least recently used keys, over all its partitions. Some keys are read again first,
+/// over several connections, one by one and in pipelines.
 #[test]
 fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
     const KEYS: usize = 3000;
@@ -122,7 +122,8 @@ fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
     assert_eq!(wrong, 0, "of {gone} that went");
 }
 
-/// Leaders make room for their copies on a node with a limit, even if their own node has neither a limit nor an eviction policy.
+/// Leaders evict for their replicas on a node with a limit, even if their own node has neither a limit nor an eviction
+/// policy.
 #[test]
 fn the_smallest_limit_of_three_is_kept_by_all() {
     let cluster = Cluster::start(3, &[]);
@@ -145,7 +146,7 @@ fn used_of(client: &mut Client, database: u32) -> u64 {
     used.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("INFO says nothing of database {database}"))
 }
 
-/// A cache in one database takes what it may, and leaves the jobs of a queue in another one alone.
+/// A cache in one database stays within its quota, and does not evict the jobs of a queue in another database.
 #[test]
 fn each_database_keeps_to_its_own_limit() {
     const CACHE_BYTES: u64 = 2 << 20;
@@ -178,7 +179,7 @@ fn each_database_keeps_to_its_own_limit() {
         eprintln!("{nodes} nodes: a database with a limit of {CACHE_BYTES} uses {used:?}");
         assert!(used.iter().all(|used| (CACHE_BYTES / 4 * 3..=CACHE_BYTES).contains(used)), "{used:?}");
         assert_eq!((plain.words("DBSIZE").unwrap().integer(), jobs.words("DBSIZE").unwrap().integer()), (500, 7));
-        // The queue refuses what it has no room for, and nobody else does.
+        // The queue's database refuses writes beyond its quota; no other database does.
         let job = "x".repeat(10_000);
         let mut push = || jobs.words(&format!("RPUSH queue0 {job}")).unwrap();
         let refused = (0..1000).map(|_| push()).find(|reply| matches!(reply, Value::Error(_)));
@@ -215,8 +216,8 @@ fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
     assert!(least.zip(most).is_some_and(|(least, most)| *least > 0 && *most <= 2 * least), "{evicted:?}");
 }
 
-/// Quick writes in a row on one partition run under one hold of its lock. If there is no room for the next one, the lock is
-/// released before anything is evicted.
+/// Quick writes in a row on one partition run under one hold of its lock. If there is no room for the next one, the
+/// lock is released before anything is evicted.
 #[test]
 fn quick_writes_in_a_row_evict_on_a_full_node() {
     const ROUNDS: u64 = 300;
@@ -251,8 +252,8 @@ fn small_node(policy: &str) -> (Cluster, Client) {
 
 const MIB: usize = 1 << 20;
 
-/// The memory of a command is released once the command is answered: idle clients take nothing from the data, however long their
-/// last commands were.
+/// The memory of a command is released once the command is answered: idle clients take nothing from the data, however
+/// long their last commands were.
 #[test]
 fn idle_clients_leave_the_memory_to_the_data() {
     let (cluster, mut client) = small_node("allkeys-lru");
@@ -283,8 +284,8 @@ fn a_long_value_needs_room_once() {
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 101);
 }
 
-/// A value that is longer than the limit is answered OOM once all of it has arrived. What is stored stays meanwhile, but for what the
-/// reserve for small writes takes.
+/// A value that is longer than the limit is answered OOM once all of it has arrived. Meanwhile nothing is evicted,
+/// except for the reserve for small writes.
 #[test]
 fn what_can_never_be_stored_pushes_nothing_out() {
     const LIMIT: usize = 40 * 1024 * 1024;
@@ -341,8 +342,8 @@ fn fill(client: &mut Client, keys: Range<usize>) {
     }
 }
 
-/// After the limit was lowered, the surplus is evicted in slices. Clients are served meanwhile, and memory falls whatever they
-/// write.
+/// After the limit was lowered, the surplus is evicted in slices. Clients are served meanwhile, and memory falls
+/// whatever they write.
 #[test]
 fn others_are_served_while_a_surplus_leaves() {
     const KEYS: usize = 30_000;

@@ -1,5 +1,5 @@
-//! `docs/reference/metrics.md`, written from what a node answers at `/metrics`. `UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics`
-//! writes it. The files in `docker/` that use metrics know them by their names.
+//! `docs/reference/metrics.md`, written from what a node answers at `/metrics`. `UPDATE_DOCS=1 cargo test -p
+//! cluster-tests --test metrics` writes it. The files in `docker/` that use metrics know them by their names.
 
 use cluster_tests::process::{Authority, Cluster, leave_out};
 use std::fmt::Write;

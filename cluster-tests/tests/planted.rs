@@ -9,8 +9,8 @@ use cluster_tests::simulation::Fault::{
 use cluster_tests::simulation::{Kind, runner};
 use larder::planted::Bug;
 
-/// Each bug, the kinds of faults that are used to find it (none means all), and the number of seeds within which it must be
-/// found.
+/// Each bug, the kinds of faults that are used to find it (none means all), and the number of seeds within which it
+/// must be found.
 const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseIgnoresSuspension, &[Suspend], 300),
     (Bug::LeaseDuringTransfer, &[Transfer, CutOneWay, CutOff], 900),

@@ -1,4 +1,4 @@
-//! Simulated clusters keep every promise, and the same seed gives the same run.
+//! Simulated clusters keep every invariant, and the same seed gives the same run.
 
 #![allow(clippy::print_stdout)]
 
@@ -14,8 +14,8 @@ fn seeds(name: &str, otherwise: Range<u64>) -> Range<u64> {
     parse(from)..parse(to)
 }
 
-/// Runs seeds of a kind and fails with the first one that breaks a promise. `option` selects the kind on the command line, for
-/// the message.
+/// Runs seeds of a kind and fails with the first one that violates an invariant. `option` selects the kind on the
+/// command line, for the message.
 fn run(seeds: Range<u64>, kind: Kind<'_>, option: &str) -> Report {
     let threads = std::thread::available_parallelism().map_or(2, usize::from);
     let report = runner::run(seeds, kind, threads, None, 1);
@@ -42,8 +42,8 @@ fn promises_are_kept() {
         "the clusters served hardly more than they refused"
     );
     assert!(counted(&report, "transactions on several lists") > 1000, "hardly any transaction used several lists");
-    assert!(counted(&report, "clusters with joined keys") > 0, "no command needed keys of several partitions");
-    assert!(counted(&report, "clusters whose keys were spread again") > 0, "no operator spread them again");
+    assert!(counted(&report, "clusters with merged partitions") > 0, "no command needed keys of several partitions");
+    assert!(counted(&report, "clusters that were split again") > 0, "no operator split them again");
 }
 
 #[test]
@@ -53,10 +53,10 @@ fn promises_are_kept_through_long_absences() {
         counted(&report, "commands answered") > counted(&report, "commands refused"),
         "the clusters served less than they refused"
     );
-    assert!(counted(&report, "nodes whose copies were rebuilt") > 0, "nobody was away for long");
+    assert!(counted(&report, "nodes whose replicas were rebuilt") > 0, "no node was away for long");
 }
 
-/// All nodes log what they do, and are killed at once, again and again.
+/// All nodes write a WAL, and are repeatedly killed at once.
 #[test]
 fn answered_writes_survive_power_cuts() {
     let faults = [Fault::PowerCut, Fault::Crash, Fault::Transfer];
@@ -66,7 +66,8 @@ fn answered_writes_survive_power_cuts() {
     assert!(cuts > 30 && losses == 0, "{cuts} power cuts, {losses} losses");
 }
 
-/// Power is cut at any moment, also while copies are on their way; two nodes of three crash; a node comes back late; a disk is full.
+/// Power is cut at any moment, also during snapshot transfers; two nodes of three crash; a node comes back late; a disk
+/// is full.
 #[test]
 fn answered_writes_survive_any_crash() {
     let faults = [Fault::SuddenPowerCut, Fault::CrashTwo, Fault::CutOff, Fault::FullDisk, Fault::Stop];
@@ -100,7 +101,7 @@ fn restarts_lose_nothing_uncounted_while_an_upgrade_is_unfinished() {
     let faults = [Fault::PowerCut, Fault::FullStop, Fault::Kill, Fault::UnfinishedUpgrade];
     let option = " --faults power-cut,full-stop,kill,unfinished-upgrade";
     let report = run(seeds("LARDER_RESTART_SEEDS", 0..20), Kind::Short(&faults), option);
-    assert!(counted(&report, "generations begun anew") > 20);
+    assert!(counted(&report, "new generations") > 20);
     assert_eq!(counted(&report, "starts in which replicas kept their ids"), 0);
 }
 

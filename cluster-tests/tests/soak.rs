@@ -1,4 +1,5 @@
-//! A short soak run, with each kind of trouble once. `cargo run --release -p cluster-tests -- soak --operations N` runs longer.
+//! A short soak run, with each kind of fault once. `cargo run --release -p cluster-tests -- soak --operations N` runs
+//! longer.
 
 use cluster_tests::soak;
 

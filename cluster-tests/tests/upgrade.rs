@@ -76,7 +76,7 @@ fn contents(client: &mut Client) -> Vec<String> {
         "XINFO GROUPS stream",
         "XPENDING stream group",
         "PFCOUNT visitors",
-        // The first call joins the keys.
+        // The first call merges the partitions.
         "FCALL hello 0",
         "ACL GETUSER reader",
     ];
@@ -142,7 +142,7 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     let before = contents(&mut cluster[1].connect().unwrap());
     let load = Load::start(cluster.addresses(), CLIENTS);
     load.progress(PHASE);
-    // One node goes back to the earlier program once more, as after an upgrade that disappointed.
+    // One node is rolled back to the earlier program, as after a failed upgrade.
     let steps = [(0, None), (1, None), (2, None), (1, Some(earlier.clone())), (1, None)];
     let mut stopped = Vec::new();
     for (node, program) in steps {

@@ -1,9 +1,9 @@
 //! Compares the replies to commands with those of a real redis-server, byte for byte.
 //!
-//! Random sequences of commands run on both sides: on a redis-server that the test starts on a socket of its own, and on the
-//! handlers in this process. A part of the seeds also runs at a follower in a cluster of three nodes, and so do the scenarios of
-//! [`server`], which need several connections. If no redis-server is installed, the tests say so and pass. A failure prints its seed;
-//! `GOLDEN_SEED=n` runs only that one, `GOLDEN_ROUNDS=n` runs more.
+//! Random sequences of commands run on both sides: on a redis-server that the test starts on a socket of its own, and
+//! on the handlers in this process. A part of the seeds also runs at a follower in a cluster of three nodes, and so do
+//! the scenarios of [`server`], which need several connections. If no redis-server is installed, the tests say so and
+//! pass. A failure prints its seed; `GOLDEN_SEED=n` runs only that one, `GOLDEN_ROUNDS=n` runs more.
 
 #[path = "golden/bits.rs"]
 mod bits;
@@ -60,7 +60,8 @@ thread_local! {
     static NODE: Cell<Option<u16>> = const { Cell::new(None) };
 }
 
-/// So many seeds run at a node, where each command takes a round trip through the cluster: one for each protocol version.
+/// Number of seeds that run at a node, where each command takes a round trip through the cluster: one for each protocol
+/// version.
 const NODE_SEEDS: u64 = 2;
 
 #[test]

@@ -9,11 +9,11 @@ pub const CONFIGURATIONS_MAX: usize = 2_000_000;
 
 /// The result of a check.
 pub enum Verdict<M: Model> {
-    /// It has a legal order.
+    /// The history has a legal order.
     Linearizable,
-    /// It has none.
+    /// The history has no legal order.
     Violation(Counterexample<M>),
-    /// The search was given up.
+    /// The search hit its limit.
     Undecided,
 }
 
@@ -162,7 +162,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Certain operations that may come next, because no other unordered one precedes them, and the earliest return among these.
+    /// Certain operations that may come next, because no other unordered one precedes them, and the earliest return
+    /// among these.
     fn minimal(&self) -> (Vec<usize>, u64) {
         let mut minimal = Vec::new();
         let mut first_return = u64::MAX;
@@ -199,15 +200,15 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Whether an earlier unknown operation with the same input is still unordered. Only the earliest of such twins is tried,
-    /// because exchanging them changes nothing.
+    /// Whether an earlier unknown operation with the same input is still unordered. Only the earliest of such twins is
+    /// tried, because exchanging them changes nothing.
     fn has_earlier_twin(&self, index: usize) -> bool {
         let twin = |other: usize| self.unknown[other].input == self.unknown[index].input;
         (self.unknown_done.first_clear..index).any(|other| !self.unknown_done.get(other) && twin(other))
     }
 
-    /// The possible next operations: certain ones first, by the time at which they were sent, then unknown ones that change the
-    /// state.
+    /// The possible next operations: certain ones first, by the time at which they were sent, then unknown ones that
+    /// change the state.
     fn choices(&self, state: &M::State) -> Vec<(Pick, M::State)> {
         let (minimal, first_return) = self.minimal();
         let certain = minimal.into_iter().filter_map(|index| {

@@ -1,4 +1,4 @@
-//! Shrinks a wrong history to a small part that is still wrong, for people to read.
+//! Shrinks a non-linearizable history to a small, readable counterexample.
 
 use super::checker::{Answer, Search};
 use super::{Model, Operation, Outcome};
@@ -69,8 +69,8 @@ fn is_wrong<'a, M: Model + 'a>(
     matches!(Search::new(model, operations).run(ATTEMPT_CONFIGURATIONS_MAX), Answer::NoOrder(_))
 }
 
-/// The history up to the first return that makes it wrong; operations that have not returned by then get an unknown outcome.
-/// Every prefix of a linearizable history is linearizable, so a binary search finds this return.
+/// The history up to the first return that makes it wrong; operations that have not returned by then get an unknown
+/// outcome. Every prefix of a linearizable history is linearizable, so a binary search finds this return.
 fn shortest_prefix<M: Model>(
     model: &M,
     operations: &[Operation<M::Input, M::Output>],
@@ -102,8 +102,9 @@ fn shortest_prefix<M: Model>(
     }
 }
 
-/// The history from the last suitable blind write on, if that part is wrong by itself. The write must not overlap anything, and
-/// nothing of unknown outcome may precede it: then the state after it does not depend on what came before.
+/// The history from the last suitable blind write on, if that part is wrong by itself. The write must not overlap
+/// anything, and nothing of unknown outcome may precede it: then the state after it does not depend on what came
+/// before.
 fn shortest_suffix<M: Model>(
     model: &M,
     mut operations: Vec<Operation<M::Input, M::Output>>,
@@ -167,9 +168,9 @@ fn without_groups<M: Model>(
     kept
 }
 
-/// Sets of operations that can be left out of any correct history without making it wrong. So if a wrong history remains wrong
-/// without them, the remainder proves the whole history wrong. The sets are each operation that changes nothing; and, if all
-/// operations are blind writes and reads, the writes of a value together with all reads of it.
+/// Sets of operations that can be left out of any correct history without making it wrong. So if a wrong history
+/// remains wrong without them, the remainder proves the whole history wrong. The sets are each operation that changes
+/// nothing; and, if all operations are blind writes and reads, the writes of a value together with all reads of it.
 fn groups<M: Model>(model: &M, operations: &[Operation<M::Input, M::Output>]) -> Vec<Vec<usize>> {
     let pure = |operation: &Operation<M::Input, M::Output>| match &operation.outcome {
         Outcome::Ok(output) => model.is_pure(&operation.input, Some(output)),

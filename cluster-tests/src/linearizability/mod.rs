@@ -1,12 +1,13 @@
-//! Could a single, correct copy of the data have produced this history?
+//! A linearizability checker: could a single, correct server have produced this history?
 //!
-//! Clients record each operation with its times and its outcome ([`Operation`]). Linearizability is local (Herlihy and Wing 1990,
-//! theorem 1): a history is linearizable if and only if the part of each key is. So every key is checked alone, against a small
-//! [`Model`], with Wing and Gong's search and Lowe's memoization ("Testing for linearizability", 2017): a configuration is the
-//! set of operations that took effect and the state that they left; none is visited twice.
+//! Clients record each operation with its times and its outcome ([`Operation`]). Linearizability is local (Herlihy and
+//! Wing 1990, theorem 1): a history is linearizable if and only if the part of each key is. So every key is checked
+//! alone, against a small [`Model`], with Wing and Gong's search and Lowe's memoization ("Testing for linearizability",
+//! 2017): a configuration is the set of operations that took effect and the state that they left; none is visited
+//! twice.
 //!
-//! An operation of unknown outcome has no return: it may take effect at any time after it was sent, or never. The effect of one
-//! that was certainly refused must never be seen.
+//! An operation of unknown outcome has no return: it may take effect at any time after it was sent, or never. The
+//! effect of one that was certainly refused must never be seen.
 
 mod checker;
 mod counterexample;

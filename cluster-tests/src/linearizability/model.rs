@@ -1,4 +1,4 @@
-//! Models: how a single, correct copy of a key behaves.
+//! Sequential models of a key.
 
 use bytes::Bytes;
 use std::fmt::Debug;
@@ -16,18 +16,18 @@ pub trait Model {
     /// The state before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// The state after `input` was carried out in `state`, and the reply.
+    /// The state after `input` was executed in `state`, and the reply.
     fn step(&self, state: &Self::State, input: &Self::Input) -> (Self::State, Self::Output);
 
     /// Whether `input`, if its reply is `output`, leaves every state unchanged. `None` stands for any reply.
     ///
-    /// The search orders such an operation as soon as it fits, without branching. Leaving it out never makes a correct history
-    /// wrong.
+    /// The search orders such an operation as soon as it fits, without branching. Leaving it out never makes a correct
+    /// history wrong.
     fn is_pure(&self, input: &Self::Input, output: Option<&Self::Output>) -> bool;
 
-    /// The state that `input` writes regardless of the state before, if the model can tell. If every operation of a history is
-    /// such a blind write or a read, a write can be left out together with all reads of its value, which keeps counterexamples
-    /// short.
+    /// The state that `input` writes regardless of the state before, if the model can tell. If every operation of a
+    /// history is such a blind write or a read, a write can be left out together with all reads of its value, which
+    /// keeps counterexamples short.
     fn blind(&self, _input: &Self::Input) -> Option<Self::State> {
         None
     }

@@ -1,8 +1,9 @@
 //! Checks that acknowledged writes are still there at the end.
 //!
-//! This is cheaper than the search, and its messages are clearer. It looks at one key's operations and at the value that was read
-//! after all of them. It knows three kinds of keys by the operations on them: registers (SET, DEL), logs (APPEND of distinct
-//! tokens with the same last byte) and counters (INCRBY of positive numbers). Mixed keys are left to the checker.
+//! This is cheaper than the search, and its messages are clearer. It looks at one key's operations and at the value
+//! that was read after all of them. It knows three kinds of keys by the operations on them: registers (SET, DEL), logs
+//! (APPEND of distinct tokens with the same last byte) and counters (INCRBY of positive numbers). Mixed keys are left
+//! to the checker.
 
 use super::{Operation, Outcome, StringInput, StringOutput};
 use bytes::Bytes;
@@ -13,7 +14,7 @@ type StringOperation = Operation<StringInput, StringOutput>;
 /// The byte that ends every token of a log key.
 pub const TOKEN_END: u8 = b';';
 
-/// Says what is wrong with `last`, the value of a key after all its `operations`; empty if nothing is.
+/// Describes what is wrong with `last`, the value of a key after all its `operations`; empty if nothing is.
 pub fn lost_writes(operations: &[StringOperation], last: Option<&[u8]>) -> Vec<String> {
     let writes: Vec<&StringOperation> = operations.iter().filter(|o| !matches!(o.input, StringInput::Get)).collect();
     let all = |kind: fn(&StringInput) -> bool| writes.iter().all(|write| kind(&write.input));
@@ -55,8 +56,8 @@ fn register(writes: &[&StringOperation], last: Option<&[u8]>) -> Vec<String> {
     vec![format!("answered {:?} of client {} is lost: the last value is {last:?}", latest.input, latest.client)]
 }
 
-/// Every acknowledged token must be there once, a refused one not at all, any other at most once. Tokens must not contradict real
-/// time: one that was acknowledged before another was sent stands before it.
+/// Every acknowledged token must be there once, a refused one not at all, any other at most once. Tokens must not
+/// contradict real time: one that was acknowledged before another was sent stands before it.
 fn log(writes: &[&StringOperation], last: &[u8]) -> Vec<String> {
     let tokens: Vec<&[u8]> = last.split_inclusive(|byte| *byte == TOKEN_END).collect();
     let mut wrong = Vec::new();

@@ -16,7 +16,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes one, whose certificate is `ca.pem`.
+    /// Creates a CA, whose certificate is `ca.pem`.
     ///
     /// # Panics
     /// If the directory cannot be written to.
@@ -52,17 +52,17 @@ impl Authority {
         std::fs::write(self.path(&format!("{name}.pem")), certificate.pem()).expect("a file");
     }
 
-    /// Where a file is.
+    /// The path of a file in the CA's directory.
     pub fn path(&self, file: &str) -> String {
         self.directory.join(file).to_string_lossy().into_owned()
     }
 
-    /// For clients that trust this authority, and show the certificate `name` if one is given.
+    /// TLS settings for clients that trust this CA and present the certificate `name`, if one is given.
     pub fn client(&self, name: Option<&str>) -> Security {
         security(&self.path("ca.pem"), name.map(|name| self.path(name)).as_deref())
     }
 
-    /// The flags by which a server, Larder or Redis, shows the certificate `name`.
+    /// The flags that make a Larder or Redis server present the certificate `name`.
     pub fn flags(&self, name: &str) -> Vec<String> {
         let files = [format!("{name}.pem"), format!("{name}.key"), "ca.pem".to_owned()];
         let names = ["--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file"];

@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 /// The variable in which cargo names the program that it built for this crate's integration tests.
 const BUILT_WITH_TESTS: &str = "CARGO_BIN_EXE_larder-under-test";
 
-/// The path of the `larder` program: `LARDER_BIN` if that is set, else the program that was built with the tests of this crate.
-/// Tools, which have neither, let cargo build it from this workspace in their own profile, once a run.
+/// The path of the `larder` program: `LARDER_BIN` if that is set, else the program that was built with the tests of
+/// this crate. Tools, which have neither, let cargo build it from this workspace in their own profile, once a run.
 ///
 /// # Panics
 /// If it does not build.
@@ -21,8 +21,8 @@ pub fn larder_binary() -> &'static Path {
     &BINARY
 }
 
-/// Builds the program and asks cargo for its path, so that target directories and profiles need no guessing. It builds the whole
-/// workspace, so that the features are the same, and with them the dependencies already built for the tests.
+/// Builds the program and asks cargo for its path, so that target directories and profiles need no guessing. It builds
+/// the whole workspace, so that the features are the same, and with them the dependencies already built for the tests.
 fn build() -> io::Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let profile = if cfg!(debug_assertions) { "test" } else { "release" };

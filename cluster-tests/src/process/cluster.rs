@@ -24,12 +24,12 @@ pub struct Cluster {
     _turn: Turn,
 }
 
-/// Clusters that are at work in this program.
+/// Number of clusters running in this process.
 static AT_WORK: Mutex<usize> = Mutex::new(0);
 static CHANGED: Condvar = Condvar::new();
 
-/// The right to run a cluster. Test machines have few cores, and a node that gets no processor time looks dead to the others. So
-/// clusters run one after another, but in `tests/nodes`, where they mostly wait, two at a time.
+/// A permit to run a cluster. Test machines have few cores, and a node that gets no CPU time looks dead to the others.
+/// So clusters run one after another, but in `tests/nodes`, where they mostly wait, two at a time.
 struct Turn;
 
 impl Turn {

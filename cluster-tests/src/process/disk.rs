@@ -39,7 +39,7 @@ impl SmallDisk {
     /// Fills all free space and returns the number of bytes that this took.
     ///
     /// # Panics
-    /// If something other than the lack of room is in the way.
+    /// On any error other than a full disk.
     pub fn fill(&self) -> u64 {
         let mut file = File::create(self.ballast()).expect("a file");
         let (mut length, mut written) = (PIECE_BYTES, 0);
@@ -57,7 +57,7 @@ impl SmallDisk {
     /// Keeps the disk full while `work` runs, by taking every byte that others free; then frees them all.
     ///
     /// # Panics
-    /// If something other than the lack of room is in the way, or `work` panics.
+    /// On any error other than a full disk, or if `work` panics.
     pub fn while_full<T>(&self, work: impl FnOnce() -> T) -> T {
         let path = self.path().join("more-ballast");
         let done = AtomicBool::new(false);
@@ -79,7 +79,7 @@ impl SmallDisk {
         result
     }
 
-    /// Gives back what [`SmallDisk::fill`] took.
+    /// Frees the space taken by [`SmallDisk::fill`].
     ///
     /// # Panics
     /// If the file cannot be removed.

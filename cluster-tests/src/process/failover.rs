@@ -10,8 +10,8 @@ const PROBES: u16 = 24;
 /// The longest wait for a probe's reply before it is sent again.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Writes to each of the 16,384 slots through `address` until every slot has accepted a write. Returns the time from `since` to
-/// the last of them.
+/// Writes to each of the 16,384 slots through `address` until every slot has accepted a write. Returns the time from
+/// `since` to the last of them.
 ///
 /// # Panics
 /// If that takes longer than `limit`.

@@ -1,4 +1,4 @@
-//! Connections on which all bytes arrive late, as over a long distance.
+//! A TCP proxy that adds latency.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,8 +11,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Chunks that may be under way in one direction.
 const CHUNKS: usize = 4096;
 
-/// Listens at `host`, and passes connections on to `to`. What either side sends arrives after `delay`. Returns the address that
-/// stands for `to`, for as long as this process lives.
+/// Listens at `host` and proxies connections to `to`, delaying both directions by `delay`. Returns the proxy's address,
+/// which is valid until this process ends.
 ///
 /// # Errors
 /// If it cannot listen.
@@ -21,7 +21,7 @@ pub fn late(host: IpAddr, to: SocketAddr, delay: Duration) -> io::Result<SocketA
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for near in listener.incoming().flatten() {
-            // Nobody listens there at the moment: the connection ends at once.
+            // The target is not listening, so the connection is closed at once.
             let Ok(far) = TcpStream::connect(to) else { continue };
             let _ = pass_on(&near, &far, delay).and_then(|()| pass_on(&far, &near, delay));
         }
@@ -29,7 +29,7 @@ pub fn late(host: IpAddr, to: SocketAddr, delay: Duration) -> io::Result<SocketA
     Ok(address)
 }
 
-/// Passes on what comes from one side, until that ends.
+/// Forwards one direction until it is closed.
 fn pass_on(from: &TcpStream, to: &TcpStream, delay: Duration) -> io::Result<()> {
     let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
     to.set_nodelay(true)?;

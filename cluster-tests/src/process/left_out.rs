@@ -2,7 +2,8 @@
 
 use std::io::Write;
 
-/// Reports what the calling test leaves out, and why. It bypasses the test harness, which hides the output of tests that pass.
+/// Reports what the calling test leaves out, and why. It bypasses the test harness, which hides the output of tests
+/// that pass.
 pub fn leave_out(why: &str) {
     let thread = std::thread::current();
     // Written in one piece, because other tests write as well.

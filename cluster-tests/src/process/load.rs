@@ -25,7 +25,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause of a client that reaches no node, or whose commands are all refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Over TLS, clients connect anew after so many pipelines: handshakes are what is tried there.
+/// Pipelines after which a TLS client reconnects, to exercise handshakes.
 const SECURE_ROUNDS: u32 = 50;
 
 /// Upper bound of the findings that a failed check prints.
@@ -101,7 +101,7 @@ impl Load {
         *self.shared.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Changes what further connections begin with.
+    /// Sets the TLS settings of later connections.
     pub fn set_security(&self, security: Option<Security>) {
         *self.shared.security.lock().unwrap_or_else(PoisonError::into_inner) = security;
     }
@@ -178,7 +178,7 @@ impl Worker {
                         }
                     }
                 }
-                // Nodes that are there have to agree.
+                // A running node must complete the handshake.
                 Err(error) if security.is_some() && error.kind() != ErrorKind::ConnectionRefused => {
                     self.problem(Problem::Disconnected(address, error.to_string()));
                     std::thread::sleep(RETRY_PAUSE);
@@ -292,8 +292,8 @@ fn queue(client: &mut Client, key: &str, input: &StringInput) {
 }
 
 impl Report {
-    /// Reads every key once more through `address`, and checks that no acknowledged write is lost and that each key's history is
-    /// linearizable.
+    /// Reads every key once more through `address`, and checks that no acknowledged write is lost and that each key's
+    /// history is linearizable.
     ///
     /// # Panics
     /// If something is wrong, with an explanation for people.

@@ -1,13 +1,13 @@
 //! Larder as its users run it: processes on loopback that are stopped, killed and restarted in every way.
 //!
-//! [`Node`] is one process with its data directory and log file; [`Cluster`] starts several that find each other; [`Load`] runs
-//! clients and records their operations for the checker in [`linearizability`](crate::linearizability). [`Network`] gives each
-//! node a namespace whose links can be cut, slowed and delayed, [`SmallDisk`] a disk that can be full, [`WallClock`] a wall clock that can
-//! be wrong; [`Windows`] measures how long writes fail. The client here is tiny and blocking on purpose: it shares no code with
-//! the product that it tests.
+//! [`Node`] is one process with its data directory and log file; [`Cluster`] starts several that find each other;
+//! [`Load`] runs clients and records their operations for the checker in [`linearizability`](crate::linearizability).
+//! [`Network`] gives each node a namespace whose links can be cut, slowed and delayed, [`SmallDisk`] a disk that can be
+//! full, [`WallClock`] a wall clock that can be wrong; [`Windows`] measures how long writes fail. The client here is
+//! tiny and blocking on purpose: it shares no code with the product that it tests.
 //!
-//! No process outlives a test: each is killed when its [`Node`] is dropped, or by a watchdog if the test itself is killed. A test
-//! that fails prints the nodes' logs.
+//! No process outlives a test: each is killed when its [`Node`] is dropped, or by a watchdog if the test itself is
+//! killed. A test that fails prints the nodes' logs.
 
 mod authority;
 mod binary;

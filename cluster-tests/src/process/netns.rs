@@ -5,8 +5,8 @@
 //!                          |-- node 1 (10.N.M.1), iptables and tc of its own
 //!                          |-- node 2 (10.N.M.2)
 //! ```
-//! Only one end of a virtual cable is in the machine's own namespace, so the machine's firewall does not see the traffic between
-//! nodes. What a killed test left behind is removed when the next one begins.
+//! Only one end of a virtual cable is in the machine's own namespace, so the machine's firewall does not see the
+//! traffic between nodes. What a killed test left behind is removed when the next one begins.
 
 use super::late::late;
 use super::left_out::{leave_out, miss};
@@ -26,7 +26,8 @@ const TESTS: u8 = 254;
 /// Why there is no network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NoNetwork {
-    /// The machine does not allow it: the tests do not run as root, or run in a container without the right to create namespaces.
+    /// The machine does not allow it: the tests do not run as root, or run in a container without the permission to
+    /// create namespaces.
     NotAllowed(String),
     /// A tool is not installed.
     Missing(String),
@@ -181,7 +182,7 @@ impl Network {
         }
     }
 
-    /// Limits the rate at which a node sends, to everybody, in kilobits per second.
+    /// Limits a node's total outgoing rate, in kilobits per second.
     pub fn slow(&self, node: usize, kilobits: u32) {
         let rate = format!("{kilobits}kbit");
         let bucket = ["tc", "qdisc", "replace", "dev", "eth0", "root", "tbf", "rate", &rate];

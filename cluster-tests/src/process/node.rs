@@ -75,7 +75,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node called `name`, with a directory of its own in `directory` and free ports unless its place has some.
+    /// Starts a node called `name`, with a directory of its own in `directory` and free ports unless its place has
+    /// some.
     ///
     /// # Panics
     /// If it cannot be started.
@@ -226,7 +227,8 @@ impl Node {
         let pid = Pid::from_raw(child.id() as i32).expect("a pid");
         kill_process(pid, signal).unwrap_or_else(|error| panic!("cannot signal {}: {error}", self.name));
         if signal == Signal::STOP {
-            // On a busy machine, threads run on for a while: the signal takes effect only when one of them is scheduled.
+            // On a busy machine, threads run on for a while: the signal takes effect only when one of them is
+            // scheduled.
             wait_until("all threads stop", Duration::from_secs(30), || {
                 if is_stopped(child.id()) { Ok(()) } else { Err("some run") }
             });

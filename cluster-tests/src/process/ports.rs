@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{LazyLock, Mutex};
 
-/// The range of picked ports. It is below the ports that Linux uses for outgoing connections, so a port stays free while its node
-/// is down.
+/// The range of picked ports. It is below the ports that Linux uses for outgoing connections, so a port stays free
+/// while its node is down.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// The four ports of a node.
@@ -32,8 +32,8 @@ impl Ports {
     }
 }
 
-/// Ports of 127.0.0.1 on which nothing listens; a process never gets the same one twice. The search begins at a place that
-/// depends on the process, so test binaries that run at the same time rarely collide.
+/// Ports of 127.0.0.1 on which nothing listens; a process never gets the same one twice. The search begins at a place
+/// that depends on the process, so test binaries that run at the same time rarely collide.
 pub fn free_ports(count: usize) -> Vec<u16> {
     static GIVEN: LazyLock<Mutex<(u16, HashSet<u16>)>> = LazyLock::new(|| {
         let length = u32::from(PORTS.end - PORTS.start);

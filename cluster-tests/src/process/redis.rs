@@ -44,7 +44,7 @@ impl RedisServer {
         Self::launch(None, flags)
     }
 
-    /// Starts a Redis Cluster of so many primaries, which own equal ranges of slots in their order.
+    /// Starts a Redis Cluster of `count` primaries, which own equal ranges of slots in their order.
     ///
     /// # Errors
     /// If it is not installed.

@@ -9,14 +9,14 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
-/// Whom clients trust, and which certificate they show.
+/// A client's TLS settings: trusted CAs and client certificate.
 pub type Security = Arc<ClientConfig>;
 
-/// For clients that trust the authorities in a PEM file, and show `NAME.pem` with the key in `NAME.key` if there is a name. Each
-/// connection begins with a whole handshake.
+/// TLS settings for clients that trust the CAs in a PEM file and, given a name, present `NAME.pem` with the key
+/// `NAME.key`. Every connection performs a full handshake.
 ///
 /// # Panics
-/// If a file is missing or makes no sense.
+/// If a file is missing or invalid.
 pub fn security(authorities: &str, name: Option<&str>) -> Security {
     let mut roots = RootCertStore::empty();
     for authority in CertificateDer::pem_file_iter(authorities).expect("a file") {
@@ -41,7 +41,7 @@ pub trait Stream: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Stream for T {}
 
-/// Agrees on keys with the server at `address`.
+/// Performs the TLS handshake with the server at `address`.
 pub fn secure(tcp: TcpStream, address: SocketAddr, security: &Security) -> io::Result<impl Stream + use<>> {
     let tls = ClientConnection::new(Arc::clone(security), ServerName::from(address.ip())).map_err(io::Error::other)?;
     let mut stream = StreamOwned::new(tls, tcp);

@@ -3,7 +3,7 @@
 use super::resp::{Client, Value};
 use std::io;
 
-/// One row of CLUSTER SLOTS: a range of slots and the nodes that have copies of it.
+/// One row of CLUSTER SLOTS: a range of slots and the nodes that have replicas of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotRange {
     /// First slot.

@@ -1,15 +1,16 @@
 //! Makes sure that no node outlives the tests, even if they are killed.
 //!
-//! A process that gets SIGKILL runs no destructors. PR_SET_PDEATHSIG is no help: it needs `unsafe` to be set before exec, and
-//! follows the thread that started the child, not its process. So a shell waits at the other end of a pipe. The pipe closes when
-//! this process ends, in whatever way; then the shell kills the processes that are still registered.
+//! A process that gets SIGKILL runs no destructors. PR_SET_PDEATHSIG is no help: it needs `unsafe` to be set before
+//! exec, and follows the thread that started the child, not its process. So a shell waits at the other end of a pipe.
+//! The pipe closes when this process ends, in whatever way; then the shell kills the processes that are still
+//! registered.
 
 use std::io::Write;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-/// `+ PID` registers a process, `- PID` removes it, and the end of input kills those that are left. The shell ignores the signals
-/// that a terminal sends to all of its processes.
+/// `+ PID` registers a process, `- PID` removes it, and the end of input kills those that are left. The shell ignores
+/// the signals that a terminal sends to all of its processes.
 const SCRIPT: &str = r#"
 trap '' INT TERM HUP
 live=" "

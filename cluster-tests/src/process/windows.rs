@@ -1,7 +1,7 @@
 //! Measures how long writes fail: for each partition, the longest time without a successful write at any node.
 //!
-//! Each partition has a writer at each node, which sends one write after another. It is enough that some node accepts writes, as
-//! it is for a client that knows all nodes.
+//! Each partition has a writer at each node, which sends one write after another. It is enough that some node accepts
+//! writes, as it is for a client that knows all nodes.
 
 use super::resp::{Client, Value};
 use larder_protocol::{SLOTS, slot_of};
@@ -51,7 +51,7 @@ impl Windows {
         Self { shared, writers }
     }
 
-    /// Starts the measurement anew.
+    /// Restarts the measurement.
     pub fn begin(&self) {
         for gaps in &self.shared.partitions {
             let mut gaps = gaps.lock();

@@ -1,4 +1,4 @@
-//! Finds transactions each of which must have come before the next, and the last before the first.
+//! Finds cycles in the dependency graph of transactions.
 
 use super::places::Lists;
 use super::{Fate, Transaction};
@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 /// Why one transaction must have come before another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Why<'a> {
-    /// The second one found what the first one appended to this list.
+    /// Write-read: the second one saw the first one's append to this list.
     Found(&'a str),
-    /// The first one did not find what the second one appended.
+    /// Read-write: the first one did not see the second one's append.
     Missed(&'a str),
-    /// The first one was answered before the second one was sent.
+    /// Real time: the first one returned before the second one was sent.
     Earlier,
 }
 
@@ -57,12 +57,12 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
     Err(text)
 }
 
-/// Adds the order of time, without what follows from the rest of it.
+/// Adds the real-time edges, except those implied by transitivity.
 fn earlier<'a>(history: &[Transaction], happened: &[bool], add: &mut impl FnMut(usize, usize, Why<'a>)) {
     let all = || history.iter().enumerate().filter(|(number, _)| happened[*number]);
     for (number, transaction) in all() {
         let before = || all().filter(|(_, one)| one.fate == Fate::Done && one.returned_ns < transaction.invoked_ns);
-        // Who was answered before one of these was sent came before that one.
+        // A transaction that returned before one of these was sent is already ordered through it.
         let latest = before().map(|(_, one)| one.invoked_ns).max().unwrap_or(0);
         before().filter(|(_, one)| one.returned_ns >= latest).for_each(|(one, _)| add(one, number, Why::Earlier));
     }
@@ -70,7 +70,7 @@ fn earlier<'a>(history: &[Transaction], happened: &[bool], add: &mut impl FnMut(
 
 /// The shortest cycle through any transaction that is part of one.
 fn shortest(edges: &Edges<'_>) -> Option<Vec<usize>> {
-    // What nobody has to come before is no part of a cycle.
+    // A transaction without incoming edges is not part of a cycle.
     let mut incoming = vec![0usize; edges.len()];
     edges.iter().flat_map(BTreeMap::keys).for_each(|to| incoming[*to] += 1);
     let mut free: Vec<usize> = (0..edges.len()).filter(|number| incoming[*number] == 0).collect();

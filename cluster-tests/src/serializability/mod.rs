@@ -1,10 +1,12 @@
-//! Could the transactions of a history have taken place one after the other, each between its request and its reply?
+//! A strict serializability checker: could the transactions have run one after the other, each between its request and
+//! its reply?
 //!
-//! The search in [`linearizability`](crate::linearizability) looks at one key, or one pair, at a time. Transactions on any keys need
-//! another way, that of Elle (Kingsbury and Alvaro, "Elle: inferring isolation anomalies from experimental observations", 2020):
-//! clients append unique elements to lists and read whole lists. So whoever reads a list sees in which order it was written, and
-//! each transaction has a place in that order ([`places`]). From these places, and from the times of requests and replies, follows
-//! which transaction must have come before which. A cycle proves that there is no order ([`cycles`]).
+//! The search in [`linearizability`](crate::linearizability) looks at one key, or one pair, at a time. Transactions on
+//! any keys need another way, that of Elle (Kingsbury and Alvaro, "Elle: inferring isolation anomalies from
+//! experimental observations", 2020): clients append unique elements to lists and read whole lists. So a read reveals
+//! the order in which the list was written, and each transaction has a position in that order ([`places`]). These
+//! positions and the times of requests and replies give the dependency graph. A cycle proves that there is no order
+//! ([`cycles`]).
 //!
 //! The check is exact if every list is read once everything else is done.
 

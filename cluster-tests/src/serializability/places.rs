@@ -1,4 +1,4 @@
-//! Where each transaction stands in the order in which lists were written.
+//! Infers the position of each transaction in the write order of each list.
 
 use super::{Fate, Step, Transaction};
 use std::collections::{BTreeMap, HashMap};
@@ -13,20 +13,20 @@ pub(super) struct Span {
 /// What is known of one list.
 #[derive(Debug, Default)]
 pub(super) struct List {
-    /// Who appended the element at a place; the first one is 1.
+    /// The transaction that appended the element at each position, counted from 1.
     pub writers: BTreeMap<usize, usize>,
     /// The length of the longest list that was read.
     pub read: usize,
-    /// The transactions with a known place.
+    /// The transactions with a known position.
     pub spans: Vec<(usize, Span)>,
-    /// Those that have appended something which nobody has read, so that it must be behind all that was read.
+    /// Transactions with an append that was never read, and so must follow all elements that were read.
     pub behind: Vec<usize>,
 }
 
 /// All lists. Transactions are numbered as in the history.
 pub(super) type Lists<'a> = BTreeMap<&'a str, List>;
 
-/// Finds the places. Fails where a list alone proves that something is wrong.
+/// Infers the positions. Fails if a single list already shows an anomaly.
 pub(super) fn find(history: &[Transaction]) -> Result<Lists<'_>, String> {
     let mut appended: HashMap<u64, (usize, &str)> = HashMap::new();
     let mut longest: BTreeMap<&str, (&[u64], usize)> = BTreeMap::new();
@@ -61,7 +61,7 @@ pub(super) fn find(history: &[Transaction]) -> Result<Lists<'_>, String> {
         for (place, element) in (1..).zip(*elements) {
             let reader = &history[*by];
             let Some((writer, _)) = appended.get(element).filter(|(_, wanted)| wanted == key) else {
-                return Err(format!("{key} has {element}, which nobody appended to it:\n  {reader}"));
+                return Err(format!("{key} has {element}, which no transaction appended to it:\n  {reader}"));
             };
             if history[*writer].fate == Fate::Refused {
                 return Err(format!("a refused transaction took effect:\n  {}\n  {reader}", history[*writer]));
@@ -96,7 +96,7 @@ fn done(history: &[Transaction]) -> impl Iterator<Item = (usize, &Transaction)> 
     history.iter().enumerate().filter(|(_, transaction)| transaction.fate == Fate::Done)
 }
 
-/// Whether the element that was read at a place is one that the transaction has appended.
+/// Whether the element that was read at a position is one that the transaction has appended.
 fn is_writer_of(place: usize, transaction: &Transaction, key: &str, place_of: &HashMap<u64, usize>) -> bool {
     transaction.steps.iter().any(|step| match step {
         Step::Append { key: other, element, .. } => other == key && place_of.get(element) == Some(&place),
@@ -104,10 +104,11 @@ fn is_writer_of(place: usize, transaction: &Transaction, key: &str, place_of: &H
     })
 }
 
-/// A span, and the places of the elements that were appended.
+/// A span, and the positions of the elements that were appended.
 type Known = (Span, Vec<usize>);
 
-/// What a transaction did to each of its lists; `None` if nobody knows where. Fails if somebody came between its steps.
+/// The span of a transaction in each of its lists; `None` if its position is unknown. Fails if another transaction
+/// interleaved with its steps.
 fn spans<'a>(
     transaction: &'a Transaction,
     place_of: &HashMap<u64, usize>,
@@ -126,13 +127,13 @@ fn spans<'a>(
             }
         };
         if now.is_some_and(|now| now != before) {
-            return Err(format!("somebody came between the steps on {}:\n  {transaction}", step.key()));
+            return Err(format!("another transaction interleaved with the steps on {}:\n  {transaction}", step.key()));
         }
         let (span, places) = known.get_or_insert((Span { before, after }, Vec::new()));
         span.after = after;
         places.extend((after > before).then_some(after));
     }
-    // A transaction that was only to read, and whose replies are unknown, has no place and needs none.
+    // A read-only transaction with unknown replies has no position and needs none.
     spans.retain(|key, span| {
         let appends = |step: &Step| matches!(step, Step::Append { key: other, .. } if other == key);
         span.is_some() || transaction.steps.iter().any(appends)

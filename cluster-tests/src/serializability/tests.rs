@@ -4,8 +4,8 @@ use super::{Fate, Step, Transaction, check};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// Reads `a 0-1 x+1 y=1,2; b 2-3 x+3@2 ?`: a client, its two instants, what it appends (with the length that was answered) and what
-/// it reads. `!` stands for a refusal, `?` for an unknown fate.
+/// Reads `a 0-1 x+1 y=1,2; b 2-3 x+3@2 ?`: a client, its two instants, what it appends (with the length that was
+/// answered) and what it reads. `!` stands for a refusal, `?` for an unknown outcome.
 fn history(text: &str) -> Vec<Transaction> {
     text.split(';').map(|line| transaction(line.trim())).collect()
 }
@@ -55,12 +55,12 @@ fn wrong_histories_are_found() {
         ("an old state", "a 0-1 x+1; b 2-3 x=1; c 4-5 x="),
         ("two orders", "a 0-9 x+1; b 0-9 x+2; c 0-9 x=1,2; d 0-9 x=2,1"),
         ("an element twice", "a 0-1 x+1; b 2-3 x=1,1"),
-        ("an element of nobody", "a 0-1 x=7"),
+        ("an element that was never appended", "a 0-1 x=7"),
         ("an element of another list", "a 0-1 x+1; b 2-3 y=1"),
         ("a refused append", "a 0-1 x+1 !; b 2-3 x=1"),
         ("half of a transaction", "a 0-9 x+1 y+2; b 0-9 x=1 y=; c 10-11 x=1 y=2"),
-        ("half of a transaction of unknown fate", "a 0-1 x+1 y+2 ?; b 2-3 x=1 y="),
-        ("somebody between two steps", "a 0-9 x= x=1; b 0-9 x+1"),
+        ("half of a transaction of unknown outcome", "a 0-1 x+1 y+2 ?; b 2-3 x=1 y="),
+        ("a write between two steps", "a 0-9 x= x=1; b 0-9 x+1"),
         ("write skew: neither saw the other", "a 0-9 x= y+1; b 0-9 y= x+2; c 10-11 x=2 y=1"),
         (
             "a long fork: two readers saw two writers in different orders",

@@ -1,12 +1,12 @@
-//! Long histories: one or two nodes are cut off for a long time. Meanwhile others join, are drained, die and are removed; then
-//! the nodes that were away reach the others again, one by one.
+//! Long histories: one or two nodes are cut off for a long time. Meanwhile others join, are drained, die and are
+//! removed; then the nodes that were away reach the others again, one by one.
 //!
-//! A node that was away may still believe in voters of a partition that are several placements old. This is harmless as long as
-//! no copy in which it believes has forgotten what it acknowledged. So, while the node misses all of it, copies are dropped and
-//! created again, learners are left half-way, and copies end by faults.
+//! A node that was away may still believe in voters of a partition that are several placements old. This is harmless as
+//! long as no replica in which it believes has forgotten what it acknowledged. So, while the node misses all of it,
+//! replicas are dropped and created again, learners are left half-way, and replicas end by faults.
 //!
-//! Few of these steps take long. The next one waits until the cluster has done what it can, or strikes while voters are being
-//! changed, so a history of minutes fits into some ten seconds of virtual time.
+//! Few of these steps take long. The next one waits until the cluster has done what it can, or strikes while voters are
+//! being changed, so a history of minutes fits into some ten seconds of virtual time.
 
 use super::cluster::Cluster;
 use super::faults::{self, tell};
@@ -20,14 +20,14 @@ use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Upper bound of the nodes that are members at the same time.
+/// Maximum number of members at any time.
 const NODES_MAX: usize = 5;
-/// The longest wait for the cluster to come to rest.
+/// The longest wait for the cluster to settle.
 const REST_MS_MAX: u64 = 4_000;
-/// If the directory has decided nothing for this long, it has nothing left to do, or cannot do it.
+/// If the metadata group has decided nothing for this long, it has nothing left to do, or cannot do it.
 const REST_MS: u64 = 350;
 
-/// Leads a cluster through one or two absences.
+/// Drives a cluster through one or two absences.
 pub async fn run(cluster: Arc<Cluster>) {
     spawn_on(WORLD, mind(Arc::clone(&cluster)));
     for _ in 0..1 + below(2) {
@@ -85,7 +85,7 @@ async fn come_back(cluster: &Cluster, away: Vec<Away>) {
         let mut others: Vec<NodeNo> = cluster.directory.truth().nodes.keys().copied().filter(|it| *it != no).collect();
         while !others.is_empty() {
             let other = others.swap_remove(below(others.len() as u64) as usize);
-            tell(cluster, format!("nodes {no} and {other} hear each other again"));
+            tell(cluster, format!("nodes {no} and {other} reach each other again"));
             cluster.network.find(no, other);
             sleep(ms(if chance(300) { below(100) } else { below(2_000) })).await;
         }
@@ -93,7 +93,8 @@ async fn come_back(cluster: &Cluster, away: Vec<Away>) {
     }
 }
 
-/// A machine joins, takes over copies, and is removed again: the nodes that had given up these copies must take them back.
+/// A machine joins, takes over replicas, and is removed again: the nodes that had given up these replicas must take
+/// them back.
 async fn there_and_back(cluster: &Arc<Cluster>) {
     let index = join(cluster);
     rest(cluster).await;
@@ -110,7 +111,7 @@ fn join(cluster: &Arc<Cluster>) -> usize {
     cluster.add_machine(MachineClock::default())
 }
 
-/// Changes which nodes hold copies, or which copy leads.
+/// Changes which nodes hold replicas, or which replica leads.
 fn change(cluster: &Arc<Cluster>) {
     let running = cluster.running();
     // Often the newest node: what it was given goes back to where it came from.
@@ -120,7 +121,7 @@ fn change(cluster: &Arc<Cluster>) {
     match below(10) {
         0..=2 => {
             let members = cluster.directory.truth().nodes.len();
-            // Sometimes two at once: if one of them dies, the copies of the other are dropped half-way.
+            // Sometimes two at once: if one of them dies, the replicas of the other are dropped half-way.
             for _ in members..NODES_MAX.min(members + 1 + usize::from(chance(300))) {
                 join(cluster);
             }
@@ -169,9 +170,9 @@ async fn rest(cluster: &Cluster) {
     let _ = Sim::timeout(ms(REST_MS_MAX), quiet).await;
 }
 
-/// Whether the directory and every partition keep a majority of living members without this node, counting those that are away:
-/// more is not promised. Now and then the majority of copies must also be able to reach each other, so that clients are served
-/// meanwhile.
+/// Whether the metadata group and every partition keep a majority of living members without this node, counting those
+/// that are away: more is not promised. In some cases the majority of replicas must also be able to reach each other,
+/// so that clients are served meanwhile.
 fn bears_the_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
     let state = cluster.directory.truth();
     let (voters, _) = cluster.directory.members();
@@ -213,7 +214,7 @@ fn remove(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     });
 }
 
-/// Ends the Raft core of one copy, as openraft does when it finds that a promise of Raft was broken.
+/// Ends the Raft core of one replica, as openraft does when it finds that a Raft invariant was violated.
 fn end_a_copy(cluster: &Cluster, index: usize) {
     let Some(node) = cluster.node(index) else { return };
     let groups = node.member.copies.groups();
@@ -221,12 +222,12 @@ fn end_a_copy(cluster: &Cluster, index: usize) {
     cluster.network.counters.copy_fault.add(1);
     tell(
         cluster,
-        format!("the copy of partition {} on node {} ends by a fault", group.partition().id(), node.member.me.node),
+        format!("the replica of partition {} on node {} stops on a fault", group.partition().id(), node.member.me.node),
     );
     spawn_on(node.pid, async move { drop(group.raft().shutdown().await) });
 }
 
-/// Plays the operator: restarts nodes whose copies have ended, one at a time, and only where this costs no majority.
+/// Plays the operator: restarts nodes whose replicas have ended, one at a time, and only where this costs no majority.
 async fn mind(cluster: Arc<Cluster>) {
     while !cluster.network.judge.is_broken() {
         sleep(ms(100 + below(600))).await;
@@ -234,7 +235,7 @@ async fn mind(cluster: Arc<Cluster>) {
             continue;
         };
         if bears_the_loss_of(&cluster, no) {
-            tell(&cluster, format!("node {no} is started anew for the sake of its copies"));
+            tell(&cluster, format!("node {no} is restarted to recover its replicas"));
             cluster.kill(index);
             cluster.boot(index);
         }

@@ -1,6 +1,6 @@
-//! Clients that keep what they have read until an invalidation drops it (CLIENT TRACKING), and others that change the same keys.
+//! Clients that use client-side caching (CLIENT TRACKING), and writers that change the same keys.
 //!
-//! A client is on the machine of its node: the way between them takes no time.
+//! A client runs on the machine of its node, so there is no latency between them.
 
 use super::client::{Command, KeyKind, exchange};
 use super::cluster::Cluster;
@@ -18,32 +18,34 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The number of the first key of each kind, and how many there are: the other clients use lower numbers. Each is changed seldom, so
-/// that no later invalidation makes up for one that is missing.
+/// The number of the first key of each kind, and how many there are: the other clients use lower numbers. Each is
+/// changed seldom, so that no later invalidation makes up for one that is missing.
 const KEYS: (u64, u64) = (200, 4);
 const KINDS: [KeyKind; 3] = [KeyKind::Register, KeyKind::Expiring, KeyKind::Bulky];
 /// In the notation of CLIENT TRACKING.
 const PREFIXES: [&str; 3] = ["reg", "ttl", "big"];
 const REPLY_TIMEOUT_MS: u64 = 3_000;
 const TTL_MS_MAX: u64 = 1_000;
-/// Only keys with a deadline are evicted.
+/// Only keys with a TTL are evicted.
 const BULKY_TTL_MS: u64 = 3_600_000;
 /// The numbers of the keys that push all others out of a limited memory, and the length of their values.
 const FLOOD: (Range<u64>, usize) = (300..324, 16_000);
-/// The numbers of the keys that are missed and stored at once in the check at rest, and of those that clients store at the same time.
+/// The numbers of the keys that are missed and stored at once in the check at rest, and of those that clients store at
+/// the same time.
 const MISSED: Range<u64> = 210..213;
 const CONTENDED: Range<u64> = 220..226;
 /// Clients in the check at rest, and how often each key is read by all of them and changed then.
 const CACHES_AT_REST: u64 = 3;
 const ROUNDS_AT_REST: u64 = 3;
 
-/// For how long a value may be used after it was replaced, as long as the client's node works.
+/// How long a cached value may be used after it was replaced, counting only time in which the client's node runs.
 ///
-/// It is what a node needs to notice that it has missed a change. Its timers may run 5 % slow. Besides, messages take up to 60 ms, and
-/// several are needed: the change is told, or another leader is, and a node that is slow pauses for up to 45 ms before each of them.
+/// This is the time a node needs to detect a missed invalidation. Its timers may run 5 % slow. Besides, messages take
+/// up to 60 ms, and several are needed: the change or a new leader is announced, and a node that is slow pauses for up
+/// to 45 ms before each of them.
 pub const STALE_MAX: Duration = Duration::from_millis(vigil::STALE_MAX.as_millis() as u64 * 21 / 20 + 300);
 
-/// A value that a client has used without asking the server.
+/// A cache hit: a value that a client used without asking the server.
 pub struct Use {
     /// The client's connection.
     pub connection: u64,
@@ -86,7 +88,7 @@ fn ttl_ms(key: &str, soon_ms: u64) -> Option<u64> {
     }
 }
 
-/// Runs one client that changes keys until the cluster's load is over.
+/// Runs one client that changes keys until the workload ends.
 pub async fn write(cluster: Arc<Cluster>, mut stream: Stream) {
     let mut line = None;
     while !cluster.load_is_over() {
@@ -131,7 +133,7 @@ async fn send<const N: usize>(
     is_usable
 }
 
-/// Runs one client that keeps values until the cluster's load is over.
+/// Runs one caching client until the workload ends.
 pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
     let mut cache = None::<Cache>;
     while !cluster.load_is_over() {
@@ -140,7 +142,7 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
             Some(cache) => {
                 let key = some_key(&mut stream);
                 if !cache.use_value(&cluster, &key) && stream.below(3) == 0 && !cache.read(&key).await {
-                    // The client gives the connection up, and with it all that it keeps.
+                    // The client drops the connection, and its cache with it.
                     stream.pause(100).await;
                 }
             }
@@ -153,8 +155,8 @@ pub async fn keep(cluster: Arc<Cluster>, mut stream: Stream) {
     }
 }
 
-/// Has clients keep every key at rest, changes them all, and lets some expire, or be evicted where a node `evicts`. Nothing happens any
-/// more that could make up for a lost invalidation.
+/// On a settled cluster, makes clients cache every key, changes all keys, and lets some expire, or be evicted if a node
+/// `evicts`. No later event can then mask a lost invalidation.
 pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) {
     let mut caches = Vec::new();
     for _ in 0..CACHES_AT_REST {
@@ -164,7 +166,8 @@ pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) 
         read_all(cluster, &mut caches).await;
         send_to(cluster, all_keys(), |key, token| (StringInput::Set(token), ttl_ms(key, TTL_MS_MAX))).await;
     }
-    // Some are told to drop everything if a link was lost with an invalidation. They are to keep what expires, too.
+    // Some clients flush their cache because a link was lost with an invalidation. They must cache the expiring keys,
+    // too.
     sleep(ms(TTL_MS_MAX / 3)).await;
     read_all(cluster, &mut caches).await;
     sleep(ms(TTL_MS_MAX)).await;
@@ -174,7 +177,7 @@ pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) 
     miss_and_store(cluster, &mut caches).await;
     caches.extend(contend(cluster, &mut stream).await.into_iter().flatten());
     let all_keys = || all_keys().chain(registers(MISSED)).chain(registers(CONTENDED));
-    // What another client finds is proof that a value is not current any more.
+    // A read by another client proves that a cached value is stale.
     send_to(cluster, all_keys(), |_, _| (StringInput::Get, None)).await;
     let proven_ns = current().now_ns();
     for mut cache in caches {
@@ -187,7 +190,7 @@ pub async fn check_at_rest(cluster: &Cluster, mut stream: Stream, evicts: bool) 
     }
 }
 
-/// Has clients keep the absence of keys, which another one then looks for and stores in one pipeline.
+/// Makes clients cache misses for keys that another client then reads and stores in one pipeline.
 async fn miss_and_store(cluster: &Cluster, caches: &mut [Cache]) {
     for key in registers(MISSED) {
         for cache in caches.iter_mut().filter(|cache| !cache.is_lost) {
@@ -200,7 +203,8 @@ async fn miss_and_store(cluster: &Cluster, caches: &mut [Cache]) {
     }
 }
 
-/// Has two clients of one node store the same keys at the same time, so that their writes often share a log entry. Each keeps its values.
+/// Makes two clients of one node store the same keys at the same time, so that their writes often share a log entry.
+/// Each caches its own values.
 async fn contend(cluster: &Cluster, stream: &mut Stream) -> Option<[Cache; 2]> {
     let node = Some(stream.below(u64::from(u32::MAX)));
     let (mut one, mut other) = (Cache::open(cluster, stream, node).await?, Cache::open(cluster, stream, node).await?);
@@ -213,7 +217,7 @@ async fn contend(cluster: &Cluster, stream: &mut Stream) -> Option<[Cache; 2]> {
     Some([one, other])
 }
 
-/// Has clients use every key, and read those that they do not keep.
+/// Makes clients use every key, and fetch those that are not cached.
 async fn read_all(cluster: &Cluster, caches: &mut [Cache]) {
     for cache in caches {
         for key in all_keys() {
@@ -240,7 +244,7 @@ async fn send_to(
     }
 }
 
-/// A connection with tracking, and what its client keeps.
+/// A connection with tracking, and its client's cache.
 struct Cache {
     connection: u64,
     open: Connection,
@@ -252,7 +256,7 @@ struct Cache {
 }
 
 impl Cache {
-    /// Connects a client. One that `stores_at` a given node keeps what it writes, with BCAST and NOLOOP.
+    /// Connects a client. One that `stores_at` a given node caches its own writes, with BCAST and NOLOOP.
     async fn open(cluster: &Cluster, stream: &mut Stream, stores_at: Option<u64>) -> Option<Self> {
         let stores = stores_at.is_some();
         let open =
@@ -273,7 +277,7 @@ impl Cache {
             let reader = cluster.connect_by(|count| stream.below(count))?;
             cache.target = Some(std::mem::replace(&mut cache.open, reader));
         }
-        // Who redirects speaks RESP2, as a rule, and so hears of nothing itself.
+        // A client that redirects usually speaks RESP2, and so receives no invalidations itself.
         let version = if cache.target.is_some() { "2" } else { "3" };
         for words in [vec!["HELLO", version], tracking] {
             let reply = cache.ask(&words).await?;
@@ -304,7 +308,7 @@ impl Cache {
         }
     }
 
-    /// Reads a key and keeps its value; false if the connection can no longer be used.
+    /// Reads a key and caches its value; false if the connection can no longer be used.
     async fn read(&mut self, key: &str) -> bool {
         let Some(reply) = self.ask(&["GET", key]).await else { return false };
         let value = match &reply[..] {
@@ -320,7 +324,7 @@ impl Cache {
         true
     }
 
-    /// Stores a value, and keeps it.
+    /// Stores a value and caches it.
     async fn store(&mut self, cluster: &Cluster, key: &str, number: u64) {
         let (connection, invoked_ns) = (self.connection, current().now_ns());
         let value = format!("{connection}.{number};");
@@ -344,14 +348,14 @@ impl Cache {
         }]);
     }
 
-    /// Takes the invalidations that have come.
+    /// Applies the invalidations that have arrived.
     fn listen(&mut self) {
         while let Ok(message) = self.target.as_mut().unwrap_or(&mut self.open).replies.try_recv() {
             self.drop_invalid(&message);
         }
     }
 
-    /// Drops what one or more invalidations name.
+    /// Drops the keys named by one or more invalidations.
     fn drop_invalid(&mut self, mut messages: &[u8]) {
         let (beginning, null): (&[u8], &[u8]) = match self.target {
             None => (b">2\r\n$10\r\ninvalidate\r\n", b"_\r\n"),
@@ -374,7 +378,7 @@ impl Cache {
         assert!(messages.is_empty(), "not an invalidation: {:?}", String::from_utf8_lossy(messages));
     }
 
-    /// Uses the value of a key, if it is kept.
+    /// Uses the value of a key, if it is cached.
     fn use_value(&mut self, cluster: &Cluster, key: &str) -> bool {
         self.listen();
         let Some((value, read_ns)) = self.values.get(key).cloned() else { return false };
@@ -389,8 +393,8 @@ impl Cache {
         self.open.replies.is_closed() || self.target.as_ref().is_some_and(|target| target.replies.is_closed())
     }
 
-    /// The time since which the node that sends the invalidations has worked for as long as a client may use old values. Those that are
-    /// redirected pass two nodes.
+    /// The start of the staleness window: since then, the node that sends the invalidations has run for as long as a
+    /// stale value may be used. Redirected invalidations pass through two nodes.
     fn must_be_current_since(&self) -> u64 {
         let (node, stale) =
             self.target.as_ref().map_or((self.open.pid, STALE_MAX), |target| (target.pid, 2 * STALE_MAX));

@@ -1,5 +1,5 @@
-//! Clients that publish numbered messages, and subscribers at any nodes. Whatever fails, no subscriber gets a message twice, or before an
-//! earlier one of the same publisher. At rest, all get each message.
+//! Pub/sub clients: publishers of numbered messages, and subscribers at any nodes. Under any fault, no subscriber gets
+//! a message twice, or before an earlier one of the same publisher. At rest, all get each message.
 
 use super::cluster::Cluster;
 use super::extras::{Stream, ask};
@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const REPLY_TIMEOUT_MS: u64 = 3_000;
-/// Links are lost in any weather, and with them messages. At rest, one of so many has to reach everybody.
+/// Links, and their messages, are lost even without faults. At rest, one of this many attempts must reach every
+/// subscriber.
 const TRIES_AT_REST: u64 = 20;
 
 /// A subscriber.
@@ -28,7 +29,7 @@ impl Listener {
         Some(Self { open, heard: BTreeMap::new() })
     }
 
-    /// Takes the messages that have come.
+    /// Receives the messages that have arrived.
     fn listen(&mut self) {
         while let Ok(messages) = self.open.replies.try_recv() {
             let mut rest = &messages[..];
@@ -43,7 +44,7 @@ impl Listener {
     }
 }
 
-/// Publishes messages in one batch, and returns how many have got the last one.
+/// Publishes messages in one batch, and returns the number of receivers of the last one.
 async fn publish(cluster: &Cluster, open: &mut Connection, publisher: u64, numbers: &[u64]) -> Option<i64> {
     let texts: Vec<String> = numbers.iter().map(|number| format!("{publisher}.{number}")).collect();
     let commands: Vec<[&[u8]; 3]> = texts.iter().map(|text| [&b"PUBLISH"[..], b"chat", text.as_bytes()]).collect();
@@ -51,7 +52,7 @@ async fn publish(cluster: &Cluster, open: &mut Connection, publisher: u64, numbe
     ask(cluster, open, &commands, REPLY_TIMEOUT_MS).await.0?.last().map(Value::integer)
 }
 
-/// Runs a publisher and a subscriber until the cluster's load is over.
+/// Runs a publisher and a subscriber until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
     let (mut publisher, mut listener) = (None, None::<Listener>);
     for round in (0..).take_while(|_| !cluster.load_is_over()) {
@@ -70,7 +71,7 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
     }
 }
 
-/// Has a client of each node subscribe, has a link made anew, and publishes at each node.
+/// Subscribes at each node, forces a link to reconnect, and publishes at each node.
 pub async fn check_at_rest(cluster: &Cluster) -> Result<(), String> {
     let (mut nodes, mut listeners) = (cluster.network.nodes(), Vec::new());
     // A node that was drained and forgotten while it was cut off still runs, but is no member.

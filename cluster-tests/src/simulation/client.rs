@@ -23,9 +23,9 @@ pub enum KeyKind {
     Log,
     /// INCRBY, and GET.
     Counter,
-    /// SET with a deadline, and GET.
+    /// SET with a TTL, and GET.
     Expiring,
-    /// Large values with a distant deadline, which may be evicted, and GET.
+    /// Large values with a long TTL, which may be evicted, and GET.
     Bulky,
 }
 
@@ -63,7 +63,7 @@ impl KeyKind {
 pub struct Command {
     /// Unique within a run.
     pub connection: u64,
-    /// Its place among the connection's commands.
+    /// Its position among the connection's commands.
     pub number: u64,
     pub key: String,
     pub input: StringInput,
@@ -104,13 +104,13 @@ pub struct Load {
 }
 
 impl Load {
-    /// Whether some commands are called by scripts. In other runs, keys stay spread.
+    /// Whether some commands are called by scripts. In other runs, partitions are never merged.
     fn has_scripts(&self) -> bool {
         self.keys.is_multiple_of(3)
     }
 }
 
-/// Runs one client until the cluster's load is over.
+/// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, load: Load) {
     let mut client = Client { cluster, load, connection: None };
     while !client.cluster.load_is_over() {

@@ -1,4 +1,4 @@
-//! A cluster: its machines, the network between them, the directory, and the histories that clients record.
+//! A cluster: its machines, the network between them, the metadata group, and the histories that clients record.
 
 use super::caches::Use;
 use super::client::{Command, PORT, exchange};
@@ -33,7 +33,7 @@ const SETTLE_MS_MAX: u64 = 90_000;
 #[derive(Debug)]
 struct Machine {
     identity: Identity,
-    /// There if nodes save and log what they have.
+    /// Present if the run uses persistence.
     disk: Option<Arc<Disk>>,
     clock: MachineClock,
     pid: Option<Pid>,
@@ -61,7 +61,8 @@ pub struct Cluster {
 const PORTS: u16 = 16_000;
 
 impl Cluster {
-    /// A cluster without machines, whose directory has just been created. Without `persistence`, nodes have no disks.
+    /// A cluster without machines, whose metadata group has just been created. Without `persistence`, nodes have no
+    /// disks.
     pub fn new(
         network: Arc<Network>,
         create: (DirectoryCommand, Level),
@@ -134,7 +135,7 @@ impl Cluster {
         if let Some(no) = identity.no.or(first.then_some(NodeNo(1)))
             && (self.is_of_the_past(no, &identity) || !self.network.starts(no, pid, identity.port))
         {
-            self.network.judge.note(|| format!("the machine has a copy of the disk of node {no}"));
+            self.network.judge.note(|| format!("the machine has a clone of the disk of node {no}"));
             self.machines.lock()[index].gone = true;
             return;
         }
@@ -180,8 +181,8 @@ impl Cluster {
         drop(node);
     }
 
-    /// Whether the directory already knows this start of the node or a later one: then the disk is an old copy. A real node
-    /// learns this from the other nodes.
+    /// Whether the metadata group already knows this start of the node or a later one: then the disk is an outdated
+    /// clone. A real node learns this from the other nodes.
     fn is_of_the_past(&self, no: NodeNo, identity: &Identity) -> bool {
         let state = self.directory.truth();
         let known = state.nodes.get(&no).map(|node| node.incarnation);
@@ -217,12 +218,12 @@ impl Cluster {
         self.machines.lock()[index].identity.port = self.new_identity(None).port;
     }
 
-    /// Adds a machine, which is off, with a copy of the disk of another machine that is off.
+    /// Adds a machine, which is off, with a clone of the disk of another machine that is off.
     pub fn copy_disk(&self, index: usize) -> usize {
         let port = self.new_identity(None).port;
         let mut machines = self.machines.lock();
         let Machine { identity, clock, .. } = &machines[index];
-        // What the original had saved is of no use to the copy, which is refused.
+        // The original's persisted data is of no use to the clone, which is refused.
         let disk = self.new_disk();
         let numbers = Arc::new(Mutex::new(*identity.numbers.lock()));
         let copy = Machine {
@@ -317,24 +318,24 @@ impl Cluster {
         self.queues.lock().push(key, operation);
     }
 
-    /// Records that a client has used a value that it keeps.
+    /// Records a hit in a client-side cache.
     pub fn record_use(&self, kept: Use) {
         self.network.judge.note(|| format!("client {kept}"));
         self.network.counters.kept.add(1);
         self.uses.lock().push(kept);
     }
 
-    /// The recorded uses of kept values.
+    /// The recorded hits in client-side caches.
     pub fn take_uses(&self) -> Vec<Use> {
         std::mem::take(&mut *self.uses.lock())
     }
 
-    /// How often the keys of all partitions were joined or spread.
+    /// The partition map epoch: how often the partitions were merged or split again.
     pub fn layout(&self) -> Layout {
         self.network.nodes().iter().map(|node| node.member.routes.layout()).max().unwrap_or_default()
     }
 
-    /// How often copies took their items from another one, on the nodes that live.
+    /// Number of replica resyncs on the nodes that are alive.
     pub fn copies_refilled(&self) -> u64 {
         self.network.nodes().iter().map(|node| node.copies_refilled()).sum()
     }
@@ -359,7 +360,7 @@ impl Cluster {
         self.over.load(Ordering::Relaxed) || self.network.judge.is_broken()
     }
 
-    /// Tells the clients to stop.
+    /// Signals the clients to stop.
     pub fn end_load(&self) {
         self.over.store(true, Ordering::Relaxed);
     }
@@ -404,8 +405,8 @@ impl Cluster {
         }
     }
 
-    /// Removes nodes that will not come back, as an operator does: if partitions have lost their majority with them, or if no new
-    /// node has taken their address. Nobody but an operator can know that they are lost.
+    /// Removes nodes that will not come back, as an operator does: if partitions have lost their majority with them, or
+    /// if no new node has taken their address. Only an operator can know that they are lost.
     async fn remove_the_lost(&self) {
         let state = self.directory.truth();
         let running: BTreeSet<NodeNo> = self.running().into_iter().map(|(_, no)| no).collect();
@@ -447,8 +448,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until no node has an entry under way, such as one for clients that disconnected while they waited in line. It gives
-    /// up after a while: if memory reserved for entries is never released, the memory invariant reports it.
+    /// Waits until no node has an entry in flight, such as one for clients that disconnected while they waited in line.
+    /// It gives up after a while: if memory reserved for entries is never released, the memory invariant reports it.
     pub async fn until_nothing_is_proposed(&self) {
         const LOOKS: usize = 200;
         for _ in 0..LOOKS {
@@ -463,15 +464,14 @@ impl Cluster {
         }
     }
 
-    /// The leaders, the missing links, and the directory's records: for the trace of a run that does not settle.
+    /// The leaders, the missing links, and the metadata group's records: for the trace of a run that does not settle.
     fn describe(&self) -> String {
         let nodes = self.network.nodes();
         let cut_off = |node: &Arc<Node>| {
             let others = nodes.iter().map(|other| other.member.me.node);
             others.filter(|other| !self.network.is_linked(node.member.me.node, *other)).collect::<Vec<_>>()
         };
-        let mut text =
-            format!("directory: {:?} leads, members {:?}", self.directory.leader(), self.directory.members());
+        let mut text = format!("metadata: {:?} leads, members {:?}", self.directory.leader(), self.directory.members());
         for node in &nodes {
             let roles: Vec<Role> =
                 node.member.routes.partitions().iter().map(|partition| partition.lock().role).collect();
@@ -483,8 +483,8 @@ impl Cluster {
         text
     }
 
-    /// Waits until the logs of all nodes have everything: copies that were filled by others have to be saved first. False if that
-    /// takes too long.
+    /// Waits until the WAL of every node covers all its replicas; a replica loaded from a snapshot needs a checkpoint
+    /// first. False on timeout.
     pub async fn until_logged(&self) -> bool {
         const LOOKS: usize = 400;
         for _ in 0..LOOKS {
@@ -537,7 +537,8 @@ impl Cluster {
         (0..state.partitions.len()).find_map(|index| unrest_of(&state, &nodes, PartitionId(index as u16)))
     }
 
-    /// Reads every key of the run, retrying until each read succeeds, and returns the number of the connection that did.
+    /// Reads every key of the run, retrying until each read succeeds, and returns the number of the connection that
+    /// did.
     pub async fn read_all(&self) -> Result<u64, String> {
         let keys: BTreeSet<String> = self.commands.lock().iter().map(|command| command.key.clone()).collect();
         let id = self.next_connection();
@@ -604,7 +605,7 @@ fn unrest_of(state: &DirectoryState, nodes: &[Arc<Node>], id: PartitionId) -> Op
         let solo = state.role == Role::Solo;
         drop(state);
         if !solo && !node.member.copies.group(id).is_some_and(|group| group.is_caught_up_voter()) {
-            return Some(format!("partition {id}: the copy of {:?} is not caught up", node.member.me));
+            return Some(format!("partition {id}: the replica of {:?} is not caught up", node.member.me));
         }
     }
     let alike = applied.values().all(|one| Some(one) == applied.values().next());

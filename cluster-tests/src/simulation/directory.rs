@@ -1,8 +1,8 @@
-//! A model of the directory's Raft group. It decides by the server's own code, but how its members agree is modelled.
+//! A model of the metadata group. It runs the server's own state machine, but consensus among its members is modelled.
 //!
-//! There is one state, which survives every crash, as the real group's log does. A leader needs a majority of the voters to
-//! decide anything, and is deposed once it has not reached one for a while. It does not know that it was deposed. Each node has
-//! its own view of the state, which is as old as the last time that the leader reached the node.
+//! There is one state, which survives every crash, as the real group's log does. A leader needs a majority of the
+//! voters to decide anything, and is deposed once it has not reached one for a while. It does not know that it was
+//! deposed. Each node has its own view of the state, which is as old as the last time that the leader reached the node.
 
 use super::judge::{Event, Judge};
 use super::network::{Network, below, chance};
@@ -22,10 +22,10 @@ use tokio::sync::Notify;
 const PROPOSE_MS_MAX: u64 = 10_000;
 /// A leader that has lost its majority is deposed after this long.
 const ELECTION_MS: u64 = 900;
-/// Upper bound of the voters.
+/// Maximum number of voters.
 const VOTERS_MAX: usize = 5;
 
-/// One node's view of the directory. It is on the node's disk, so it outlives the process.
+/// One node's view of the metadata state. It is on the node's disk, so it outlives the process.
 #[derive(Clone)]
 struct Picture {
     state: Arc<DirectoryState>,
@@ -52,7 +52,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// The directory of a cluster that node 1 has just created. `repair_after` is the setting of that name, in seconds.
+    /// The metadata group of a cluster that node 1 has just created. `repair_after` is the setting of that name, in
+    /// seconds.
     pub fn new(network: &Arc<Network>, (create, level): (DirectoryCommand, Level), repair_after: u64) -> Arc<Self> {
         let mut state = DirectoryState::default();
         state.apply(create).expect("a cluster is made once");
@@ -131,7 +132,7 @@ impl Directory {
         Err(DirectoryError::NotLeader(leader))
     }
 
-    /// Has the directory decide on a command. `from` is the node that proposes it, if it has a number already.
+    /// Proposes a command to the metadata group. `from` is the node that proposes it, if it has a number already.
     pub async fn propose(&self, from: Option<NodeNo>, command: DirectoryCommand) -> Result<Applied, DirectoryError> {
         let deadline_ns = current().now_ns() + PROPOSE_MS_MAX * 1_000_000;
         loop {
@@ -223,7 +224,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Chooses the voters anew: an odd number of nodes that are up and within reach.
+    /// Reselects the voters: an odd number of nodes that are up and reachable.
     async fn balance(&self, by: NodeNo, without: Option<NodeNo>) -> Result<(), DirectoryError> {
         self.confirm(by).await?;
         let all = {
@@ -295,7 +296,7 @@ impl Directory {
             return;
         }
         let next = from[below(from.len() as u64) as usize];
-        self.judge.note(|| format!("node {next} leads the directory"));
+        self.judge.note(|| format!("node {next} is the metadata leader"));
         self.counters.directory_election.add(1);
         let mut inner = self.inner.lock();
         inner.leader = Some(next);
@@ -311,7 +312,7 @@ impl Directory {
     }
 }
 
-/// The directory as one node uses it.
+/// The metadata group as one node uses it.
 pub struct View {
     pub directory: Arc<Directory>,
     pub me: NodeNo,

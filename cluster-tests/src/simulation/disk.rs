@@ -1,5 +1,5 @@
-//! What a node saves and logs. The files are real; when they are written is up to virtual time. A process that is killed loses what
-//! waits to be written.
+//! A node's checkpoint and WAL. The files are real, but virtual time decides when they are written. A killed process
+//! loses its pending writes.
 
 use super::judge::{Event, Judge};
 use super::network::{below, chance};
@@ -35,34 +35,34 @@ pub struct Disk {
 pub enum Persistence {
     /// The default of a node.
     Checkpoints,
-    /// A write-ahead log as well, which outlives the process.
+    /// Checkpoints and a write-ahead log, which survives a process crash.
     Log,
-    /// One that outlives a power cut, too.
+    /// Checkpoints and a synced WAL, which also survives a power cut.
     SyncedLog,
 }
 
-/// Where the header of a segment has the kernel's boot id.
+/// Position of the kernel's boot id in a segment header.
 const BOOT_ID: std::ops::Range<usize> = 9..25;
 
-/// What was in a data directory.
+/// The saved contents of a data directory.
 pub struct Backup(BTreeMap<PathBuf, Vec<u8>>);
 
-/// What can happen to the files of a node that is off.
+/// Damage to the files of a node that is off.
 #[derive(Debug, Clone, Copy)]
 pub enum Harm {
-    /// The end of a file is gone.
+    /// A file is truncated.
     Torn(Victim),
-    /// A byte of a file is another one.
+    /// One byte of a file is corrupted.
     Damaged(Victim),
     Missing(Victim),
-    /// All files are those of a backup.
+    /// All files are replaced by a backup.
     Older,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub enum Victim {
     Items,
-    /// One of its files.
+    /// One of the WAL's files.
     Log,
 }
 
@@ -75,7 +75,7 @@ impl Harm {
 
 impl Disk {
     pub fn new(persistence: Persistence) -> Self {
-        // In memory, if there is such a place: each log is synced when it begins.
+        // Prefer a tmpfs, because each WAL is synced when it is created.
         let memory = Path::new("/dev/shm");
         let directory = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
         Self { directory: directory.expect("a directory"), persistence, is_full: false.into(), is_clean: false.into() }
@@ -85,7 +85,7 @@ impl Disk {
         self.directory.path()
     }
 
-    /// While it is full, nothing is logged or saved.
+    /// Whether the disk is full, so that WAL writes and checkpoints fail.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
@@ -141,7 +141,8 @@ impl Disk {
         }
     }
 
-    /// Tells the judge which states are on this disk now that its process has ended. There is no `node` if it was still starting.
+    /// Reports to the judge which replica states are on this disk now that its process has ended. There is no `node` if
+    /// it was still starting.
     pub fn note_end(&self, no: NodeNo, node: Option<&Node>, judge: &Judge) {
         let Some(Member { copies, routes, directory, .. }) = node.map(|node| &*node.member) else { return };
         let is_clean = self.is_clean.load(Ordering::Relaxed);
@@ -158,7 +159,8 @@ impl Disk {
                 None if is_solo => directory.state().partitions[id.index()].generation,
                 None => continue,
             };
-            // Its log is cut before a snapshot is installed, and a resync is waited for with items that fit no log.
+            // A replica's log is truncated before a snapshot is installed, and one that awaits a resync has items that
+            // match no log.
             let is_between = group
                 .zip(state.applied())
                 .is_some_and(|(group, last)| group.capture((last, Default::default()), false).is_none());
@@ -173,7 +175,7 @@ impl Disk {
     pub fn suffer(&self, harm: Harm, earlier: &Backup) {
         let Backup(mut files) = self.backup();
         files.keys().for_each(|path| fs::remove_file(path).expect("the disk works"));
-        // Where a file is hit is drawn without its length: that depends on more than the seed.
+        // The position of the damage is drawn independently of the file's length, which depends on more than the seed.
         let (which, place) = (below(1000) as usize, below(1000) as usize);
         let chosen = |victim| {
             let is_meant = |path: &&PathBuf| path.ends_with(FILE_NAME) == matches!(victim, Victim::Items);
@@ -199,7 +201,7 @@ impl Disk {
     }
 }
 
-/// Gives a node that starts what it had saved, and a log. Runs in the node's own process.
+/// Recovers a starting node from its disk and attaches a WAL. Runs in the node's own process.
 pub fn attach(member: &Arc<Member<Sim>>, state: &DirectoryState, disk: &Arc<Disk>, inspection: Inspection) {
     let log = match disk.persistence {
         Persistence::Checkpoints => None,
@@ -225,7 +227,7 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &DirectoryState, disk: &Arc<Disk
     });
 }
 
-/// Saves the items now and then, as `app::saving` does.
+/// Writes checkpoints periodically, as `app::saving` does.
 async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
     // A node with many items takes long to save them.
     let (mut next_ns, pause_ms_max) = (0, if chance(500) { 50 } else { 1000 });
@@ -236,7 +238,7 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
             continue;
         }
         next_ns = boot_ns() + below(3_000_000_000);
-        // Saving waits for copies that are busy, and nothing else goes on meanwhile.
+        // A checkpoint waits for busy replicas, and nothing else runs meanwhile.
         let is_busy = |unsaved| unsaved == Unsaved::Busy;
         let partitions = member.routes.partitions();
         if partitions.iter().any(|partition| partition.view_to_save(false).err().is_some_and(is_busy)) {

@@ -1,8 +1,8 @@
-//! Traffic beside that of the ordinary clients: transactions, commands that wait, keys that must survive a jump of a clock, values
-//! that clients keep, and messages.
+//! Additional workloads: transactions, blocking commands, keys that must survive a clock jump, client-side caching and
+//! pub/sub.
 //!
-//! Each kind runs in only some of the seeds, and its clients draw from random streams of their own. So the runs of the other
-//! seeds stay as they were before the kind was added.
+//! Each kind runs in only some of the seeds, and its clients draw from random streams of their own. So the runs of the
+//! other seeds stay as they were before the kind was added.
 
 use super::cluster::Cluster;
 use super::runtime::{Handle, Sim, current, ms, sleep};
@@ -44,17 +44,17 @@ pub struct Extras {
     pub queues: u64,
     /// Clients of lists in different partitions.
     lists: u64,
-    /// Clients of keys with distant deadlines.
+    /// Clients of keys with long TTLs.
     lasting: u64,
-    /// Clients that keep what they read. With them come a publisher and a subscriber.
+    /// Clients that use client-side caching. They come with a publisher and a subscriber.
     caches: u64,
     /// Whether memory is limited.
     evicts: bool,
 }
 
 impl Extras {
-    /// Drawn by the seed. Transactions and queues store values without a deadline, which do not fit runs with a memory limit.
-    /// Distant deadlines are in danger only where clocks jump far.
+    /// Drawn by the seed. Transactions and queues store values without a deadline, which do not fit runs with a memory
+    /// limit. Distant deadlines are in danger only where clocks jump far.
     pub fn draw(seed: u64, limited: bool, jumps: bool) -> Self {
         let mut stream = Stream::new(seed, 0);
         let mut some = |wanted: bool| if stream.below(4) == 0 && wanted { 2 + stream.below(2) } else { 0 };
@@ -73,7 +73,7 @@ impl Extras {
         Self { seed, transactions: 0, queues: 0, lists: 0, lasting: 0, caches: 0, evicts: false }
     }
 
-    /// Whether nodes have to tell of changes.
+    /// Whether nodes must send invalidations.
     pub fn has_caches(self) -> bool {
         self.caches > 0
     }
@@ -121,8 +121,8 @@ impl Extras {
     }
 }
 
-/// Sends commands in one batch over `line`. Returns the replies, or none if the connection can no longer be used, and the true
-/// times before and after.
+/// Sends commands in one batch over `line`. Returns the replies, or none if the connection can no longer be used, and
+/// the true times before and after.
 pub async fn ask(
     cluster: &Cluster,
     line: &mut super::node::Connection,

@@ -22,11 +22,11 @@ pub enum Fault {
     Pause,
     /// A machine is suspended: monotonic time stands still, boot time goes on.
     Suspend,
-    /// A process stops again and again, for a moment each.
+    /// A process is paused repeatedly, briefly each time.
     Slow,
-    /// One node does not hear another one.
+    /// Messages from one node to another are dropped.
     CutOneWay,
-    /// Two nodes do not hear each other.
+    /// Messages between two nodes are dropped in both directions.
     CutPair,
     /// A node is cut off from all others, one way or both.
     CutOff,
@@ -34,17 +34,17 @@ pub enum Fault {
     ClockJump,
     /// A machine's clocks run at another rate.
     ClockDrift,
-    /// Leaders hand over.
+    /// Leaders transfer their leadership.
     Transfer,
     /// Another node joins.
     Join,
     /// A node is drained.
     Drain,
-    /// Two nodes ask the directory for permission to stop, and are started again once they have stopped.
+    /// Two nodes ask the metadata group for permission to stop, and are started again once they have stopped.
     Stop,
-    /// The directory gets another leader.
+    /// The metadata group gets another leader.
     DirectoryElection,
-    /// Messages are late, lost and doubled.
+    /// Messages are delayed, lost and duplicated.
     Storm,
     /// A node is killed and comes back at its address with an empty disk.
     LoseDisk,
@@ -54,21 +54,22 @@ pub enum Fault {
     CopyDisk,
     /// All nodes are killed at once, when the cluster is at rest.
     PowerCut,
-    /// The same at any moment. One node may come back so late that the others would go on without it.
+    /// All nodes are killed at once, at any moment. One may come back so late that the others would continue without
+    /// it.
     SuddenPowerCut,
     /// A power cut, after which the files of one node are torn, damaged, missing or old.
     BadDisk,
-    /// The disk of a node takes nothing for a while.
+    /// A node's disk is full for a while.
     FullDisk,
     /// A node shuts down cleanly, whatever the others do, and is started again.
     Shutdown,
-    /// All nodes do, at once or nearly.
+    /// All nodes shut down cleanly, at about the same time.
     FullStop,
     /// A node is killed, whatever the others do.
     Kill,
     /// One machine or all lose power, and with it what was not synced.
     Reboot,
-    /// A node is killed and gets all files of a moment ago.
+    /// A node is killed, and its files are rolled back to a recent state.
     Rollback,
     /// All nodes are killed but one that has the effects of a script whose entry was lost.
     KillBesideScript,
@@ -76,11 +77,11 @@ pub enum Fault {
     UnfinishedUpgrade,
 }
 
-/// These have to be asked for, too. In runs with any of them, the seed draws the persistence mode.
+/// Restart faults, which run only on request. In runs with any of them, the seed draws the persistence mode.
 pub const RESTART_FAULTS: [Fault; 6] =
     [Fault::Shutdown, Fault::FullStop, Fault::Kill, Fault::Reboot, Fault::Rollback, Fault::KillBesideScript];
 
-/// The kinds that have to be asked for. In runs with any of them, nodes save and log what they have.
+/// Disk faults, which run only on request. In runs with any of them, nodes write checkpoints and a WAL.
 pub const DISK_FAULTS: [Fault; 4] = [Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
 
 /// The kinds that a seed may draw.
@@ -152,7 +153,7 @@ pub struct Plan {
     pub count: u32,
     /// Longest pause between two faults.
     pub pause_ms_max: u64,
-    /// Upper bound of the machines: [`Fault::Join`] adds none beyond.
+    /// Maximum number of machines: [`Fault::Join`] adds none beyond.
     pub machines_max: usize,
     /// How the network behaves while there is no storm.
     pub weather: Weather,
@@ -188,15 +189,15 @@ fn bears_a_crash(cluster: &Cluster, no: NodeNo) -> bool {
     })
 }
 
-/// Whether the directory lists a node that does not run. One more loss could then cost the directory its majority, without which
-/// it decides nothing.
+/// Whether the metadata group lists a node that does not run. One more loss could then cost the metadata group its
+/// majority, without which it decides nothing.
 fn is_being_replaced(cluster: &Cluster) -> bool {
     let state = cluster.directory.truth();
     let running: BTreeSet<NodeNo> = cluster.running().into_iter().map(|(_, no)| no).collect();
     state.nodes.keys().any(|no| !running.contains(no))
 }
 
-/// Whether the directory keeps a majority if this node loses its log.
+/// Whether the metadata group keeps a majority if this node loses its log.
 fn directory_bears_the_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
     let (voters, _) = cluster.directory.members();
     2 * voters.iter().filter(|voter| **voter != no).count() > voters.len()
@@ -275,7 +276,8 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
             tell(cluster, format!("the clocks of node {no} run {ppm} ppm fast for a while"));
             current().set_clock(pid, |clock, now_ns| clock.set_rate(now_ns, ppm));
             spawn_on(WORLD, async move {
-                // After a while the rate is normal and the error corrected, so that the wall clock never gets too far off.
+                // After a while the rate is normal and the error corrected, so that the wall clock never gets too far
+                // off.
                 sleep(ms(3000)).await;
                 current().set_clock(pid, |clock, now_ns| {
                     clock.set_rate(now_ns, 0);
@@ -298,7 +300,7 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
             }
         }
         Fault::DirectoryElection => {
-            tell(cluster, "the directory gets another leader");
+            tell(cluster, "the metadata group gets another leader");
             cluster.directory.depose(cluster.directory.leader());
         }
         Fault::LoseDisk => {
@@ -426,8 +428,8 @@ pub(super) fn drain(cluster: &Arc<Cluster>, no: NodeNo) {
     });
 }
 
-/// Like `ClusterNode::prepare_stop`: the node asks for permission to stop, hands its leaderships over, and ends its process. Then
-/// it is started again, as an orchestrator does in a rolling restart.
+/// Like `ClusterNode::prepare_stop`: the node asks for permission to stop, hands its leaderships over, and ends its
+/// process. Then it is started again, as an orchestrator does in a rolling restart.
 async fn stop(cluster: Arc<Cluster>, index: usize, no: NodeNo) {
     let Some(node) = cluster.node(index) else { return };
     let (asked, pid) = (Arc::clone(&cluster), node.pid);

@@ -1,4 +1,5 @@
-//! The judge: receives events, inspects the nodes every few milliseconds, and stops a run at the first broken promise.
+//! The judge: receives events, inspects the nodes every few milliseconds, and stops a run at the first invariant
+//! violation.
 
 use super::caches::Use;
 use super::client::Command;
@@ -18,12 +19,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Something that happened.
 pub enum Event<'a> {
-    /// A copy sent a message to another one of its group.
+    /// A replica sent a message to another one of its group.
     GroupMessage {
         /// The message as it was sent.
         body: &'a Bytes,
     },
-    /// The directory decided on a command.
+    /// The metadata group decided on a command.
     Decided {
         command: &'a DirectoryCommand,
         response: &'a DirectoryResponse,
@@ -32,9 +33,10 @@ pub enum Event<'a> {
     },
     /// A client learnt the outcome of a command.
     Answered(&'a Command),
-    /// A node stops with the directory's permission.
+    /// A node stops with the metadata group's permission.
     StopsWithLeave(NodeNo),
-    /// A process has ended. For each replica that ran in it: partition, generation and id, and whether its state is whole on disk.
+    /// A process has ended. For each replica that ran in it: partition, generation and id, and whether its state is
+    /// whole on disk.
     Ended(&'a [((PartitionId, u32, CopyId), bool)]),
     /// A node's disk no longer has the whole state of any of its replicas.
     StateLost(NodeNo),
@@ -44,13 +46,13 @@ pub enum Event<'a> {
     Fault(&'a str),
 }
 
-/// What invariants see at every look.
+/// The state that invariants see at every inspection.
 pub struct Scene<'a> {
     /// The nodes that run.
     pub nodes: &'a [Arc<Node>],
 }
 
-/// What is known at the end of a run.
+/// The histories and final state of a run.
 pub struct Evidence<'a> {
     /// Every command that a client sent, the last reads included.
     pub commands: &'a [Command],
@@ -60,11 +62,11 @@ pub struct Evidence<'a> {
     pub transactions: &'a [Transaction],
     /// The commands on queues.
     pub queues: &'a History<QueueInput, QueueOutput>,
-    /// The values that clients used without asking.
+    /// The hits in client-side caches.
     pub uses: &'a [Use],
     /// What was wrong with the order in which waiting clients were served at the end.
     pub line: Option<&'a str>,
-    /// The latest state of the directory.
+    /// The latest metadata state.
     pub directory: &'a DirectoryState,
     /// The nodes that run.
     pub nodes: &'a [Arc<Node>],
@@ -74,7 +76,7 @@ pub struct Evidence<'a> {
     pub skew_ms: u64,
     /// Whether memory was limited, so that items may have been evicted.
     pub evicts: bool,
-    /// Whether nodes logged all changes, so that no crash excuses the loss of one.
+    /// Whether nodes wrote a WAL, so that no crash excuses a lost write.
     pub keeps_all: bool,
     pub counters: &'a Counters,
     /// The connection that read every key at the end.
@@ -83,7 +85,7 @@ pub struct Evidence<'a> {
     pub stable: &'a BTreeSet<PartitionId>,
 }
 
-/// A broken promise.
+/// An invariant violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: &'static str,
@@ -116,7 +118,7 @@ impl Judge {
         })
     }
 
-    /// Whether a promise was broken.
+    /// Whether an invariant was violated.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Relaxed)
     }
@@ -140,7 +142,7 @@ impl Judge {
     pub fn hear(&self, event: &Event<'_>) {
         match event {
             Event::Fault(what) => self.note(|| format!("FAULT {what}")),
-            Event::Decided { command, response, .. } => self.note(|| format!("directory {command:?} -> {response:?}")),
+            Event::Decided { command, response, .. } => self.note(|| format!("metadata {command:?} -> {response:?}")),
             Event::Answered(command) => self.note(|| format!("client {command}")),
             Event::StopsWithLeave(no) => self.note(|| format!("node {no} stops with leave")),
             Event::Back(no) => self.note(|| format!("node {no} is back")),

@@ -1,4 +1,4 @@
-//! Clients of keys whose deadlines are farther off than clocks may be wrong: no jump of a clock may expire these keys early.
+//! Clients of keys whose TTLs exceed the possible clock error: no clock jump may expire these keys early.
 
 use super::client::{Command, KeyKind, exchange};
 use super::cluster::Cluster;
@@ -12,7 +12,7 @@ const KEYS: (u64, u64) = (100, 6);
 /// The shortest time to live, and the range of the random part that is added.
 const TTL_MS: (u64, u64) = (4_000, 8_000);
 
-/// Runs one client until the cluster's load is over.
+/// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
     let mut line = None;
     while !cluster.load_is_over() {

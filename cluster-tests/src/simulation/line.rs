@@ -1,8 +1,8 @@
-//! Clients that wait in line for a queue, at rest: they are served in order of arrival, and a client that disconnected has no
-//! place.
+//! Checks on a settled cluster that blocked clients are served in order of arrival, and that a disconnected client
+//! loses its position.
 //!
-//! While faults happen, only the leader knows in which order commands began to wait. At rest the order can be enforced: each
-//! client comes only once the leader counts the one before.
+//! While faults happen, only the leader knows in which order commands began to wait. At rest the order can be enforced:
+//! each client comes only once the leader counts the one before.
 
 use super::cluster::Cluster;
 use super::extras::ask;
@@ -24,8 +24,8 @@ const WAIT_SECONDS: &[u8] = b"60";
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often the leader's count of waiting clients is polled, and the milliseconds in between.
 const LOOKS: (u64, u64) = (1_000, 5);
-/// How often the check begins again with another queue. It must where a message was lost, or where another node became the
-/// leader, so that all clients queue up again.
+/// Maximum attempts, each with another queue. A retry is needed after a lost message, or after a leader change, which
+/// makes all clients queue up again.
 const TRIES: u32 = 5;
 
 /// Fails if clients are served in another order than that of their arrival.
@@ -38,7 +38,11 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
         };
         // The clients that waited before have disconnected or timed out.
         if number == 0 && !led.comes_to(0).await && led.leads_still() {
-            return Err(format!("{} wait at node {} though nobody does", led.partition.waiting().0, led.leader));
+            return Err(format!(
+                "{} wait at node {} though no client is blocked",
+                led.partition.waiting().0,
+                led.leader
+            ));
         }
         let served = led.serve(cluster, queue.as_bytes()).await;
         match led.leads_still() {
@@ -52,7 +56,7 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// The leader's copy of a queue's partition.
+/// The leader's replica of a queue's partition.
 struct Led {
     partition: Arc<Partition>,
     leader: NodeNo,

@@ -1,4 +1,4 @@
-//! A node's links to the others: requests, messages between copies, and forwarded commands.
+//! A node's links to the others: requests, messages between replicas, and forwarded commands.
 
 use super::directory::Directory;
 use super::network::Network;
@@ -76,7 +76,7 @@ impl PeerLinks for Link {
         }
     }
 
-    /// Nothing waits here: what is sent is on its way.
+    /// Always zero: simulated links have no send buffer.
     fn unsent_bytes(&self, _: NodeNo) -> usize {
         0
     }

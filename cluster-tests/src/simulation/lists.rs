@@ -1,5 +1,5 @@
-//! Clients whose transactions append to any of several lists, and read them. The lists are in different partitions, so the cluster has
-//! to join its keys for them, if it can.
+//! Clients whose transactions append to any of several lists, and read them. The lists are in different partitions, so
+//! the cluster has to merge its partitions for them, if it can.
 
 use super::cluster::Cluster;
 use super::extras::{Stream, ask, is_refusal};
@@ -19,7 +19,7 @@ fn list(number: u64) -> String {
     format!("list{number}")
 }
 
-/// Runs one client until the cluster's load is over.
+/// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
     let client = cluster.next_connection() as u32;
     let (mut connection, mut element) = (None, u64::from(client) << 32);
@@ -48,7 +48,7 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
     }
 }
 
-/// Carries out one transaction and records it. Returns its fate, or nothing if the connection can no longer be used.
+/// Executes one transaction and records it. Returns its outcome, or `None` if the connection can no longer be used.
 async fn carry_out(cluster: &Cluster, open: &mut Connection, client: u32, mut steps: Vec<Step>) -> Option<Fate> {
     let words = steps.iter().map(|step| match step {
         Step::Append { key, element, .. } => vec!["RPUSH".to_owned(), key.clone(), element.to_string()],
@@ -81,7 +81,7 @@ async fn carry_out(cluster: &Cluster, open: &mut Connection, client: u32, mut st
 }
 
 impl Step {
-    /// Takes the reply of the server.
+    /// Records the server's reply.
     fn hear(&mut self, reply: &Value) {
         match (self, reply) {
             (Self::Append { length, .. }, Value::Integer(now)) => *length = usize::try_from(*now).ok(),

@@ -1,13 +1,13 @@
-//! Whole clusters in one deterministic process: nodes start, join, move copies, fail and stop while clients use them.
+//! Whole clusters in one deterministic process: nodes start, join, move replicas, fail and stop while clients use them.
 //!
 //! ```text
-//! run (one seed) -> Cluster: machines --start--> Node: the server's Copies, groups, Routes, reconciler, Upkeep, Dispatcher
+//! run (one seed) -> Cluster: machines --start--> Node: replicas, groups, routes, maintenance, dispatcher
 //!                      |  \--- faults                 |            \--- connections of clients (client)
-//!                      |---- Directory (a model)      |---- Network: delay, loss, duplication, cuts
-//!                      \---- Judge: one file a promise (invariants), the trace
+//!                      |---- metadata group (a model) |---- Network: delay, loss, duplication, cuts
+//!                      \---- Judge: invariants (one per file), the trace
 //! ```
-//! Everything runs on [`runtime`]: one thread, virtual time, a clock for every machine, and every order drawn from the seed. The
-//! same seed gives the same run, event for event.
+//! Everything runs on [`runtime`]: one thread, virtual time, a clock for every machine, and every order drawn from the
+//! seed. The same seed gives the same run, event for event.
 
 mod absences;
 mod caches;

@@ -1,8 +1,8 @@
 //! The network between nodes: delay and so reordering, loss, duplication, and links that are cut one way or both.
 //!
-//! A message under way belongs to the world outside of the nodes: it arrives even if its sender is paused or dead. Messages of
-//! Raft groups may be lost, late or duplicated. Requests with a reply (forwarded commands, orders) may be lost with their link
-//! but are never duplicated, because a stream delivers each of them once.
+//! A message in flight belongs to no node's process: it arrives even if its sender is paused or dead. Messages of Raft
+//! groups may be lost, late or duplicated. Requests with a reply (forwarded commands, orders) may be lost with their
+//! link but are never duplicated, because a stream delivers each of them once.
 
 use super::directory::Directory;
 use super::judge::{Event, Judge};
@@ -24,10 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Of the commands that are lost with a link, so many in a thousand arrive after all.
+/// Commands lost with a link that are delivered after all, per thousand.
 const RETRANSMITTED_PERMILLE: u32 = 500;
 
-/// How the network treats messages.
+/// Delay, loss and duplication rates of the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Weather {
     /// Longest ordinary delay in one direction, in microseconds.
@@ -50,15 +50,16 @@ struct State {
     nodes: BTreeMap<NodeNo, Arc<Node>>,
     /// The processes of running nodes, registered or not.
     processes: BTreeMap<NodeNo, Pid>,
-    /// Directed pairs: the second node does not hear the first.
+    /// Directed pairs: messages from the first node to the second are dropped.
     cut: BTreeSet<(NodeNo, NodeNo)>,
-    /// Nodes that are cut off from all others, including those that join later, each with the nodes that it can reach again.
+    /// Nodes that are cut off from all others, including those that join later, each with the nodes that it can reach
+    /// again.
     isolated: BTreeMap<NodeNo, BTreeSet<NodeNo>>,
     /// The addresses of the nodes: a port, since every machine has one of its own.
     addresses: BTreeMap<NodeNo, u16>,
     /// The addresses at which each node looks for others. Of two nodes, the one with the lower number connects.
     sought: BTreeMap<NodeNo, BTreeMap<NodeNo, u16>>,
-    /// What each node was told about the addresses of others.
+    /// The peer addresses that each node has learned from announcements.
     told: BTreeMap<NodeNo, Heard>,
 }
 
@@ -68,7 +69,7 @@ impl State {
         from != to && (self.is_torn(from, to) || !self.is_found(from.min(to), from.max(to)))
     }
 
-    /// Whether a cut of the network is the reason.
+    /// Whether a network partition blocks this direction.
     fn is_torn(&self, from: NodeNo, to: NodeNo) -> bool {
         let misses = |one, other| self.isolated.get(&one).is_some_and(|found| !found.contains(&other));
         self.cut.contains(&(from, to)) || misses(from, to) || misses(to, from)
@@ -104,8 +105,8 @@ impl Network {
         Arc::new(Self { state: Mutex::new(state), counters, judge, streams: Streams::default() })
     }
 
-    /// Registers the process of a node at an address. False if another process already runs as the same node; a real node learns
-    /// this from the others, which have links to that process.
+    /// Registers the process of a node at an address. False if another process already runs as the same node; a real
+    /// node learns this from the others, which have links to that process.
     pub fn starts(&self, no: NodeNo, pid: Pid, port: u16) -> bool {
         let mut state = self.state.lock();
         if *state.processes.entry(no).or_insert(pid) != pid {
@@ -117,7 +118,8 @@ impl Network {
         true
     }
 
-    /// Node `no` looks for the others at the addresses that the directory has, or that it was told.
+    /// Makes node `no` look for its peers at the addresses in the metadata state, or at those that were announced to
+    /// it.
     pub fn seek(&self, no: NodeNo, state: &DirectoryState) {
         let mut this = self.state.lock();
         let places = this.told.entry(no).or_default().places(state);
@@ -127,8 +129,8 @@ impl Network {
         self.note_links();
     }
 
-    /// A node that has started again announces its address to all nodes that it can reach, and they tell it the addresses of the
-    /// others.
+    /// A node that has started again announces its address to all nodes that it can reach, and they send it the
+    /// addresses of the others.
     pub fn introduce(&self, place: &Place, directory: &Directory) {
         self.answering(place.no).into_iter().for_each(|other| self.exchange(place, other, directory));
     }
@@ -186,12 +188,12 @@ impl Network {
         self.state.lock().nodes.get(&no).cloned()
     }
 
-    /// All of them.
+    /// All attached nodes.
     pub fn nodes(&self) -> Vec<Arc<Node>> {
         self.state.lock().nodes.values().cloned().collect()
     }
 
-    /// Cuts the way from one node to another.
+    /// Cuts the link from one node to another, in that direction.
     pub fn cut(&self, from: NodeNo, to: NodeNo) {
         self.state.lock().cut.insert((from, to));
         self.note_links();
@@ -203,7 +205,7 @@ impl Network {
         self.note_links();
     }
 
-    /// Lets an isolated node and another one hear each other again.
+    /// Restores the link between an isolated node and one other node.
     pub fn find(&self, no: NodeNo, other: NodeNo) {
         if let Some(found) = self.state.lock().isolated.get_mut(&no) {
             found.insert(other);
@@ -217,7 +219,7 @@ impl Network {
         self.note_links();
     }
 
-    /// Mends all cuts and ends all isolation.
+    /// Heals all cuts and ends all isolation.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.cut.clear();
@@ -226,7 +228,7 @@ impl Network {
         self.note_links();
     }
 
-    /// Mends the way from one node to another.
+    /// Restores the link from one node to another.
     pub fn mend(&self, from: NodeNo, to: NodeNo) {
         self.state.lock().cut.remove(&(from, to));
         self.note_links();
@@ -236,7 +238,7 @@ impl Network {
         self.state.lock().weather = weather;
     }
 
-    /// Whether two nodes hear each other and the process of the second one is not paused.
+    /// Whether two nodes are connected and the process of the second one is not paused.
     pub fn reaches(&self, from: NodeNo, to: NodeNo) -> bool {
         let state = self.state.lock();
         let works = |no| state.processes.get(&no).is_some_and(|pid| !current().is_paused(*pid));
@@ -357,8 +359,9 @@ impl Network {
         let _ = done.send(Ok(answer));
     }
 
-    /// What a connection had taken before it was given up may be carried out much later. Only commands with a receipt are tried: the next
-    /// connection ends the one before, and for the others there is nothing else.
+    /// Delivers a request long after its connection was abandoned, as a TCP retransmission can. Only commands with a
+    /// request id are delivered: the next connection closes the previous one, and other commands have no further
+    /// protection.
     fn retransmit(self: &Arc<Self>, (from, to): (NodeNo, NodeNo), service: u8, body: Bytes) {
         if forwarding::has_receipt(service, &body) && chance(RETRANSMITTED_PERMILLE) {
             let network = Arc::clone(self);

@@ -1,6 +1,6 @@
 //! One node: a member of the cluster as in a process, a dispatcher and the clients' connections.
 //!
-//! Only the links, the directory's Raft group and the clients' sockets are simulated.
+//! Only the links, the metadata group and the clients' sockets are simulated.
 
 use super::directory::{Directory, View};
 use super::disk;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 
-/// Upper bound of the commands that a connection decodes at once.
+/// Maximum number of commands that a connection decodes at once.
 const BATCH_COMMANDS_MAX: usize = 64;
 
 /// A running node.
@@ -53,7 +53,7 @@ pub struct Identity {
     pub name: NodeName,
     /// The machine's peer port, which stands for its address. A machine that loses its disk keeps it.
     pub port: u16,
-    /// The last incarnation number taken, by the last start or by a copy that was renewed since.
+    /// The last incarnation number taken, by the last start or by a replica that was renewed since.
     pub numbers: Arc<Mutex<Incarnation>>,
     /// The cluster, once it has joined.
     pub cluster: Option<[u8; 20]>,
@@ -68,11 +68,12 @@ pub struct NodeSettings {
     pub memory_bytes: usize,
     /// Eviction policy.
     pub policy: EvictionPolicy,
-    /// Whether clients keep values, so that nodes have to tell each other of changes.
+    /// Whether clients use client-side caching, so that nodes must send each other invalidations.
     pub tells_changes: bool,
 }
 
-/// Registers the node and starts to serve. Runs in the node's own process; `None` if the directory refuses the node.
+/// Registers the node and starts to serve. Runs in the node's own process; `None` if the metadata group refuses the
+/// node.
 pub async fn start(
     network: Arc<Network>,
     directory: Arc<Directory>,
@@ -82,7 +83,8 @@ pub async fn start(
 ) -> Option<Arc<Node>> {
     let incarnation = *identity.numbers.lock();
     let address = |port| HostPort { host: "sim".into(), port };
-    // The token lets the directory tell a second process with the same data from a retry after a lost reply.
+    // The token lets the metadata group distinguish a second process with the same data from a retry after a lost
+    // reply.
     let token = match planted(Bug::RestartReusesId) {
         true => u64::from(identity.name.0[0]),
         false => current().draw(rand::Rng::next_u64),
@@ -181,7 +183,7 @@ impl Node {
         Self { pid, member, dispatcher, port }
     }
 
-    /// How often its copies took their items from another one.
+    /// Number of resyncs of this node's replicas.
     pub fn copies_refilled(&self) -> u64 {
         self.port.stats().copies_refilled.load(Ordering::Relaxed)
     }
@@ -212,7 +214,8 @@ impl Node {
         }
     }
 
-    /// Connects a client. Each message from it is a whole batch; each message to it has all replies to one batch, or invalidations.
+    /// Connects a client. Each message from it is a whole batch; each message to it has all replies to one batch, or
+    /// invalidations.
     pub fn connect(self: &Arc<Self>, port: PortKind) -> Connection {
         let (requests, mut incoming) = mpsc::unbounded_channel::<Vec<u8>>();
         let (outgoing, replies) = mpsc::unbounded_channel();
@@ -257,7 +260,7 @@ impl Node {
     }
 }
 
-/// A client that is forgotten when its connection ends.
+/// Unregisters a client when its connection ends.
 struct Registered<'a>(&'a dyn NodePort, u64);
 
 impl Drop for Registered<'_> {

@@ -1,4 +1,5 @@
-//! Faults that only disks get a cluster through: power cuts, and disks that fail it. No answered write may be lost by any of them.
+//! Faults that a cluster survives only with persistence: power cuts and disk failures. None may lose an acknowledged
+//! write.
 
 use super::cluster::Cluster;
 use super::disk::Harm;
@@ -9,7 +10,7 @@ use super::runtime::{WORLD, ms, sleep, spawn_on};
 use larder::ids::NodeNo;
 use std::sync::Arc;
 
-/// Longer than the others wait for a node that they can do without.
+/// Longer than the other nodes wait for a node that they do not need for a quorum.
 const LATE_MS: u64 = 35_000;
 
 /// Kills all nodes. `late` is the machine that stays off for long.
@@ -27,7 +28,7 @@ pub(super) async fn cut_at_rest(cluster: &Arc<Cluster>) {
 }
 
 pub(super) async fn cut_suddenly(cluster: &Arc<Cluster>) {
-    // Just after a restart, copies are on their way and not saved yet.
+    // Just after a restart, replicas are still being transferred and have no checkpoint yet.
     cluster.until_served().await;
     sleep(ms(below(400))).await;
     let running = cluster.running();

@@ -19,7 +19,7 @@ fn queue(number: u64) -> String {
     format!("queue{number}")
 }
 
-/// Runs one client until the cluster's load is over.
+/// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
     let client = cluster.next_connection() as u32;
     let mut line = None;
@@ -73,7 +73,7 @@ fn outcome(input: &QueueInput, reply: &Value) -> Outcome<QueueOutput> {
     })
 }
 
-/// Pops the remaining elements, so that the checker misses those that were lost.
+/// Pops the remaining elements, so that the checker detects lost ones.
 pub async fn empty_all(cluster: &Cluster) -> Result<(), String> {
     let client = cluster.next_connection() as u32;
     for key in (0..QUEUES).map(queue) {

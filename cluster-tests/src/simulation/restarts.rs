@@ -1,4 +1,5 @@
-//! Restarts of every kind, at any moment and without regard for majorities. `invariants::durability` says what they may cost.
+//! Restarts of every kind, at any moment and without regard for majorities. `invariants::durability` says what they may
+//! cost.
 
 use super::cluster::Cluster;
 use super::disk::Persistence;
@@ -18,7 +19,8 @@ fn downtime() -> Duration {
     ms(below(if chance(200) { 6000 } else { 1200 }))
 }
 
-/// Stops the replicas of a node, writes its checkpoint and ends its process. A node that is paused for too long is killed.
+/// Stops the replicas of a node, writes its checkpoint and ends its process. A node that is paused for too long is
+/// killed.
 pub(super) async fn shut_down(cluster: &Cluster, index: usize) {
     let Some(pid) = cluster.pid(index) else { return };
     if let Some((node, disk)) = cluster.node(index).zip(cluster.disk(index)) {
@@ -75,7 +77,7 @@ pub(super) fn reboot(cluster: &Arc<Cluster>, one: usize) {
     }
 }
 
-/// Gives a node older files, as a restored snapshot of its volume does, while the others can tell.
+/// Gives a node older files, as a restored snapshot of its volume does, while the other nodes can detect it.
 pub(super) async fn roll_back(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     let Some(disk) = cluster.disk(index).filter(|disk| disk.persistence != Persistence::Checkpoints) else { return };
     if !cluster.until_logged().await {
@@ -92,7 +94,8 @@ pub(super) async fn roll_back(cluster: &Arc<Cluster>, index: usize, no: NodeNo) 
     cluster.until_logged().await;
 }
 
-/// Pauses a leader that has run a script ahead of its entry. If the entry is lost, the other nodes are killed before it has resynced.
+/// Pauses a leader that has executed a script speculatively. If the entry is lost, the other nodes are killed before it
+/// has resynced.
 pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
     let find = async |is_meant: fn(EarlyEntry) -> bool| {
         let has = |node: &Arc<Node>| {

@@ -60,14 +60,15 @@ pub struct Shape {
     pub load: Load,
     /// For how long the clients go on after the last fault, in milliseconds.
     pub load_ms: u64,
-    /// The faults. A long history uses only the weather in here.
+    /// The faults. A long history uses only the plan's `weather`.
     pub plan: Plan,
     /// Whether it is a long history.
     pub long: bool,
 }
 
 impl Shape {
-    /// Drawn by the seed. Each run has only a few of all kinds of faults, so that in some runs many of one kind come together.
+    /// Drawn by the seed. Each run has only a few of all kinds of faults, so that in some runs many of one kind come
+    /// together.
     fn draw(focus: &[Fault]) -> Self {
         let plenty = chance(300);
         let drawn = FAULTS.into_iter().filter(|_| chance(if plenty { 500 } else { 200 })).collect();
@@ -80,7 +81,7 @@ impl Shape {
             1 => Weather { delay_us_max: 3_000, late_permille: 5, lost_permille: 5, doubled_permille: 5 },
             _ => Weather { delay_us_max: 1_000, late_permille: 20, lost_permille: 0, doubled_permille: 30 },
         };
-        // A node that is alone logs without a group.
+        // A single node writes its WAL without a Raft group.
         let is_alone = focus == [Fault::PowerCut] && chance(300);
         let machines = if is_alone { 1 } else { 3 + below(2) as usize };
         let limited = chance(250);
@@ -108,7 +109,8 @@ impl Shape {
         Self { machines, partitions: 1 + below(3) as u16, limited, skewed, load, load_ms: 1_500, plan, long: false }
     }
 
-    /// The parameters of a long history. It has fewer clients, correct clocks and better weather: short runs cover those.
+    /// The parameters of a long history. It has fewer clients, correct clocks and a more reliable network: short runs
+    /// cover those.
     fn draw_long() -> Self {
         let weather = match below(3) {
             0 => Weather { delay_us_max: 3_000, late_permille: 5, lost_permille: 5, doubled_permille: 5 },
@@ -276,8 +278,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
     counters.virtual_ms.add(current().now_ns() / 1_000_000);
 }
 
-/// After how many seconds the copies of a node are rebuilt on others. In some runs that is so soon that it happens during a fault. It
-/// is drawn from a random stream of its own.
+/// After how many seconds the replicas of a node are rebuilt on others. In some runs that is so soon that it happens
+/// during a fault. It is drawn from a random stream of its own.
 fn repair_after(seed: u64, long: bool) -> u64 {
     if Stream::new(seed, 4 << 8).below(if long { 2 } else { 3 }) == 0 { 1 } else { 300 }
 }

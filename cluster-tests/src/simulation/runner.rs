@@ -12,7 +12,7 @@ pub struct Report {
     pub seeds: u64,
     /// Sums over all runs.
     pub counters: Counters,
-    /// Runs that broke a promise, with their seeds.
+    /// Runs that violated an invariant, with their seeds.
     pub failed: Vec<(u64, Run)>,
     /// How long it took.
     pub took: Duration,

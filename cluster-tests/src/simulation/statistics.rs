@@ -43,13 +43,13 @@ counters! {
     /// Commands that certainly had no effect.
     refused: "commands refused",
     /// Commands whose outcome is unknown.
-    uncertain: "commands of unknown fate",
+    uncertain: "commands of unknown outcome",
     transaction: "transactions",
     list_transaction: "transactions on several lists",
-    /// Runs in which the keys of all partitions were joined.
-    joined: "clusters with joined keys",
-    /// Runs in which they were spread again.
-    spread: "clusters whose keys were spread again",
+    /// Runs in which the partitions were merged.
+    joined: "clusters with merged partitions",
+    /// Runs in which they were split again.
+    spread: "clusters that were split again",
     /// Elements popped from queues.
     pop: "elements popped",
     kept: "uses of values that clients keep",
@@ -78,10 +78,10 @@ counters! {
     /// Nodes cut off for long, while others came and went.
     absence: "long absences",
     removal: "nodes removed",
-    /// Copies whose Raft core ended.
-    copy_fault: "copies that ended by a fault",
-    /// Copies that took their items from another one, by nodes that lived to the end.
-    copy_refilled: "copies that got their items anew",
+    /// Replicas whose Raft core ended.
+    copy_fault: "replicas stopped by a fault",
+    /// Replica resyncs, on nodes that lived to the end.
+    copy_refilled: "replica resyncs",
     /// Wall clocks that jumped.
     clock_jump: "wall clocks that jumped",
     /// Clocks that began to run wrong.
@@ -90,21 +90,21 @@ counters! {
     transfer: "leaderships handed over",
     join: "nodes that joined",
     drain: "nodes drained",
-    /// Orderly stops with leave.
-    stop: "orderly stops",
-    /// The directory's leader deposed.
-    directory_election: "elections of the directory",
-    /// Answers of the directory lost.
-    directory_lost: "answers of the directory lost",
+    /// Clean shutdowns with permission.
+    stop: "shutdowns with permission",
+    /// Metadata leaders deposed.
+    directory_election: "metadata leader elections",
+    /// Lost replies of the metadata group.
+    directory_lost: "metadata replies lost",
     /// Periods in which messages were late, lost and doubled.
     storm: "storms of loss and delay",
     /// Nodes that came back with an empty disk.
     disk_lost: "disks lost",
-    /// Disks whose copy was used by a second machine.
+    /// Disks whose clone was used by a second machine.
     disk_copied: "disks copied",
     /// Nodes that came back at another address.
     moved: "moves to other addresses",
-    /// All nodes at once, with logs on their disks.
+    /// All nodes at once, with a WAL.
     power_cut: "power cuts",
     late: "of them with a node that came back late",
     disk_spoiled: "of them with torn, damaged, missing or old files",
@@ -116,14 +116,14 @@ counters! {
     /// Nodes that were left alone with the effects of a lost script.
     diverged_survivor: "survivors with a lost script",
     resumed: "starts in which replicas kept their ids",
-    /// Partitions begun anew without answered writes, because a majority of their copies was lost.
+    /// New generations that may lack acknowledged writes, because a majority of the replicas was lost.
     loss: "partitions that may lack writes",
-    /// Nodes that were away for so long that others got their copies.
-    repair: "nodes whose copies were rebuilt",
+    /// Nodes that were away for so long that others got their replicas.
+    repair: "nodes whose replicas were rebuilt",
     /// New generations of partitions.
-    generation: "generations begun anew",
-    /// New generations for which living copies had to be sealed first.
-    generation_sealed: "of them by sealing copies that lived",
+    generation: "new generations",
+    /// New generations for which living replicas had to be sealed first.
+    generation_sealed: "of them by sealing live replicas",
     virtual_ms: "virtual milliseconds",
     polls: "polls",
 }

@@ -1,5 +1,5 @@
-//! Requests about messages to clients. A link is a stream: they arrive in the order in which they were sent, or the link is lost
-//! with them, which both of its ends notice.
+//! The cluster bus, which carries pub/sub and invalidations. A link is a stream: requests arrive in the order in which
+//! they were sent, or the link is lost with them, which both of its ends notice.
 
 use super::network::{Network, chance};
 use super::runtime::{Sim, WORLD, ms, sleep, spawn_on};
@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-/// Messages that are lost with their link in any weather, per thousand. The link is made again at once. Questions, which are a single
-/// byte, are spared: whoever asks would notice by itself.
+/// Messages lost with their link even without faults, per thousand. The link reconnects at once. Single-byte queries
+/// are spared, because their sender would notice the loss by itself.
 const LOST_PERMILLE: u32 = 20;
 
-/// One direction of a link. Locked while a message is under way.
+/// One direction of a link. Locked while a message is in flight.
 type Way = Arc<tokio::sync::Mutex<()>>;
 
 /// The turn of a message among those that go the same way.
@@ -30,7 +30,7 @@ type Turn = BoxFuture<'static, OwnedMutexGuard<()>>;
 pub(super) struct Streams {
     /// The ways from one node to another.
     ways: Mutex<BTreeMap<(NodeNo, NodeNo), Way>>,
-    /// The pairs of nodes that had a link at the last look.
+    /// The pairs of nodes that had a link at the last inspection.
     linked: Mutex<BTreeSet<(NodeNo, NodeNo)>>,
 }
 
@@ -99,7 +99,7 @@ impl Network {
         Err(CallError::Lost)
     }
 
-    /// A link is lost and made again.
+    /// Drops a link and reconnects it.
     pub(super) fn lose_link(&self, one: NodeNo, other: NodeNo) {
         self.judge.note(|| format!("the link between {one} and {other} has changed"));
         self.tell_of_link(one, other);
@@ -112,7 +112,7 @@ impl Network {
         }
     }
 
-    /// Has nodes notice which of their links were made or lost.
+    /// Notifies nodes of links that came up or went down.
     pub(super) fn note_links(&self) {
         let nodes: Vec<NodeNo> = self.nodes().iter().map(|node| node.member.me.node).collect();
         let pairs = nodes.iter().flat_map(|one| nodes.iter().map(|other| (*one, *other)));

@@ -14,7 +14,7 @@ const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often each of the final reads is tried.
 const TRIES_MAX: u32 = 20;
 
-/// This pair is in two partitions, so the cluster has to join its keys for it, if it can.
+/// This pair is in two partitions, so the cluster has to merge its partitions for it, if it can.
 const APART: &str = "pair2";
 
 /// Both keys of a pair. The hash tag of most puts them into one slot.
@@ -31,7 +31,7 @@ struct Client {
     sequence: u64,
 }
 
-/// Runs one client until the cluster's load is over.
+/// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, stream: Stream) {
     let number = cluster.next_connection() as u32;
     let mut client = Client { cluster, stream, number, connection: None, sequence: 0 };
@@ -48,7 +48,7 @@ impl Client {
             self.connection = Some(connection);
         }
         if self.stream.below(50) == 0 {
-            // An operator spreads the keys again. The next transaction may join them.
+            // An operator splits the partitions again. The next transaction may merge them.
             let spread: [&[&[u8]]; 2] = [&[b"LARDER", b"KEYS", b"SPREAD"], &[b"LARDER", b"KEYS", b"AUTO"]];
             self.ask(&spread).await;
         }
@@ -72,7 +72,8 @@ impl Client {
                 self.exec(&pair, PairInput::ReadBoth, &get).await;
             }
             5 => {
-                // A discarded write must never be seen. This token is not recorded, so the checker rejects any read that has it.
+                // A discarded write must never be seen. This token is not recorded, so the checker rejects any read
+                // that has it.
                 let drop: [&[&[u8]]; 3] = [&[b"MULTI"], &[b"APPEND", first.as_bytes(), &token], &[b"DISCARD"]];
                 self.ask(&drop).await;
             }
@@ -89,8 +90,8 @@ impl Client {
         Some(answer)
     }
 
-    /// Sends commands that end with EXEC, and records the outcome. Now and then a read follows in the same batch: then both go to the
-    /// copies together.
+    /// Sends commands that end with EXEC, and records the outcome. Now and then a read follows in the same batch: then
+    /// both go to the replicas together.
     async fn exec(&mut self, pair: &str, input: PairInput, commands: &[&[&[u8]]]) {
         let (first, _) = keys(pair);
         let read: [&[u8]; 2] = [b"GET", first.as_bytes()];
@@ -155,8 +156,8 @@ pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
         let get: [&[&[u8]]; 4] = [&[b"MULTI"], &[b"GET", first.as_bytes()], &[b"GET", second.as_bytes()], &[b"EXEC"]];
         let mut tries = 0;
         loop {
-            // The order that ended the last spreading may have been lost. On a connection of its own, since a node that has left while it
-            // was cut off takes long to refuse it.
+            // The command that ended the last split may have been lost. It is resent on a separate connection, since a
+            // node that left while it was cut off takes long to refuse it.
             let mut operator = cluster.connect().ok_or("no node runs at rest")?;
             ask(cluster, &mut operator, &[&[b"LARDER", b"KEYS", b"AUTO"]], REPLY_TIMEOUT_MS).await;
             let mut connection = cluster.connect().ok_or("no node runs at rest")?;
@@ -164,7 +165,7 @@ pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
             let input = PairInput::ReadBoth;
             let outcome = replies.map_or(Outcome::Unknown, |replies| outcome(&input, replies.last()));
             if pair == APART && matches!(outcome, Outcome::Failed) && !cluster.layout().is_together() {
-                // With many nodes its keys are in different places.
+                // With many nodes, the pair's keys are not co-located.
                 break;
             }
             if matches!(outcome, Outcome::Ok(_)) {

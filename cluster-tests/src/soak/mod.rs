@@ -1,9 +1,9 @@
-//! Long runs of a cluster of real nodes, with mixed and checked work, kills, restarts and drains. A node must use no more memory
-//! and descriptors at the end than when it was warm.
+//! Long runs of a cluster of real nodes, with mixed and checked work, kills, restarts and drains. A node must use no
+//! more memory and descriptors at the end than when it was warm.
 //!
-//! The work is done in rounds of a bounded number of operations, so that each history can be checked and discarded. The cluster
-//! has one kind of trouble in each round. The first node is never touched: its memory and descriptors are measured, and its
-//! latencies while nothing else runs between two rounds.
+//! The work is done in rounds of a bounded number of operations, so that each history can be checked and discarded. The
+//! cluster has one kind of fault in each round. The first node is never touched: its memory and descriptors are
+//! measured, and its latencies while nothing else runs between two rounds.
 
 mod sample;
 
@@ -43,10 +43,10 @@ impl Trouble {
     }
 }
 
-/// Runs at least this many operations, and each kind of trouble once. Calls `say` after each round with its measurements.
+/// Runs at least this many operations, and each kind of fault once. Calls `say` after each round with its measurements.
 ///
 /// # Panics
-/// If a promise is broken, or if a node cannot be started, stopped or drained.
+/// If an invariant is violated, or if a node cannot be started, stopped or drained.
 pub fn run(operations: u64, mut say: impl FnMut(&Round)) -> Findings {
     let mut cluster = Cluster::start(NODES, &["--loglevel", "notice"]);
     // The members besides the first one.

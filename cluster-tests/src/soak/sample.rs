@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 /// Number of commands that are timed.
 const TIMED: usize = 300;
-/// After this many rounds a node is warm: each kind of trouble has happened once.
+/// After this many rounds a node is warm: each kind of fault has happened once.
 const WARM: usize = 4;
-/// How much resident memory may grow from the first warm rounds to the last: allocators keep some, and so do the names of nodes
-/// that have come and gone.
+/// How much resident memory may grow from the first warm rounds to the last: allocators keep some, and so do the names
+/// of nodes that have come and gone.
 const GROWTH_BYTES_MAX: u64 = 24 * 1024 * 1024;
 /// How many more descriptors may be open at the end: links may just be being established.
 const DESCRIPTORS_MORE_MAX: usize = 12;
@@ -89,8 +89,8 @@ impl Findings {
         (third > 0).then(|| (median(&warm[..third]), median(&warm[warm.len() - third..])))
     }
 
-    /// Fails if memory or descriptors have grown too much. Latencies are left to people to judge, because other programs run on
-    /// the machine, too.
+    /// Fails if memory or descriptors have grown too much. Latencies are left to people to judge, because other
+    /// programs run on the machine, too.
     ///
     /// # Errors
     /// Says what has grown.

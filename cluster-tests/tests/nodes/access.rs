@@ -85,7 +85,8 @@ fn a_new_cluster_begins_with_an_acl_file() {
     assert_eq!(error(&log_in(&cluster, 0).words("GET b").unwrap()), "");
 }
 
-/// Whoever waits, watches or listens at a node loses that with the right to it, whichever node the key and the change are at.
+/// A client that blocks, watches or subscribes is cut off when it loses the permission, whichever nodes hold the key
+/// and receive the change.
 #[test]
 fn rights_that_are_taken_end_what_goes_on_at_every_node() {
     let cluster = Cluster::start(3, &[]);
@@ -139,7 +140,7 @@ fn rights_that_are_taken_end_what_goes_on_at_every_node() {
     }
 }
 
-/// Whoever may write to a node's data directory gets in again, without a restart.
+/// An operator with write access to a node's data directory regains access without a restart.
 #[test]
 fn an_operator_who_is_locked_out_unlocks_the_cluster() {
     let mut cluster = Cluster::start(3, &[]);

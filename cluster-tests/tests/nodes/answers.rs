@@ -1,4 +1,4 @@
-//! Who is connected to a node that lives on gets every answer, also when the leader of the keys is killed before it answers.
+//! A client of a surviving node gets every reply, even if the leader of its keys is killed before replying.
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use std::net::SocketAddr;
@@ -70,7 +70,7 @@ fn count(client: &mut Client, key: &str, turn: i64) -> Result<i64, String> {
             client.words("MULTI").unwrap();
             client.words(&format!("SET {key} {next}")).unwrap();
             match client.words("EXEC") {
-                // Nobody knew whether the key had changed.
+                // EXEC aborted because it is unknown whether the watched key changed.
                 Ok(Value::Array(None) | Value::Bulk(None)) => {}
                 Ok(Value::Array(Some(replies))) if replies.len() == 1 => break Ok(Value::Integer(next)),
                 other => break other,

@@ -1,4 +1,5 @@
-//! Blocking commands on real nodes: each element goes to exactly one waiting client, whichever node the client waits at.
+//! Blocking commands on real nodes: each element goes to exactly one waiting client, whichever node the client waits
+//! at.
 
 use cluster_tests::process::{Client, Cluster, Value, every_slot_writable, wait_until};
 use rustix::process::Signal;
@@ -10,7 +11,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Waiting clients are refused after the search for a leader has failed for this long; the real limit is about a second longer.
+/// Waiting clients are refused after the search for a leader has failed for this long; the real limit is about a second
+/// longer.
 const LEADERLESS_MAX: Duration = Duration::from_secs(4);
 
 /// Waits until `count` clients are blocked on all nodes together.
@@ -31,7 +33,7 @@ fn connect(address: SocketAddr) -> Client {
     Client::connect(address, TIMEOUT).unwrap()
 }
 
-/// A node that has lost the others can take nothing from a list, but it says so when the time is over.
+/// A node that is cut off cannot pop from a list, and reports an error when the timeout expires.
 #[test]
 fn without_a_majority_waits_end_with_an_error() {
     let mut cluster = Cluster::start(3, &[]);
@@ -69,7 +71,8 @@ fn each_element_goes_to_one_and_in_order_of_arrival() {
             client.flush().unwrap();
             waiting.push(client);
             until_blocked(&cluster, 3, number + 1);
-            // The command may still be on its way to the leader. Another command that takes the same way arrives after it.
+            // The command may still be on its way to the leader. Another command that takes the same way arrives after
+            // it.
             let there = connect(cluster[number % 3].address()).words(&format!("EXISTS {key}")).unwrap();
             assert_eq!(there, Value::Integer(0));
         }
@@ -135,7 +138,7 @@ fn leader_of(cluster: &Cluster, key: &str) -> usize {
     (0..3).find(|node| cluster[*node].ports().cluster == leader).unwrap()
 }
 
-/// A worker waits at a node that hangs, and then dies. What comes meanwhile is left for others.
+/// A worker waits at a node that hangs, and then dies. Elements pushed meanwhile go to other workers.
 #[test]
 fn no_element_is_taken_for_clients_of_a_dead_node() {
     let mut cluster = Cluster::start(3, &[]);
@@ -238,7 +241,7 @@ fn no_element_is_lost_where_a_leader_dies_but_those_of_uncertain_fate() {
     let lost = sure.iter().filter(|job| !got.contains_key(*job)).count() as u64;
     let uncertain = uncertain.load(Ordering::Relaxed);
     eprintln!("{} pushed, {} maybe; {lost} not seen, {uncertain} answers uncertain", sure.len(), maybe.len());
-    assert!(lost <= uncertain, "{lost} elements went to nobody, and {uncertain} clients do not know");
+    assert!(lost <= uncertain, "{lost} elements reached no client, and {uncertain} clients do not know");
 }
 
 /// The ids of the entries in a reply about a stream, in order.
@@ -252,8 +255,8 @@ fn who_reads_a_stream_from_its_end_misses_nothing_where_a_leader_goes() {
     let addresses = cluster.addresses();
     let slot = connect(addresses[0]).words("CLUSTER KEYSLOT events").unwrap().integer() as u16;
     for round in 0..4 {
-        // No leadership may move except by the kill or stop below. A command that was refused is retried after a pause, and a
-        // later command that takes the same way could then arrive before it.
+        // No leadership may move except by the kill or stop below. A command that was refused is retried after a pause,
+        // and a later command that takes the same way could then arrive before it.
         cluster.wait_even();
         let last = connect(addresses[0]).words("XADD events * round begins").unwrap().text();
         assert!(!last.is_empty());
@@ -270,11 +273,12 @@ fn who_reads_a_stream_from_its_end_misses_nothing_where_a_leader_goes() {
             client.flush().unwrap();
             waiting.push(client);
             until_blocked(&cluster, 3, number + 1);
-            // The reply proves that the XREAD before it has reached the leader, which so knows the id that `$` stands for.
+            // The reply proves that the XREAD before it has reached the leader, which so knows the id that `$` stands
+            // for.
             assert_eq!(connect(addresses[node]).words("XLEN events").unwrap(), Value::Integer(round + 1));
         }
-        // The next entry is added as soon as there is a leader, whether or not the waiting clients have reached that leader by
-        // then.
+        // The next entry is added as soon as there is a leader, whether or not the waiting clients have reached that
+        // leader by then.
         let mut writer = connect(addresses[stay[0]]);
         let asked = Instant::now();
         if round % 2 == 0 {
@@ -307,7 +311,7 @@ fn who_reads_a_stream_from_its_end_misses_nothing_where_a_leader_goes() {
     }
 }
 
-/// `$` means the last entry at the time of the command, also if there is no leader then who knows it.
+/// `$` means the last entry at the time of the command, even if there is no leader at that time.
 #[test]
 fn entries_that_come_after_a_reader_are_found_where_there_was_no_leader() {
     let mut cluster = Cluster::start(3, &[]);

@@ -1,4 +1,4 @@
-//! What clients hear of changes on other nodes: key events, and invalidations of what they keep.
+//! Keyspace notifications and client-side caching invalidations for changes on other nodes.
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use std::time::Duration;
@@ -10,11 +10,11 @@ const KEYS: usize = 40;
 fn what_happens_to_a_key_is_told_once_on_every_node() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();
-    // One node is told, and one that comes later asks.
+    // The setting is changed at one node, and a node that joins later learns it.
     assert_eq!(client.words("CONFIG SET notify-keyspace-events Egx").unwrap().text(), "OK");
     let late = cluster.add();
     cluster.wait_ready();
-    wait_until("the new node knows which events are told", LIMIT, || {
+    wait_until("the new node knows which events to publish", LIMIT, || {
         let setting = cluster[late].connect().unwrap().words("CONFIG GET notify-keyspace-events").unwrap();
         if setting.elements()[1].text() == "gxE" { Ok(()) } else { Err(format!("{setting:?}")) }
     });
@@ -45,7 +45,7 @@ fn what_happens_to_a_key_is_told_once_on_every_node() {
     }
 }
 
-/// A node that is alone removes what is due, and what there is no memory for, without log entries.
+/// A single node expires and evicts keys without log entries.
 #[test]
 fn what_a_single_node_removes_is_told() {
     let cluster = Cluster::start(1, &["--notify-keyspace-events", "Exe"]);
@@ -66,7 +66,7 @@ fn what_a_single_node_removes_is_told() {
     assert_eq!(event(subscriber.read().unwrap()), "__keyevent@0__:evicted");
 }
 
-/// A client that keeps what it reads.
+/// A client with a client-side cache.
 struct Keeper {
     reads: Client,
     hears: Client,
@@ -83,10 +83,10 @@ impl Keeper {
         Self { reads, hears, kept: None }
     }
 
-    /// The value that it keeps, or reads and keeps from then on.
+    /// Returns the cached value, fetching it on a miss.
     fn value(&mut self) -> String {
         if self.kept.is_none() {
-            let (value, _) = wait_until("somebody answers", LIMIT, || match self.reads.words("GET key").unwrap() {
+            let (value, _) = wait_until("a leader answers", LIMIT, || match self.reads.words("GET key").unwrap() {
                 Value::Bulk(Some(value)) => Ok(String::from_utf8_lossy(&value).into_owned()),
                 other => Err(format!("{other:?}")),
             });
@@ -95,9 +95,9 @@ impl Keeper {
         self.kept.clone().unwrap()
     }
 
-    /// Drops the value when it is told to. Fails if nothing is told.
+    /// Waits for an invalidation and drops the value. Fails if none arrives.
     fn hear(&mut self) {
-        let message = self.hears.read().expect("it is told that the value has changed");
+        let message = self.hears.read().expect("an invalidation arrives");
         let is_concerned = match &message.elements()[2] {
             Value::Array(Some(keys)) => keys.iter().any(|key| key.text() == "key"),
             _ => true,
@@ -138,7 +138,7 @@ fn no_client_keeps_a_value_after_another_ones_write_whoever_leads() {
     }
 }
 
-/// What is not there while a client is away is in the stream: every change that was answered, in its order.
+/// The stream has what a disconnected client missed: every acknowledged change, in order.
 #[test]
 fn events_are_kept_together_with_their_changes_while_a_leader_fails() {
     let mut cluster = Cluster::start(3, &[]);

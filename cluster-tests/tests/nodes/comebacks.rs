@@ -1,5 +1,5 @@
-//! Nodes that come back changed: with empty disks, at other addresses, from copied directories, after a drain. And clusters whose
-//! nodes all start with the same list of nodes.
+//! Nodes that come back changed: with empty disks, at other addresses, from copied directories, after a drain. And
+//! clusters whose nodes all start with the same list of nodes.
 
 use cluster_tests::process::{
     Client, Cluster, Load, Node, NodeOptions, Place, Ports, leave_out, run_larder, wait_until,
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// A node that must not join is told so within this time; for other reasons it would go on trying for a minute.
+/// A node that must not join is refused within this time; for other reasons it would go on trying for a minute.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 const CLIENTS: u32 = 4;
 const PHASE: u64 = 500;
@@ -75,7 +75,7 @@ fn a_new_node_waits_for_one_that_was_stopped() {
     });
     // Those that serve go on, once they lead what the lost node led.
     cluster[0].wait_ready(LIMIT);
-    let lost = lost_node(cluster[0].address()).expect("a member that is out of reach");
+    let lost = lost_node(cluster[0].address()).expect("an unreachable member");
     let output = run_larder(&["remove", &lost, "--node", &cluster[0].address().to_string()]).unwrap();
     assert!(output.status.success(), "{output:?}");
     cluster[2].wait_ready(LIMIT);
@@ -90,7 +90,7 @@ fn a_new_node_is_ready_at_once_although_another_one_is_lost() {
     assert!(lost_node(cluster[3].address()).is_some());
 }
 
-/// The id of a member that is out of reach.
+/// The id of a member that is unreachable.
 fn lost_node(at: SocketAddr) -> Option<String> {
     let lost = nodes(at).into_iter().find(|node| node["connected"] == false && node["state"] == "up")?;
     Some(lost["id"].as_str()?.to_owned())
@@ -135,7 +135,7 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn a_copied_data_directory_is_refused_and_does_no_harm() {
     let mut cluster = Cluster::start(3, &[]);
-    // Copies still move for a moment after the third node has joined.
+    // Replicas still move for a moment after the third node has joined.
     cluster.wait_even();
     cluster.wait_ready();
     let load = Load::start(cluster.addresses(), CLIENTS);
@@ -147,7 +147,7 @@ fn a_copied_data_directory_is_refused_and_does_no_harm() {
         copy(&cluster[original].data_dir(), &copied);
         let mut clone = Node::start(&format!("copy-{original}"), directory.path(), NodeOptions::default());
         ends_with(&mut clone, "this data directory is a copy");
-        // The copy learns that it must end, and the original and its links stay as they were.
+        // The clone learns that it must end, and the original and its links stay as they were.
         assert_eq!(cluster[original].http("/readyz").unwrap().0, 200);
     }
     load.progress(PHASE);
@@ -207,7 +207,7 @@ fn one_list_for_all_makes_one_cluster_and_survives_restarts() {
     }
     let list: Vec<SocketAddr> = nodes.iter().map(Node::peer_address).collect();
     nodes.iter_mut().for_each(|node| node.join(list.clone()));
-    // The start order does not matter: until the first node of the list is there, nobody founds a cluster.
+    // The start order does not matter: until the first node of the list is there, no node founds a cluster.
     nodes[2].start_again();
     nodes[1].start_again();
     wait_until("they wait for the first", LIMIT, || match nodes[1].http("/readyz") {
@@ -236,7 +236,8 @@ fn one_list_for_all_makes_one_cluster_and_survives_restarts() {
     }
 }
 
-/// `localhost` is often `::1` first: nodes answer on every address that they listen on, also before they have a cluster.
+/// `localhost` is often `::1` first: nodes answer on every address that they listen on, also before they have a
+/// cluster.
 #[test]
 fn a_list_may_name_any_address_that_nodes_listen_on() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {

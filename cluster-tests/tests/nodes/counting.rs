@@ -59,7 +59,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// How many writes were answered.
+    /// Number of acknowledged writes.
     pub fn answered(&self) -> u32 {
         self.answered.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! With a log of changes on disk, what was answered is there again after all nodes have crashed at once.
+//! With a write-ahead log, acknowledged writes survive a simultaneous crash of all nodes.
 
 use crate::counting::{KEYS, check, count_up, start_all};
 use crate::process::copies_held;
@@ -10,7 +10,7 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 const FLAGS: &[&str] = &["--appendonly", "yes", "--save", ""];
 
-/// Waits until no node has items that are neither in its log nor saved.
+/// Waits until every node has all its items in its WAL or its checkpoint.
 fn until_logged(cluster: &Cluster) {
     for node in 0..cluster.len() {
         wait_until("all items are on the disk", LIMIT, || {
@@ -20,7 +20,7 @@ fn until_logged(cluster: &Cluster) {
     }
 }
 
-/// Keys are spread in the first round, joined while clients write in the second, and together in the third.
+/// Partitions are separate in the first round, merge under load in the second, and are merged in the third.
 #[test]
 fn what_was_answered_survives_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(3, FLAGS);
@@ -50,7 +50,8 @@ fn what_was_answered_survives_a_crash_of_all_nodes() {
     }
 }
 
-/// The disks as a power cut would leave them: each is copied at another moment while clients write, and the last record is torn.
+/// The disks as a power cut would leave them: each is copied at another moment while clients write, and the last record
+/// is torn.
 #[test]
 fn copies_of_the_disks_have_all_that_was_answered_before() {
     let mut cluster = Cluster::start(3, &[FLAGS, &["--appendfsync", "always"]].concat());
@@ -68,7 +69,7 @@ fn copies_of_the_disks_have_all_that_was_answered_before() {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             name.starts_with("changes.log") || name == "items.saved"
         });
-        // First of all, since it says how long the others are at least.
+        // Copied first, since it records the minimum lengths of the other files.
         let files = [cluster[node].data_dir().join("changes.bounds")].into_iter().chain(files);
         files.map(|path| (fs::read(&path).unwrap(), path)).map(|(bytes, path)| (path, bytes)).collect::<Vec<_>>()
     };
@@ -114,7 +115,7 @@ fn what_two_nodes_alone_have_answered_survives_their_crash() {
     assert!(metrics.contains("\nlarder_partition_losses_total 0\n"), "{metrics}");
 }
 
-/// Two nodes have answered a write. The log of one of them is gone, and the other one is late.
+/// Two nodes have acknowledged a write. The WAL of one of them is lost, and the other one restarts late.
 #[test]
 fn a_late_node_is_waited_for_if_another_disk_lacks_its_log() {
     let mut cluster = Cluster::start(3, FLAGS);
@@ -142,7 +143,7 @@ fn remove_log(cluster: &Cluster, node: usize) {
     files.filter(|path| path.to_string_lossy().contains("changes.log")).for_each(|path| fs::remove_file(path).unwrap());
 }
 
-/// Copies that are still being filled never win over the disk of the node that they come from.
+/// Replicas that are still loading never win over the disk of the node that they load from.
 #[test]
 fn a_node_that_is_killed_while_others_join_loses_nothing() {
     let mut cluster = Cluster::start(1, FLAGS);
@@ -154,7 +155,7 @@ fn a_node_that_is_killed_while_others_join_loses_nothing() {
     }
     cluster.add();
     cluster.add();
-    wait_until("the others get copies", LIMIT, || {
+    wait_until("the others get replicas", LIMIT, || {
         let held: u64 = copies_held(&cluster, 0).into_iter().skip(1).sum();
         if held > 2 { Ok(()) } else { Err(held) }
     });
@@ -165,7 +166,7 @@ fn a_node_that_is_killed_while_others_join_loses_nothing() {
     }
 }
 
-/// After a crash the node has no copies any more, but its disk may be one of two with the items.
+/// After a crash the node has no replicas any more, but its disk may be one of two with the items.
 #[test]
 fn a_drain_that_a_crash_interrupts_ends_when_all_copies_are_there() {
     let mut cluster = Cluster::start(4, FLAGS);
@@ -253,7 +254,7 @@ fn go_on_alone(mode: &str) {
             assert_eq!(synced.elements().iter().map(Value::integer).collect::<Vec<_>>(), [1, 0]);
         }
         if round == 4 {
-            // Until then, each start repeats the logs of all before it.
+            // Until then, each start replays the WALs of all earlier starts.
             let before = log(&cluster);
             client.words("BGREWRITEAOF").unwrap();
             wait_until("the log is short", LIMIT, || Some(log(&cluster)).filter(|now| *now < before).ok_or(before));

@@ -1,4 +1,4 @@
-//! Clients that are told to leave before a node stops.
+//! Client handoff: a node notifies its clients before it shuts down.
 
 use cluster_tests::process::Cluster;
 use larder_client::{Connection, Larder, Options};
@@ -9,7 +9,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Tasks that share one connection.
 const TASKS: usize = 16;
 
-/// A connection that many tasks share has commands under way at every moment, so one that its server closes always loses some.
+/// A connection that many tasks share has commands under way at every moment, so one that its server closes always
+/// loses some.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shared_connection_loses_nothing_when_nodes_restart() {
     let mut cluster = tokio::task::block_in_place(|| Cluster::start(3, &["--client-maint-notifications", "yes"]));
@@ -33,7 +34,7 @@ async fn a_shared_connection_loses_nothing_when_nodes_restart() {
         while ANSWERED.load(Ordering::Relaxed) < enough && !tasks.iter().any(|task| task.is_finished()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // One that wants to know where to go.
+        // A client that asks where to reconnect.
         let mut guest = Connection::connect(&address.parse().unwrap(), &Options::default()).await.unwrap();
         guest.query::<String>(("CLIENT", "MAINT_NOTIFICATIONS", "ON")).await.unwrap();
         tokio::task::block_in_place(|| {

@@ -1,5 +1,5 @@
-//! `larder import --follow`: a running redis-server is taken over while its clients write. The submodules have the other sources, and
-//! what becomes of TTLs.
+//! `larder import --follow`: a running redis-server is taken over while its clients write. The submodules have the
+//! other sources, and what becomes of TTLs.
 
 mod completeness;
 mod files;
@@ -300,7 +300,8 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
     address
 }
 
-/// A newer server has commands that the cluster lacks. Nothing else may be lost with them, and an operator has to see it.
+/// A newer server has commands that the cluster lacks. No other write may be lost with them, and the failure must be
+/// reported.
 #[test]
 fn what_cannot_be_repeated_is_told_and_takes_nothing_with_it() {
     let cluster = Cluster::start(1, &[]);

@@ -1,4 +1,4 @@
-//! Which keys matter (LARDER TOP), and how much each slot has (CLUSTER SLOT-STATS).
+//! Hot and big keys (LARDER TOP), and per-slot stats (CLUSTER SLOT-STATS).
 
 use cluster_tests::process::{Client, Cluster, wait_until};
 use serde_json::Value;

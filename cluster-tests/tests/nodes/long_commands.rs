@@ -1,4 +1,4 @@
-//! Long commands block nobody: commands on other keys go on, and a node keeps most of its leaderships.
+//! Offloaded commands do not block the node: commands on other keys go on, and a node keeps most of its leaderships.
 
 use cluster_tests::process::{Client, Cluster};
 use larder_protocol::slot_of;
@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// At least this many writes to other partitions must be answered while one long command runs. Without it, three clients get
-/// thousands done in the time.
+/// At least this many writes to other partitions must be answered while one long command runs. Without it, three
+/// clients get thousands done in the time.
 const WRITES_MIN: usize = 20;
 const PARTITIONS: usize = 12;
 /// Partitions that each of the three nodes leads.
@@ -82,7 +82,8 @@ fn long_commands_hold_up_nobody_and_cost_no_node_its_partitions() {
             assert_eq!(client.words("EXEC").unwrap().elements().len(), 4);
         }
     });
-    // On a machine with few cores, a partition may lose its leader. A node that is blocked would lose all of its leaderships.
+    // On a machine with few cores, a partition may lose its leader. A node that is blocked would lose all of its
+    // leaderships.
     let won = elections(&cluster) - before;
     assert!(won < LED, "{won} elections");
 }

@@ -1,4 +1,5 @@
-//! Nodes as real processes. One program for all of these tests, so that two clusters can be at work at a time: mostly they wait.
+//! Nodes as real processes. One program for all of these tests, so that two clusters can be at work at a time: mostly
+//! they wait.
 
 mod access;
 mod answers;

@@ -1,4 +1,4 @@
-//! Messages between clients of different nodes, also while one of the nodes does not answer.
+//! Pub/sub between clients of different nodes, also while one of the nodes does not answer.
 
 mod commits;
 mod failures;
@@ -39,7 +39,8 @@ fn a_message_reaches_each_subscriber_on_every_node_once_and_in_order() {
                 for number in 0..MESSAGES {
                     let begun = Instant::now();
                     let received = client.words(&format!("PUBLISH news {node}.{number}")).unwrap().integer();
-                    // A node that does not answer within a second is not counted. Where the machine stalls, that is any node.
+                    // A node that does not answer within a second is not counted. Where the machine stalls, that is any
+                    // node.
                     stalled |= begun.elapsed() >= ANSWER_TIMEOUT;
                     assert!(received == 6 || stalled, "message {number} of node {node} reached {received}");
                 }
@@ -127,7 +128,7 @@ fn a_short_message_does_not_overtake_a_long_one() {
     let cluster = Cluster::start(3, &[]);
     let (mut subscriber, mut client) = (subscribe(&cluster, 1), cluster[0].connect().unwrap());
     let texts = ["x".repeat(2 << 20), "1".into(), "y".repeat(200 << 10), "2".into()];
-    // What a script publishes goes the same way, but nobody waits for it.
+    // A script's PUBLISH takes the same path, but the script does not wait for it.
     let mut script =
         vec![&b"EVAL"[..], b"for _, text in ipairs(ARGV) do redis.call('PUBLISH', 'news', text) end", b"0"];
     script.extend(texts.iter().map(String::as_bytes));
@@ -221,7 +222,7 @@ fn invalidations_are_redirected_to_a_client_of_another_node() {
         Value::Array(Some(keys)) => Some(keys[0].text()),
         _ => None,
     };
-    // It is told to drop everything instead if a leadership moves just then.
+    // If a leadership moves just then, it receives a full invalidation instead.
     wait_until("the key is named", LIMIT, || {
         reader.words("GET price").unwrap();
         writer.words("INCR price").unwrap();

@@ -1,5 +1,5 @@
-//! MIGRATE from a cluster: keys of all partitions go to a redis-server and to another Larder node, through any node of the
-//! cluster.
+//! MIGRATE from a cluster: keys of all partitions go to a redis-server and to another Larder node, through any node of
+//! the cluster.
 
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, RedisServer, Value, miss};
 use std::collections::BTreeMap;
@@ -82,7 +82,7 @@ fn keys_of_a_cluster_go_to_other_servers() {
         Ok(redis) => moved(&cluster, redis.address()),
         Err(error) => miss(&format!("redis-server: {error}")),
     }
-    // Thresholds are set on every node: copies agree on the encoding of their values, whichever node leads.
+    // Thresholds are set on every node: replicas agree on the encoding of their values, whichever node leads.
     let mut clients: Vec<Client> = cluster.addresses().into_iter().map(connect).collect();
     for client in &mut clients {
         ask(client, "CONFIG SET hash-max-ziplist-entries 2 set-max-intset-entries 1 list-max-listpack-size 2");
@@ -106,7 +106,8 @@ fn keys_of_a_cluster_go_to_other_servers() {
 const PASSWORD: &str = "sesame";
 /// Keys in one MIGRATE.
 const BATCH: usize = 100;
-/// Allowed difference between two readings of the same wall clock, which are rounded to milliseconds or cached for a moment.
+/// Allowed difference between two readings of the same wall clock, which are rounded to milliseconds or cached for a
+/// moment.
 const CLOCK_MS: i64 = 1000;
 
 /// A client that has authenticated.
@@ -132,7 +133,8 @@ fn write_beside(mut client: Client, name: String, stop: Arc<AtomicBool>) -> Join
     })
 }
 
-/// A key that is to be moved, with the command that reads it, the expected reply, and the deadline (-1 if there is none).
+/// A key that is to be moved, with the command that reads it, the expected reply, and the deadline (-1 if there is
+/// none).
 struct Moving {
     name: String,
     look: String,
@@ -163,7 +165,8 @@ fn fill_with_deadlines(client: &mut Client, part: usize, count: usize) -> Vec<Mo
     (0..count).map(make).collect()
 }
 
-/// Checks a key on the target. Its deadline may be later than on the source, but by no more than the time that the transfer took.
+/// Checks a key on the target. Its deadline may be later than on the source, but by no more than the time that the
+/// transfer took.
 fn assert_arrived(there: &mut Client, key: &Moving, way: Duration) {
     assert_eq!(ask(there, &key.look), key.shown, "{}", key.look);
     let deadline = ask(there, &format!("PEXPIRETIME {}", key.name)).integer();
@@ -186,7 +189,7 @@ fn move_all(mut here: Client, mut there: Client, target: SocketAddr, part: usize
             assert_eq!(ask(&mut here, &format!("PEXPIRETIME {}", key.name)).integer(), key.deadline, "{}", key.name);
             assert_arrived(&mut there, key, begun.elapsed());
         }
-        // Keys that have changed since then replace their copies.
+        // Keys that have changed since then replace their earlier versions on the target.
         for key in batch.iter_mut().filter(|key| key.look.starts_with("GET")) {
             ask(&mut here, &format!("APPEND {} x", key.name));
             key.shown = ask(&mut here, &key.look);

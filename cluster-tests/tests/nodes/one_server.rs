@@ -1,4 +1,5 @@
-//! What a client at any node sees as if there were one server: CLIENT PAUSE, SLOWLOG, HOTKEYS, and reads at a replica.
+//! Features that make a cluster look like one server from any node: CLIENT PAUSE, SLOWLOG, HOTKEYS, and reads at a
+//! replica.
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
 use std::net::SocketAddr;

@@ -85,7 +85,8 @@ fn transactions_among_other_commands_are_answered_as_by_redis() {
     }
 }
 
-/// What has no memory on another node is refused. That concerns neither the reads nor the other transactions beside it.
+/// A transaction that exceeds another node's memory budget is refused, without affecting the reads and transactions
+/// around it.
 #[test]
 fn a_transaction_without_memory_takes_no_others_along() {
     let cluster = Cluster::start(3, &["--maxmemory-policy", "noeviction"]);
@@ -108,7 +109,7 @@ fn a_transaction_without_memory_takes_no_others_along() {
     let commands = commands.map(str::to_owned);
     for node in 1..3 {
         let mut client = cluster[node].connect().unwrap();
-        wait_until("a copy without memory holds up writes", LIMIT, || match client.words("SET {t}k v") {
+        wait_until("a replica without memory holds up writes", LIMIT, || match client.words("SET {t}k v") {
             Ok(Value::Error(error)) if error.starts_with("OOM") => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -119,7 +120,8 @@ fn a_transaction_without_memory_takes_no_others_along() {
     }
 }
 
-/// After many short replies, a node forwards many commands at once. Their replies together exceed the limit of one request.
+/// After many short replies, a node forwards many commands at once. Their replies together exceed the limit of one
+/// request.
 #[test]
 fn long_replies_behind_short_ones_arrive_at_every_node() {
     const SHORT: usize = 3000;

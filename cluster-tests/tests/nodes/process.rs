@@ -1,4 +1,5 @@
-//! Nodes as real processes that are killed, paused, restarted, added and drained, under a load whose history is checked.
+//! Nodes as real processes that are killed, paused, restarted, added and drained, under a load whose history is
+//! checked.
 
 use cluster_tests::process::{
     Cluster, Load, Node, Report, SlotRange, Value, every_slot_writable, run_larder, wait_until,
@@ -15,7 +16,7 @@ const PHASE: u64 = 2_000;
 const FAILOVER_PROMISE: Duration = Duration::from_millis(1500);
 /// The asserted upper bound: the promise, plus a margin for a machine that runs other tests at the same time.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(6);
-/// The longest wait for moves of data and for orderly stops.
+/// The longest wait for rebalancing and for clean shutdowns.
 const MOVE_LIMIT: Duration = Duration::from_secs(60);
 
 fn no_problems(report: &Report, stopped: &[std::net::SocketAddr]) {
@@ -28,8 +29,8 @@ fn no_problems(report: &Report, stopped: &[std::net::SocketAddr]) {
     );
 }
 
-/// The nodes as `larder status` reports them, in the order of the cluster's processes. Their numbers may have another order, since some
-/// join at the same time.
+/// The nodes as `larder status` reports them, in the order of the cluster's processes. Their numbers may have another
+/// order, since some join at the same time.
 pub fn members(cluster: &Cluster, asked: usize) -> Vec<serde_json::Value> {
     let output = run_larder(&["status", "--json", "--node", &cluster[asked].address().to_string()]).unwrap();
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -41,7 +42,7 @@ pub fn members(cluster: &Cluster, asked: usize) -> Vec<serde_json::Value> {
     nodes
 }
 
-/// The number of copies on each node.
+/// The number of replicas on each node.
 pub fn copies_held(cluster: &Cluster, asked: usize) -> Vec<u64> {
     members(cluster, asked).iter().map(|node| node["copies"].as_u64().unwrap_or(0)).collect()
 }
@@ -64,7 +65,7 @@ fn three_nodes_serve_any_key_at_any_node() {
         if leaders.len() == 3 { Ok(ranges) } else { Err(format!("{ranges:?}")) }
     });
     assert_eq!(ranges.iter().map(|range| u32::from(range.end - range.start) + 1).sum::<u32>(), 16_384);
-    assert_eq!(copies_held(&cluster, 0), [12, 12, 12], "three copies each");
+    assert_eq!(copies_held(&cluster, 0), [12, 12, 12], "three replicas each");
 }
 
 #[test]
@@ -129,8 +130,8 @@ fn a_paused_leader_answers_nothing_stale() {
     report.verify(cluster[paused].address());
 }
 
-/// Reads keys of all partitions at once. Reads that go to the paused leader are retried at the next leader, long before the link
-/// to the paused node is given up.
+/// Reads keys of all partitions at once. Reads that go to the paused leader are retried at the next leader, long before
+/// the link to the paused node is given up.
 fn reads_are_answered(node: &Node, since: Instant) {
     std::thread::scope(|scope| {
         for key in 0..36 {
@@ -158,7 +159,7 @@ fn a_fourth_node_takes_its_share_and_no_more() {
     let (after, took) = wait_until("partitions move to the fourth node", MOVE_LIMIT, || {
         let ranges = cluster.slots(fourth).map_err(|error| error.to_string())?;
         let leads = ranges.iter().any(|range| range.ports.first() == Some(&port));
-        // Twelve partitions with three copies each make exactly nine copies per node.
+        // Twelve partitions with three replicas each make exactly nine replicas per node.
         let copies = copies_held(&cluster, fourth);
         if leads && copies == [9, 9, 9, 9] { Ok(ranges) } else { Err(format!("{copies:?} {ranges:?}")) }
     });
@@ -174,7 +175,7 @@ fn a_fourth_node_takes_its_share_and_no_more() {
     report.verify(cluster[fourth].address());
 }
 
-/// When the node dies, a change of voters is planned that includes its copy, which will never come back.
+/// When the node dies, a change of voters is planned that includes its replica, which will never come back.
 #[test]
 fn a_node_that_dies_while_another_joins_holds_nothing_up() {
     let mut cluster = Cluster::start(3, &[]);
@@ -182,7 +183,7 @@ fn a_node_that_dies_while_another_joins_holds_nothing_up() {
     load.progress(PHASE);
 
     let fourth = cluster.add();
-    wait_until("copies move to the fourth node", MOVE_LIMIT, || {
+    wait_until("replicas move to the fourth node", MOVE_LIMIT, || {
         let logs: String = (0..3).map(|node| cluster[node].log()).collect();
         let moving = logs.lines().filter(|line| line.contains("changing voters") && line.contains(",4\"")).count();
         if moving > 0 { Ok(()) } else { Err("no change of voters names it") }
@@ -213,7 +214,7 @@ fn a_drained_node_may_be_stopped() {
     let port = cluster[1].ports().cluster;
     let ranges = cluster.slots(0).unwrap();
     assert_eq!(slots_held(&ranges, port), 0, "nothing is left on it: {ranges:?}");
-    assert_eq!(copies_held(&cluster, 0).iter().sum::<u64>(), 36, "all copies are elsewhere");
+    assert_eq!(copies_held(&cluster, 0).iter().sum::<u64>(), 36, "all replicas are elsewhere");
     load.progress(PHASE);
 
     let stopped = cluster[1].address();
@@ -261,7 +262,7 @@ fn solo_grows_to_three_nodes_while_clients_work() {
         load.set_addresses(cluster.addresses());
         load.progress(PHASE);
     }
-    let (_, took) = wait_until("every partition has three copies", MOVE_LIMIT, || {
+    let (_, took) = wait_until("every partition has three replicas", MOVE_LIMIT, || {
         let copies = copies_held(&cluster, 0);
         if copies == [12, 12, 12] { Ok(()) } else { Err(format!("{copies:?}")) }
     });
@@ -313,7 +314,7 @@ fn a_solo_node_is_linearizable() {
     report.verify(cluster[0].address());
 }
 
-/// Number of slots of which the node with this cluster port holds a copy.
+/// Number of slots of which the node with this cluster port holds a replica.
 fn slots_held(ranges: &[SlotRange], port: u16) -> u32 {
     let held = ranges.iter().filter(|range| range.ports.contains(&port));
     held.map(|range| u32::from(range.end - range.start) + 1).sum()

@@ -1,5 +1,5 @@
-//! The majority of a cluster is lost for good, and the survivor goes on once an operator says so. And nodes with another secret
-//! or from another cluster are refused.
+//! The majority of a cluster is lost for good, and the survivor goes on once an operator says so. And nodes with
+//! another secret or from another cluster are refused.
 
 use crate::process::copies_held;
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Value, every_slot_writable, run_larder, wait_until};
@@ -140,13 +140,13 @@ fn the_survivor_of_two_goes_on_complete() {
 
     let added = cluster.add();
     cluster[added].wait_ready(LIMIT);
-    wait_until("two copies of all", LIMIT, || match copies_held(&cluster, survivor) {
+    wait_until("two replicas of every partition", LIMIT, || match copies_held(&cluster, survivor) {
         copies if copies == [12, 12] => Ok(()),
         copies => Err(format!("{copies:?}")),
     });
     all_are_there(cluster[added].address(), &answered);
 
-    // The new generation of the directory survives a restart of the node that began it.
+    // The new generation of the metadata group survives a restart of the node that started it.
     cluster[survivor].stop(LIMIT);
     cluster[survivor].start_again();
     cluster.wait_ready();
@@ -158,7 +158,8 @@ fn the_last_of_three_goes_on() {
     let mut cluster = Cluster::start(3, &[]);
     let writers = Writers::start(cluster[2].address());
     writers.wait_for(KEYS);
-    // They are killed one after the other: what is acknowledged while two live is on both, and the last one has the longest logs.
+    // They are killed one after the other: what is acknowledged while two live is on both, and the last one has the
+    // longest logs.
     cluster[0].kill();
     every_slot_writable(cluster[2].address(), Instant::now(), LIMIT);
     writers.stop.store(true, Ordering::Relaxed);
@@ -167,7 +168,7 @@ fn the_last_of_three_goes_on() {
 
     let removed = Instant::now();
     remove_until_done(&cluster, 2, 0, true);
-    // The directory has a majority again, so no force is needed.
+    // The metadata group has a majority again, so no force is needed.
     remove_until_done(&cluster, 2, 1, false);
     let took = every_slot_writable(cluster[2].address(), removed, LIMIT);
     eprintln!("every slot took writes again {took:?} after the removal");

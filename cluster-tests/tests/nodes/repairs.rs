@@ -1,4 +1,4 @@
-//! Copies that move for the operator: those of a node that stays away, and those of one that is drained after all or not.
+//! Rebalancing after a node stays away, and during drains that complete or are cancelled.
 
 use super::process::{copies_held, members};
 use cluster_tests::process::{Cluster, Load, every_slot_writable, run_larder, wait_until};
@@ -15,7 +15,7 @@ fn json(cluster: &Cluster, node: usize, arguments: &[&str]) -> serde_json::Value
 }
 
 fn until_copies(cluster: &Cluster, node: usize, expected: [u64; 4]) {
-    wait_until("copies are where they should be", LIMIT, || match copies_held(cluster, node) {
+    wait_until("replicas are where they should be", LIMIT, || match copies_held(cluster, node) {
         copies if copies == expected => Ok(()),
         copies => Err(format!("{copies:?}")),
     });
@@ -33,15 +33,15 @@ fn copies_of_a_node_that_stays_away_are_rebuilt_on_others() {
 
     cluster[3].kill();
     load.set_addresses(cluster.addresses());
-    wait_until("status says when its copies are rebuilt", LIMIT, || {
+    wait_until("status says when its replicas are rebuilt", LIMIT, || {
         let repair = &members(&cluster, 1)[3]["repair"];
         if repair["state"] == "due" && repair["in_seconds"].as_u64() > Some(500) { Ok(()) } else { Err(repair.clone()) }
     });
-    // One node is told, and all know.
+    // The setting is changed at one node and applies to all.
     assert_eq!(cluster[2].connect().unwrap().words("CONFIG SET repair-after 1").unwrap().text(), "OK");
     until_copies(&cluster, 0, [12, 12, 12, 0]);
     load.progress(PHASE);
-    // The others can do without one more now.
+    // The cluster now tolerates the loss of another node.
     let killed = Instant::now();
     cluster[1].kill();
     load.set_addresses(cluster.addresses());
@@ -86,7 +86,7 @@ fn a_drain_can_be_called_off() {
         let (node, kept) = (cluster[3].address().to_string(), kept.clone());
         std::thread::spawn(move || run_larder(&["drain", &kept, "--node", &node]).unwrap())
     };
-    wait_until("copies move", LIMIT, || match json(&cluster, 0, &["status"])["moving"].clone() {
+    wait_until("replicas move", LIMIT, || match json(&cluster, 0, &["status"])["moving"].clone() {
         serde_json::Value::Null => Err("nothing moves"),
         _ => Ok(()),
     });

@@ -1,4 +1,4 @@
-//! A node that starts again goes on from what it has saved, where its disk fits the logs of the others.
+//! A restarted node resumes from its disk, if that is consistent with the logs of the other nodes.
 
 use crate::counting::{KEYS, Progress, check, count_up};
 use cluster_tests::process::{Cluster, Value, wait_until};
@@ -16,7 +16,7 @@ fn write_on(progress: &Progress) {
     });
 }
 
-/// Restarts each node while keys are written. At the end all copies are such that have gone on from a disk.
+/// Restarts each node while keys are written. At the end, every replica has been recovered from disk.
 fn restart_all(flags: &[&str], is_orderly: bool) {
     let mut cluster = Cluster::start(3, flags);
     let (progress, counting) = count_up(cluster.addresses());
@@ -42,7 +42,7 @@ fn restart_all(flags: &[&str], is_orderly: bool) {
     let last = counting.join().unwrap();
     (0..3).for_each(|node| check(&cluster, node, &last));
     if flags.contains(&"--appendonly") {
-        // What such copies log builds on the files that they have begun with.
+        // The WAL of such replicas builds on the files that they were recovered from.
         (0..3).for_each(|node| cluster[node].kill());
         (0..3).for_each(|node| cluster[node].start_again());
         cluster.wait_ready();

@@ -1,4 +1,5 @@
-//! Replicas whose state is on disk come back as themselves, and a loss is counted exactly where there may be one.
+//! Replicas whose state is on disk keep their ids across a restart, and a loss is counted exactly where there may be
+//! one.
 
 use crate::counting::{check, count_up, start_all};
 use cluster_tests::process::{Cluster, Node, NodeOptions, Place, Value, wait_until};
@@ -179,7 +180,8 @@ fn a_checkpoint_founds_a_cluster_with_its_functions_and_users_and_is_kept_by_a_n
     );
 }
 
-/// That of a node which was killed: a checkpoint, a write-ahead log behind it, joined keys, a function and a user.
+/// The directory is that of a killed node: a checkpoint, a write-ahead log after it, merged partitions, a function and
+/// a user.
 #[test]
 fn a_data_directory_of_version_0_2_opens() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released/0.2.0");

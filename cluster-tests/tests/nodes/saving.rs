@@ -1,4 +1,4 @@
-//! Items that are saved on disk are there again after all nodes were stopped.
+//! Checkpoints: items survive a shutdown of all nodes.
 
 use crate::counting::{KEYS, check, count_up, start_all};
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, Value, wait_until};
@@ -7,7 +7,7 @@ use std::fs;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Nothing is saved without a reason: a stop, or a command.
+/// Checkpoints are written only at shutdown or on command.
 const FLAGS: &[&str] = &["--save", "86400 1"];
 
 fn ok(client: &mut Client, command: &str) {
@@ -27,7 +27,7 @@ fn all_keys_are_served_by_every_node_before_they_are_copied() {
     for key in 0..keys {
         assert_eq!(client.command(&[b"SET", format!("key:{key}").as_bytes(), &value]).unwrap().text(), "OK");
     }
-    // The first copy would take minutes.
+    // The first snapshot transfer would take minutes.
     ok(&mut client, "CONFIG SET move-rate 1kb");
     ok(&mut client, "SAVE");
     (0..3).for_each(|node| cluster[node].kill());
@@ -90,7 +90,7 @@ fn a_lone_node_keeps_everything_it_had() {
         assert_eq!(client.words("STRLEN long").unwrap().integer(), 3_000_000);
         assert_eq!(client.words("SISMEMBER set a").unwrap().integer(), 1);
     }
-    // Without a stop in order, what was saved last counts.
+    // Without a clean shutdown, the last checkpoint counts.
     let mut client = cluster[0].connect().unwrap();
     ok(&mut client, "SET text saved");
     ok(&mut client, "SAVE");
@@ -118,7 +118,7 @@ fn all_nodes_are_stopped_at_once_under_load() {
             if answered > 3 * KEYS { Ok(()) } else { Err(answered) }
         });
         if round == 1 {
-            // Keys that are together have one log, and one partition has them all.
+            // Merged keys are all in one partition, with one log.
             let mut client = cluster[1].connect().unwrap();
             ok(&mut client, "MSET together:a 1 together:b 2");
             client.words("SUNION together:x together:y").unwrap();
@@ -181,7 +181,7 @@ fn not_all_nodes_end_if_none_can_save() {
     assert_eq!(cluster[others[0]].connect().unwrap().words("GET key").unwrap().text(), "value");
 }
 
-/// Who has all items alone neither ends without saving them nor begins without what was saved.
+/// A node that holds the only replicas neither exits without a checkpoint nor starts without loading it.
 #[test]
 fn a_lone_node_does_not_go_on_without_its_items() {
     let mut cluster = Cluster::start(1, FLAGS);
@@ -214,7 +214,7 @@ fn a_lone_node_does_not_go_on_without_its_items() {
     ["no", "yes"].into_iter().for_each(|log| begin_with_a_backup(&backup, log));
 }
 
-/// A backup in an empty data directory begins another cluster, also if the node crashes before it has saved anything.
+/// A backup in an empty data directory starts another cluster, also if the node crashes before it has saved anything.
 fn begin_with_a_backup(backup: &[u8], log: &str) {
     let other = tempfile::tempdir().unwrap();
     fs::write(other.path().join("items.saved"), backup).unwrap();
@@ -264,7 +264,7 @@ fn an_older_file_never_wins_and_a_damaged_one_is_not_needed() {
     let log = cluster[0].log();
     assert!(log.contains("items.saved is damaged"), "{log}");
 
-    // An order to save reaches all nodes. Then only one saves, and the others have older files.
+    // SAVE reaches all nodes. Then only one saves, and the others have older files.
     ok(&mut cluster[1].connect().unwrap(), "SAVE");
     set(&cluster, 1, "newest");
     cluster[1].stop(LIMIT);

@@ -140,7 +140,7 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
     let mut client = cluster[0].connect().unwrap();
     let status = |client: &mut Client| client.words("CLUSTER SHARDS").unwrap();
     eval(&mut client, "return 1", &["0"]).unwrap();
-    // It has brought the keys together, so that one node serves them all.
+    // The script has merged the partitions, so one node serves all keys.
     let (before, _) = wait_until("every node shows who leads", LIMIT, || {
         let shards = status(&mut client);
         let serving = shards.elements().iter().filter(|shard| !shard.elements()[1].elements().is_empty()).count();
@@ -152,7 +152,7 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
         eval(&mut client, "while true do end", &["0"]).expect("a reply")
     });
     let mut other = cluster[2].connect().unwrap();
-    wait_until("others hear that it is busy", LIMIT, || match other.words("GET any").unwrap() {
+    wait_until("others learn that it is busy", LIMIT, || match other.words("GET any").unwrap() {
         Value::Error(error) if error.starts_with("BUSY") => Ok(()),
         reply => Err(format!("{reply:?}")),
     });
@@ -165,11 +165,11 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
     let Value::Error(error) = runs.join().unwrap() else { panic!("it has ended by itself") };
     assert!(error.starts_with("ERR Script killed by user"), "{error}");
     assert!(matches!(other.words("GET any").unwrap(), Value::Bulk(None)));
-    assert_eq!(format!("{:?}", status(&mut client)), before, "somebody else leads now");
+    assert_eq!(format!("{:?}", status(&mut client)), before, "the leader has changed");
     assert!(matches!(client.words("SCRIPT KILL").unwrap(), Value::Error(error) if error.starts_with("NOTBUSY")));
 }
 
-/// It holds the lock of all keys, and nobody may stop it.
+/// The script holds the lock of all keys, and cannot be killed because it has written.
 #[test]
 fn a_script_that_has_changed_data_and_never_ends_goes_with_its_node() {
     let mut cluster =
@@ -183,7 +183,7 @@ fn a_script_that_has_changed_data_and_never_ends_goes_with_its_node() {
         eval(&mut client, "redis.call('SET', 'lost', 1) while true do end", &["0"])
     });
     let mut other = cluster[(leader + 1) % 3].connect().unwrap();
-    wait_until("nobody may stop it", LIMIT, || match other.words("SCRIPT KILL").unwrap() {
+    wait_until("the script is unkillable", LIMIT, || match other.words("SCRIPT KILL").unwrap() {
         Value::Error(error) if error.starts_with("UNKILLABLE") => Ok(()),
         reply => Err(format!("{reply:?}")),
     });
@@ -268,7 +268,7 @@ fn what_scripts_call_is_counted_with_its_time() {
     assert!(us.parse::<u64>().unwrap() > 0 && rest.ends_with("failed_calls=0"), "{line}");
 }
 
-/// A script that has not changed anything and turns out to be slow begins again on another thread, but not after PUBLISH.
+/// A script that has not changed anything and turns out to be slow restarts on another thread, but not after PUBLISH.
 #[test]
 fn a_slow_script_publishes_once() {
     const SCRIPT: &str = "redis.call('PUBLISH', 'news', ARGV[1]) for _ = 1, tonumber(ARGV[1]) do end";

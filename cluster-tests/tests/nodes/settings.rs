@@ -6,8 +6,8 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Each cluster-wide setting with a value other than its default. Where commands can show that the leader goes by it: these
-/// commands, and a part of the last reply.
+/// Each cluster-wide setting with a value other than its default. Where commands can show that the leader goes by it:
+/// these commands, and a part of the last reply.
 const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("repair-after", "301", &[], ""),
     ("move-rate", "1073741824", &[], ""),

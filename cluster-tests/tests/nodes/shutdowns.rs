@@ -1,4 +1,4 @@
-//! A shutdown that is called off or replaced while it waits.
+//! A shutdown that is cancelled or replaced while it waits.
 
 use crate::backups::ask;
 use cluster_tests::process::{Cluster, Node, Place, wait_until};
@@ -18,7 +18,7 @@ fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
     let path = directory.path().join("systemd");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(LIMIT)).unwrap();
-    // Returns what systemd is told up to this text.
+    // Returns the notifications to systemd up to this text.
     let until = |text: &str| {
         let (mut told, mut buffer) = (String::new(), [0; 256]);
         while !told.contains(text) {

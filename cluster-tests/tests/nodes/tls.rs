@@ -19,7 +19,7 @@ const PHASE: u64 = 1000;
 
 /// Writes an authority's certificate, and one that it has signed, as ca.pem, node.pem and node.key.
 fn write_certificates(directory: &Path) {
-    // Its name is nobody's address.
+    // The certificate's name matches no node's address.
     Authority::new(directory).sign_for("node", &["node.example"]);
 }
 
@@ -53,7 +53,7 @@ fn check(cluster: &Cluster, round: &str) {
     assert_eq!(client.words(&format!("GET {round}:7")).unwrap().text(), (cluster.len() - 1).to_string());
 }
 
-/// From no TLS to nothing else, by two restarts of each node, while the others go on.
+/// Moves from plaintext to TLS only, with two rolling restarts.
 #[test]
 fn nodes_change_to_tls_one_by_one() {
     let directory = tempfile::tempdir().unwrap();
@@ -71,7 +71,7 @@ fn nodes_change_to_tls_one_by_one() {
             check(&cluster, &format!("{wanted}{node}"));
         }
     }
-    // Who speaks no TLS learns why it is not let in.
+    // A node without TLS learns why it is refused.
     let peer = cluster[0].peer_address();
     let options = NodeOptions { join: vec![peer], ..NodeOptions::default() };
     let mut stranger = Node::start("stranger", directory.path(), options);
@@ -188,8 +188,8 @@ fn a_node_that_others_refuse_needs_no_restart() {
     check(&cluster, "mended");
 }
 
-/// Another authority signs new certificates for all nodes and clients, and the earlier one is not trusted any more. No node is
-/// restarted, and clients connect all the time.
+/// Another authority signs new certificates for all nodes and clients, and the earlier one is not trusted any more. No
+/// node is restarted, and clients connect all the time.
 #[test]
 fn all_certificates_change_while_clients_work() {
     let directory = tempfile::tempdir().unwrap();
@@ -229,7 +229,7 @@ fn all_certificates_change_while_clients_work() {
     no_problems(&report, &[]);
     report.verify(cluster[0].address());
 
-    // Nobody trusts the earlier authority any more; links between nodes begin with the new certificates.
+    // No node trusts the earlier CA any more; new links between nodes use the new certificates.
     let refused = Client::connect_by(cluster[0].address(), LIMIT, Some(&security(&both, Some(&old.path("client")))));
     assert!(refused.and_then(|mut client| client.words("PING")).is_err());
     wait_until("the log says who was refused", LIMIT, || {

@@ -1,5 +1,5 @@
-//! Commands and transactions on any keys, on real nodes: from one node to three, and on three nodes at once, while clients work
-//! and nodes are killed.
+//! Commands and transactions on any keys, on real nodes: from one node to three, and on three nodes at once, while
+//! clients work and nodes are killed.
 
 use cluster_tests::process::{Client, Cluster, Load, Value, wait_until};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Keys of several partitions.
 const KEYS: [&str; 3] = ["one", "two", "three"];
 
-/// A client that counts three keys up together, and checks that nobody ever sees them differ.
+/// A client that increments three keys atomically, and checks that they never differ.
 struct Counting {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
@@ -26,7 +26,7 @@ impl Counting {
         let (ended, done) = (Arc::clone(&stop), Arc::clone(&rounds));
         let thread = thread::spawn(move || {
             let (mut client, mut at) = (None, 0);
-            // Counted for certain, and perhaps.
+            // Increments that certainly took effect, and those of unknown outcome.
             let (mut sure, mut unsure) = (0, 0);
             while !ended.load(Ordering::Relaxed) {
                 let Some(connected) = &mut client else {
@@ -46,7 +46,7 @@ impl Counting {
         Self { stop, rounds, thread }
     }
 
-    /// Waits for so many more rounds.
+    /// Waits for `count` more rounds.
     fn progress(&self, count: u64) {
         let until = self.rounds.load(Ordering::Relaxed) + count;
         wait_until("transactions go on", LIMIT, || {
@@ -116,7 +116,7 @@ fn one_node_becomes_three_and_nothing_changes() {
     counting.finish(cluster[1].address());
 }
 
-/// What the readme promises about growth holds for keys that were together, too.
+/// The README's claims about scaling out also hold for partitions that were merged.
 #[test]
 fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     let mut cluster = Cluster::start(3, &[]);
@@ -138,7 +138,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     assert_eq!(client.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
     load.progress(500);
     assert!(matches!(client.words("SINTER one two").unwrap(), Value::Error(error) if error.starts_with("CROSSSLOT")));
-    wait_until("the fourth node holds copies", LIMIT, || {
+    wait_until("the fourth node holds replicas", LIMIT, || {
         let text = status(&mut client);
         if text.contains("keys stay spread") && !text.contains("holds no keys") { Ok(()) } else { Err(text) }
     });
@@ -147,7 +147,8 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
         let text = status(&mut client);
         if text.contains("are answered CROSSSLOT, since keys are spread") { Ok(()) } else { Err(text) }
     });
-    // All partitions move to the same three nodes, and are joined there. The fourth node hears last what the directory decides.
+    // All partitions move to the same three nodes and are merged there. The fourth node is the last to learn the
+    // metadata group's decisions.
     wait_until("the fourth node knows who has room", LIMIT, || {
         let reply = cluster[3].connect().unwrap().words("LARDER KEYS TOGETHER").unwrap();
         if matches!(reply, Value::Simple(_)) { Ok(()) } else { Err(format!("{reply:?}")) }
@@ -182,7 +183,7 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
     }
     assert_eq!(clients[1].words("LARDER KEYS AUTO").unwrap().text(), "OK");
     for client in &mut clients {
-        wait_until("keys are joined again", LIMIT, || match client.words("SINTER {a}x {b}x").unwrap() {
+        wait_until("partitions are merged again", LIMIT, || match client.words("SINTER {a}x {b}x").unwrap() {
             Value::Array(Some(none)) if none.is_empty() => Ok(()),
             reply => Err(format!("{reply:?}")),
         });
@@ -218,7 +219,7 @@ fn three_nodes_join_their_keys_when_a_command_needs_it() {
     }
 }
 
-/// Whoever watches keys when another client has them joined notices a change of them, and nothing else.
+/// During a merge, WATCH fails only for keys that really changed.
 #[test]
 fn watched_keys_are_watched_on_while_they_are_joined() {
     let cluster = Cluster::start(3, &[]);
@@ -232,7 +233,7 @@ fn watched_keys_are_watched_on_while_they_are_joined() {
         assert_eq!(client.words(&format!("WATCH {key}")).unwrap().text(), "OK");
         watching.push((key, client));
     }
-    // Every eighth key changes before they are joined, and another eighth afterwards.
+    // Every eighth key changes before the merge, and another eighth afterwards.
     let change = |other: &mut Client, rest: usize| {
         for number in (rest..48).step_by(8) {
             assert_eq!(other.words(&format!("SET watched{number} new")).unwrap().text(), "OK");
@@ -253,7 +254,8 @@ fn watched_keys_are_watched_on_while_they_are_joined() {
     }
 }
 
-/// Sends one pipeline in which commands on several keys wait for writes before them. Returns whether the element was moved.
+/// Sends one pipeline in which commands on several keys wait for writes before them. Returns whether the element was
+/// moved.
 fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) -> bool {
     // The tags belong to different partitions.
     let [count, other, from, to] = ["{a}count", "{b}other", "{a}from", "{b}to"].map(|key| format!("{key}{name}"));
@@ -282,7 +284,7 @@ fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) -> boo
     assert_eq!(errors, usize::from(stays), "{replies:?}");
     assert_eq!(replies[1].elements()[0].text(), round.to_string(), "{replies:?}");
     assert_eq!((replies[5].integer(), replies[6].integer()), (2, 1), "{replies:?}");
-    // Nobody knows what became of watched keys that were spread.
+    // After a split, it is unknown whether the watched keys changed, so EXEC may abort.
     if !matches!(replies[10], Value::Array(None)) {
         assert_eq!(replies[10].elements()[0].text(), round.to_string(), "{replies:?}");
     }

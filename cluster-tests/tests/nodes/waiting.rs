@@ -1,4 +1,5 @@
-//! Nodes that have no place in a cluster yet: they answer clients, say what they wait for, and an operator can help them.
+//! Nodes that have not joined a cluster yet: they answer clients, report what they wait for, and an operator can help
+//! them.
 
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Value, every_slot_writable, run_larder, wait_until};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -66,7 +67,8 @@ fn a_node_that_nobody_takes_in_answers_what_needs_no_data() {
     assert_eq!(node.log().matches("waits to be taken in").count(), 1, "{}", node.log());
     assert!(node.http("/readyz").unwrap().1.contains("waits to be taken in"));
 
-    // Now there is a cluster: the node is stopped, which ends its connections, and joins the cluster when it starts again.
+    // Now there is a cluster: the node is stopped, which ends its connections, and joins the cluster when it starts
+    // again.
     let mut early = connect(node.address());
     let mut cluster = Cluster::start(1, &[]);
     let mut client = connect(node.address());

@@ -131,7 +131,8 @@ fn bitmap_command(generator: &mut Generator) -> Command {
     command
 }
 
-/// Before 7.2, Redis checked the remaining arguments of these commands only if the key existed and the range was not empty.
+/// Before 7.2, Redis checked the remaining arguments of these commands only if the key existed and the range was not
+/// empty.
 fn only_newer_refuse(command: &Command, theirs: &[u8], ours: &[u8]) -> bool {
     let looks_late = command[0].starts_with(b"BITCOUNT") || command[0].starts_with(b"BITPOS");
     looks_late && (theirs == b":0\r\n" || theirs == b":-1\r\n") && ours.starts_with(b"-ERR ")

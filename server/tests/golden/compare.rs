@@ -12,7 +12,8 @@ pub enum Mask {
     Unordered,
     /// The order of the keys of a SCAN that ends in one step.
     ScanOrder,
-    /// A number that depends on the clock: it may differ by this much, in its own unit, because the test may be delayed.
+    /// A number that depends on the clock: it may differ by this much, in its own unit, because the test may be
+    /// delayed.
     Near(i64),
     /// The last digits of numbers in an array.
     Digits,

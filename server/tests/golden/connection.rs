@@ -72,7 +72,7 @@ impl Connection {
     }
 }
 
-/// Waits until `holds` does.
+/// Waits until `holds` returns true.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = std::time::Instant::now();
     while !holds() {

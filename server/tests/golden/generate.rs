@@ -6,9 +6,9 @@ use crate::shapes::{self, Family};
 use larder::clock;
 use std::collections::HashSet;
 
-/// Commands, each with the shape of its arguments: `k` key, `v` value, `i` integer, `r` index, `f` float, `s`/`m` TTL in
-/// seconds/milliseconds, `S`/`M` the same as Unix times, `g` glob pattern. `?` stands for options from the command's own list,
-/// `*` repeats what stands before it.
+/// Commands, each with the shape of its arguments: `k` key, `v` value, `i` integer, `r` index, `f` float, `s`/`m` TTL
+/// in seconds/milliseconds, `S`/`M` the same as Unix times, `g` glob pattern. `?` stands for options from the command's
+/// own list, `*` repeats what stands before it.
 #[rustfmt::skip]
 const SHAPES: &[(&str, &str)] = &[
     ("GET", "k"), ("SET", "kv?"), ("SET", "kv?"), ("SET", "kv"), ("SETNX", "kv"), ("SETEX", "ksv"), ("PSETEX", "kmv"),
@@ -20,8 +20,8 @@ const SHAPES: &[(&str, &str)] = &[
     ("RENAMENX", "kk"), ("COPY", "kk?"), ("RANDOMKEY", ""), ("KEYS", "g"), ("SCAN", "0?"), ("DBSIZE", ""),
     ("OBJECT ENCODING", "k"), ("OBJECT FREQ", "k"), ("OBJECT IDLETIME", "k"), ("OBJECT REFCOUNT", "k"),
     ("MEMORY USAGE", "k?"),
-    // Redis remembers in a value's encoding that it came from one of these, and OBJECT ENCODING shows it. So every third seed
-    // goes without them, and compares the encodings.
+    // Redis remembers in a value's encoding that it came from one of these, and OBJECT ENCODING shows it. So every
+    // third seed goes without them, and compares the encodings.
     ("APPEND", "kv"), ("SETRANGE", "krv"), ("INCRBYFLOAT", "kf"),
 ];
 const ENCODING_BLIND: usize = 3;
@@ -211,8 +211,8 @@ impl Generator {
         text.into_bytes()
     }
 
-    /// A distant time to live. No two are close to each other. So no key expires by chance, and GT and LT decide the same on both
-    /// sides, whatever the delay between them.
+    /// A distant time to live. No two are close to each other. So no key expires by chance, and GT and LT decide the
+    /// same on both sides, whatever the delay between them.
     fn far_s(&mut self) -> u64 {
         loop {
             let ttl = 100_000 + 1_000 * self.next().rem_euclid(1_000_000);
@@ -383,15 +383,16 @@ impl Generator {
             return vec![command, delete];
         }
         if name == "DBSIZE" || name == "MEMORY USAGE" {
-            // Redis keeps a key that SET stored with a deadline in the past until it is accessed, so all keys are accessed first.
+            // Redis keeps a key that SET stored with a deadline in the past until it is accessed, so all keys are
+            // accessed first.
             let look = std::iter::once(&b"EXISTS"[..]).chain(KEYS.iter().copied()).map(<[u8]>::to_vec).collect();
             return vec![look, command];
         }
         vec![command]
     }
 
-    /// Whether one more argument makes Redis 7.4 reply differently from 7.0: ZRANK has an option since, and SADD may lead to
-    /// another encoding.
+    /// Whether one more argument makes Redis 7.4 reply differently from 7.0: ZRANK has an option since, and SADD may
+    /// lead to another encoding.
     fn is_newer_with_more(&self, name: &str) -> bool {
         name.ends_with("RANK") || (name == "SADD" && self.family.is_some_and(|family| family.encodings))
     }

@@ -24,13 +24,13 @@ pub struct Local {
 
 impl Local {
     pub fn new(version: ProtocolVersion) -> Self {
-        // With RESP3, the keys are those of several partitions that were joined.
+        // With RESP3, the keys are those of several partitions that were merged.
         let layout = Layout::default().towards(version == ProtocolVersion::Resp3);
         let keyspace = Keyspace::of_shape(HashSeed([7; 16]), Shape::of(layout, true, 12));
         Self { keyspace, version, seed: 0, database: DatabaseNo::FIRST, scripts: Scripts::default() }
     }
 
-    /// Has the keys of several partitions together, as scripts need them.
+    /// Merges the partitions, as scripts require.
     pub fn join_keys(&mut self) {
         let layout = Layout::default().towards(true);
         self.keyspace = Keyspace::of_shape(HashSeed([7; 16]), Shape::of(layout, true, 12));

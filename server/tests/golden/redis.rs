@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// The server process, which is killed when this is dropped. It listens on a Unix socket in a directory of its own, so ports
-/// cannot collide.
+/// The server process, which is killed when this is dropped. It listens on a Unix socket in a directory of its own, so
+/// ports cannot collide.
 pub struct RedisServer {
     process: Child,
     connection: Connection,

@@ -41,7 +41,7 @@ const VALUES: &[&str] = &[
     "unpack({7, 8})",
 ];
 
-/// How a script may end before its end.
+/// Ways in which a script may exit early.
 const ENDS: &[&str] = &[
     "error('in the middle')",
     "error({err = 'MINE of a table'})",

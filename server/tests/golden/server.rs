@@ -190,8 +190,8 @@ fn unsaved_changes(connect: Connect<'_>) -> Vec<String> {
     const FIELD: &str = "rdb_changes_since_last_save";
     let mut client = connect();
     let mut seen = Vec::new();
-    // A follower applies a write a moment after it is acknowledged. So this waits for all earlier ones, and each group below ends
-    // with a change and has a known total.
+    // A follower applies a write a moment after it is acknowledged. So this waits for all earlier ones, and each group
+    // below ends with a change and has a known total.
     let before = info(&mut client, FIELD);
     client.ask(&format!("RPUSH earlier{}", " 1".repeat(1000)));
     until("earlier writes are applied", || info(&mut client, FIELD) >= before + 1000);

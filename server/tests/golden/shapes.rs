@@ -1,7 +1,8 @@
 //! Commands on collections, each with the shape of its arguments.
 //!
-//! `F` field or member, `n` small number, `x` score, `B` limit of a score range, `L` limit of a range by text, `N` a number of
-//! keys and then the keys, `O` longitude, `A` latitude, `R` radius, `U` its unit; the other letters are those of `generate`.
+//! `F` field or member, `n` small number, `x` score, `B` limit of a score range, `L` limit of a range by text, `N` a
+//! number of keys and then the keys, `O` longitude, `A` latitude, `R` radius, `U` its unit; the other letters are those
+//! of `generate`.
 
 /// The commands of one test, and how their replies are compared.
 pub struct Family {

@@ -1,7 +1,7 @@
 //! Random commands on streams, and the comparison of their replies.
 //!
-//! After entries were deleted, Redis 7.4 counts the entries read by a group differently from 7.0; these counters are compared
-//! only in rounds without deletions. 7.4 also reports more about consumers, which is left out.
+//! After entries were deleted, Redis 7.4 counts the entries read by a group differently from 7.0; these counters are
+//! compared only in rounds without deletions. 7.4 also reports more about consumers, which is left out.
 
 use crate::Command;
 use crate::compare::STALL_MS;
@@ -72,8 +72,8 @@ fn near(one: &Value, other: &Value) -> bool {
 
 /// Whether both sides replied alike.
 pub fn alike(theirs: &[u8], ours: &[u8], counters: bool) -> bool {
-    // Redis 7.4 names the command in the first error. For an XADD with `ms-*` after the last possible id of `ms`, 7.0 reports
-    // another reason.
+    // Redis 7.4 names the command in the first error. For an XADD with `ms-*` after the last possible id of `ms`, 7.0
+    // reports another reason.
     let both = |begin: &[u8]| theirs.starts_with(begin) && ours.starts_with(begin);
     let forgotten = theirs == b"-ERR Elements are too large to be stored\r\n";
     if says_the_same(theirs, ours)
@@ -102,8 +102,8 @@ pub fn may_wait(command: &Command) -> bool {
     command.iter().any(|word| word.eq_ignore_ascii_case(b"BLOCK"))
 }
 
-/// Commands that create on Redis 7.0 the consumers that 7.4 has after `command`: 7.4 creates a consumer even if there is nothing
-/// to read or claim.
+/// Commands that create on Redis 7.0 the consumers that 7.4 has after `command`: 7.4 creates a consumer even if there
+/// is nothing to read or claim.
 pub fn consumers_made(command: &Command) -> Vec<Command> {
     let is = |at: usize, word: &str| command.get(at).is_some_and(|given| given.eq_ignore_ascii_case(word.as_bytes()));
     let create = |key: &Vec<u8>, group: usize| {

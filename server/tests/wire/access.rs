@@ -1,4 +1,4 @@
-//! Users and their rights.
+//! ACL users and their permissions.
 
 use super::events::Dice;
 use super::harness::{Node, Wire, array, until};
@@ -19,7 +19,7 @@ const RULES: &[&str] = &[
     "(+get ~c)", "(+@write %W~b)", "()", "(+nosuch)", "zzz", "sanitize-payload", "skip-sanitize-payload",
 ];
 
-/// Commands whose keys and channels take some finding.
+/// Commands whose keys and channels are hard to extract.
 #[rustfmt::skip]
 const CALLS: &[&str] = &[
     "get a", "get b", "mget a b c", "mset a 1 b 2", "set a 1", "set a 1 get", "getdel a", "copy a b", "rename c a",
@@ -53,8 +53,8 @@ fn text(wire: &mut Wire) -> String {
     }
 }
 
-/// What ACL GETUSER says of the user `u`: passwords, keys, channels and selectors. How commands and flags are shown depends on the version
-/// of Redis.
+/// What ACL GETUSER says of the user `u`: passwords, keys, channels and selectors. How commands and flags are shown
+/// depends on the version of Redis.
 fn shown(wire: &mut Wire) -> Vec<String> {
     wire.send(b"acl getuser u\r\n");
     let count: usize = wire.line()[1..].parse().expect("a count");
@@ -164,7 +164,7 @@ fn without_rights_every_command_is_refused() {
     }
     wire.send(&array(&[b"eval", b"return {redis.acl_check_cmd('get', '1'), redis.acl_check_cmd('ping')}", b"0"]));
     wire.expect(b"*2\r\n$-1\r\n:1\r\n");
-    // Each command of a pipeline is decided on, also where all are alike and their keys lie together.
+    // Each command of a pipeline is checked, even if all are alike and their keys share a slot.
     admin.ask(b"acl setuser some on nopass ~{k}1 ~{k}3 +get +set\r\nset {k}2 secret\r\n", b"+OK\r\n+OK\r\n");
     wire.ask(b"auth some x\r\n", b"+OK\r\n");
     let no = "-NOPERM No permissions to access a key\r\n";

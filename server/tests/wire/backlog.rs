@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// So many replies that they do not fit into the buffers of both sockets.
+/// A number of replies that overflows the buffers of both sockets.
 const MANY: usize = 30_000;
 
 /// Stores a value of 1 KB under `page`, and returns the reply that GET gives.
@@ -30,7 +30,7 @@ fn a_whole_pipeline_may_be_sent_before_a_reply_is_read() {
         let reply = page(&mut wire);
         let client = clients(&node).pop().unwrap();
         wire.send(&b"get page\r\n".repeat(MANY));
-        until("all are carried out", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
+        until("all are executed", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
         assert!(client.memory.get(ClientMemoryKind::Output) as usize > MANY * reply.len() / 2);
         assert_eq!(node.node.clients().replies.bytes(), client.memory.get(ClientMemoryKind::Output));
         wire.expect(&reply.repeat(MANY));
@@ -83,7 +83,7 @@ fn one_that_does_not_read_is_listed_and_can_be_killed() {
     page(&mut wire);
     wire.send(&b"get page\r\n".repeat(MANY));
     let client = clients(&node).pop().unwrap();
-    until("all are carried out", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
+    until("all are executed", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
     until("it waits to write", || client.activity() == Activity::Writing);
     let waiting = client.memory.get(ClientMemoryKind::Output);
     let mut other = node.connect();
@@ -109,7 +109,7 @@ fn a_stop_sends_what_waits() {
     let reply = page(&mut wire);
     wire.send(&b"get page\r\n".repeat(MANY));
     let client = clients(&node).pop().unwrap();
-    until("all are carried out", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
+    until("all are executed", || client.commands.load(Ordering::Relaxed) as usize == MANY + 1);
     let reader = std::thread::spawn(move || {
         wire.expect(&reply.repeat(MANY));
         wire.rest()
@@ -132,8 +132,8 @@ fn limits_of_one_client_close_it() {
     }
 }
 
-/// Beyond `maxmemory-clients`, a client that reads gets all of its replies, only later. One that does not read is closed, unless
-/// an administrator has exempted it.
+/// Beyond `maxmemory-clients`, a client that reads gets all of its replies, only later. One that does not read is
+/// closed, unless an administrator has exempted it.
 #[test]
 fn clients_that_take_nothing_make_room_for_others() {
     let node = Node::start(&[("maxmemory-clients", "8mb")]);

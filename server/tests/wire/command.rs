@@ -152,7 +152,8 @@ const DIFFERENT: &[(&str, &[&str])] = &[
     // 7.2: how clients combine the replies of several nodes.
     ("randomkey", &["tips"]),
     ("scan", &["tips"]),
-    // MSETNX is atomic or refused, so a client must not split it; newer versions of Redis no longer suggest that either.
+    // MSETNX is atomic or refused, so a client must not split it; newer versions of Redis no longer suggest that
+    // either.
     ("msetnx", &["tips"]),
     // The key after STORE can be determined, and the keys of BY and GET are in the slot of the sorted key.
     ("sort", &["keys"]),

@@ -21,7 +21,7 @@ fn maxclients_holds() {
     assert_eq!(node.node.stats().connections_rejected.load(Ordering::Relaxed), 1);
 }
 
-/// A proxy is not the client: its address says nothing about who may come in, or who is who in CLIENT LIST.
+/// A proxy is not the client: its address must not decide admission, or identify the client in CLIENT LIST.
 #[test]
 fn a_proxy_says_whose_connection_it_passes_on() {
     let node = Node::start(&[("proxy-protocol-from", "127.0.0.0/8"), ("requirepass", "sesame")]);
@@ -142,7 +142,7 @@ fn without_a_leader_the_cluster_is_down() {
     let down: &[u8] = b"-CLUSTERDOWN The cluster is down\r\n";
     let mut wire = node.connect_cluster();
     wire.ask(b"set b 1\r\nget a\r\nget b\r\n", &[b"+OK\r\n", down, b"$1\r\n1\r\n"].concat());
-    // Commands that wait for a leader are carried out once there is one, in order.
+    // Commands that wait for a leader are executed once there is one, in order.
     let mut wire = node.connect();
     wire.send(b"set a 1\r\nget b\r\nget a\r\n");
     let partition = node.routes.partition_of(15495);

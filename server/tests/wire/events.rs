@@ -1,4 +1,4 @@
-//! Key events, MONITOR, SLOWLOG and LATENCY.
+//! Keyspace notifications, MONITOR, SLOWLOG and LATENCY.
 
 use super::harness::{Node, Wire, array};
 use super::redis::Redis;
@@ -48,7 +48,7 @@ fn command(dice: &mut Dice) -> Vec<u8> {
     line.into_bytes()
 }
 
-/// What a subscriber has heard up to a message that marks the end.
+/// The messages that a subscriber has received, up to an end marker.
 fn heard(wire: &mut Wire) -> String {
     let mut lines = Vec::new();
     while lines.last().map(String::as_str) != Some("end-of-it") {

@@ -1,4 +1,4 @@
-//! Commands that other nodes forward, at the node that carries them out.
+//! Commands that other nodes forward, at the node that executes them.
 
 use super::harness::Node;
 use bytes::{Bytes, BytesMut};
@@ -10,7 +10,7 @@ use larder::partition::{Refusal, Role, ShareOutcome};
 use larder_protocol::Args;
 use std::sync::atomic::Ordering;
 
-/// Encodes `commands`, which are separated by semicolons, as a block; all keys must be in the slot of `a`.
+/// Encodes `commands`, which are separated by semicolons, as an encoded batch; all keys must be in the slot of `a`.
 fn encode(commands: &str) -> (Bytes, u32) {
     let mut out = BytesMut::new();
     let mut count = 0;

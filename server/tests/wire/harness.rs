@@ -140,7 +140,7 @@ pub struct Node {
     pub routes: Arc<Routes>,
     pub dispatcher: Arc<Dispatcher>,
     pub server: Server,
-    /// There if the settings have some. The port for TLS is then the third one.
+    /// Present if the settings name certificates. The TLS port is then the third one.
     pub certificates: Option<Arc<Certificates>>,
     _cores: Arc<Cores>,
 }
@@ -167,7 +167,7 @@ impl Node {
         Self::with_roles(settings, |_| Role::Solo)
     }
 
-    /// A solo node of a cluster in which every node knows how keys are joined.
+    /// A solo node of a cluster whose feature level allows merging partitions.
     pub fn alone(settings: &[(&str, &str)]) -> Self {
         let node = Self::start(settings);
         node.routes.partitions().iter().for_each(|partition| partition.lock().level = Level::NEWEST);

@@ -60,7 +60,8 @@ fn strangers_together_hold_little() {
     let held =
         || node.node.clients().list().iter().map(|client| client.memory.get(ClientMemoryKind::Query)).sum::<u64>();
     until("some of them are kept", || node.node.clients().len() == 256 && held() == 256 * half.len() as u64);
-    // A client that authenticates in one piece is served. One that stops half-way through AUTH is not, until others have gone.
+    // A client that authenticates in one piece is served. One that stops half-way through AUTH is not, until others
+    // have gone.
     node.connect().ask(b"auth secret\r\nping\r\n", b"+OK\r\n+PONG\r\n");
     let mut wire = node.connect();
     wire.send(b"auth sec");

@@ -1,4 +1,4 @@
-//! Long commands are carried out on another thread, and the replies do not show it.
+//! Costly commands are offloaded to another thread, with no visible difference in their replies.
 
 use super::harness::{Node, Wire, array, until};
 use larder_protocol::slot_of;

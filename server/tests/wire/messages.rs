@@ -1,4 +1,4 @@
-//! SUBSCRIBE, PUBLISH and their kin, as subscribers see them.
+//! Pub/sub, as subscribers see it.
 
 use super::harness::{Node, Wire, array, until};
 use larder::commands::port::NodePort;
@@ -45,7 +45,7 @@ fn a_message_reaches_channels_and_patterns() {
     assert_eq!(rest.iter().filter(|line| *line == "pmessage").count(), 2);
     assert!(rest.contains(&"n*".into()) && rest.contains(&"*s".into()), "{rest:?}");
     matching.expect(&frame(&["pmessage", "n*", "nobody", "x"]));
-    // Of what was published before the end of a subscription nothing is lost, and nothing comes after it.
+    // No message published before the end of a subscription is lost, and none arrives after it.
     writer.ask(b"publish news last\r\n", b":4\r\n");
     let end = [frame(&["message", "news", "last"]), frame(&["unsubscribe", "news", ":0"]), b"$-1\r\n".to_vec()];
     reader.ask(b"unsubscribe\r\nget a\r\n", &end.concat());
@@ -108,7 +108,7 @@ fn a_pause_of_writes_holds_messages_too() {
     operator.ask(b"client unpause\r\n", b"+OK\r\n");
     writer.expect(b":1\r\n");
     reader.expect(&frame(&["message", "a", "x"]));
-    // After QUIT nobody is counted any more, though the client has not closed its side.
+    // After QUIT the subscriber is no longer counted, although it has not closed its side.
     reader.ask(b"quit\r\n", b"+OK\r\n");
     until("nobody is subscribed", || node.node.clients().subscriptions.is_empty());
 }

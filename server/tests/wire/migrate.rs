@@ -131,8 +131,8 @@ fn what_the_target_refuses_stays() {
     ours.ask(b"multi\r\nmigrate h 1 a 0 1\r\n", b"+OK\r\n-ERR Command not allowed inside a transaction\r\n");
 }
 
-/// Targets that the test plays itself: nobody listens, one is silent, one closes the connection, and one is so slow that the key
-/// changes meanwhile.
+/// Mock targets: one does not listen, one is silent, one closes the connection, and one is so slow that the key changes
+/// meanwhile.
 #[test]
 fn what_did_not_arrive_as_it_is_stays() {
     let node = Node::start(&[]);

@@ -109,7 +109,8 @@ fn each_of_many_equal_commands_in_a_row_is_judged_by_itself() {
     use larder::commands::table;
     let node = Node::start(&[]);
     let mut wire = node.connect();
-    // The row includes commands that are refused before they run, one that fails, and one on another key of the same partition.
+    // The row includes commands that are refused before they run, one that fails, and one on another key of the same
+    // partition.
     wire.ask(b"set {a}str x\r\n", b"+OK\r\n");
     wire.ask(
         b"lpush a 1\r\nlpush a 2\r\nlpush a\r\nlpush a 3\r\nlpush {a}str 4\r\nlpush {a}b 5\r\nlpush a 6\r\nlpush a 7\r\n",

@@ -34,7 +34,8 @@ impl Drop for Redis {
     }
 }
 
-/// Each script is sent on a connection of its own, whose sending side is then closed. All bytes that come back must be the same.
+/// Each script is sent on a connection of its own, whose sending side is then closed. All bytes that come back must be
+/// the same.
 const SCRIPTS: &[&[u8]] = &[
     b"set a 1\r\nget a\r\nGET nosuch\r\n",
     b"nosuch\r\n",
@@ -211,7 +212,8 @@ fn replies_are_those_of_redis() {
     assert!(different.is_empty(), "{}", different.join("\n\n"));
 }
 
-/// Redis's settings that have no effect here: Larder accepts and refuses the same values as redis-server, with the same replies.
+/// Redis's settings that have no effect here: Larder accepts and refuses the same values as redis-server, with the same
+/// replies.
 #[test]
 fn settings_without_effect_are_checked_as_redis_checks_them() {
     let Some(redis) = Redis::start() else {

@@ -1,4 +1,4 @@
-//! A user without the right to a key learns nothing about it: not its value, not its type, not whether it exists.
+//! A user without permission for a key learns nothing about it: not its value, not its type, not whether it exists.
 
 use super::events::Dice;
 use super::harness::{Node, Wire, array};
@@ -134,14 +134,15 @@ fn every_way_to_a_key_is_checked() {
     );
 }
 
-/// What a user without any key may not try here, since it would end the connection, the node, the user's rights or the data.
+/// What a user without any key may not try here, since it would end the connection, the node, the user's permissions or
+/// the data.
 #[rustfmt::skip]
 const LEFT_OUT: [&str; 29] = [
     "acl|deluser", "acl|load", "acl|save", "acl|setuser", "auth", "client|kill", "client|pause", "client|reply", "cluster|forget",
     "cluster|meet", "config|rewrite", "config|set", "discard", "exec", "flushall", "flushdb", "function|flush", "function|restore", "hello",
     "monitor", "multi", "quit", "reset", "select", "shutdown", "swapdb", "wait", "waitaof", "replicaof",
 ];
-/// These show the names of keys to whoever may run them, as in Redis; the operator's guide says so.
+/// These show the names of keys to any user that may run them, as in Redis; the operator's guide says so.
 const NAMERS: [&str; 5] = ["cluster|getkeysinslot", "hotkeys|get", "keys", "randomkey", "scan"];
 
 /// Commands that take no key show no values, and no names but those that are known for it.
@@ -183,7 +184,7 @@ fn commands_without_keys_tell_nothing_of_the_data() {
     assert!(tried > 80 && unexpected.is_empty() && namers.contains("keys"), "{tried}: {namers:?}, seed {seed}");
 }
 
-/// Who sees what others do loses that with the right to it: the connection is closed.
+/// A client that observes other clients is disconnected when it loses the permission to.
 #[test]
 fn watchers_are_checked_again_when_rights_change() {
     for (begin, change) in

@@ -87,7 +87,7 @@ fn what_came_before_a_paused_write_is_answered_at_once() {
     other.ask(b"multi\r\nset a 2\r\nget a\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n+QUEUED\r\n");
     wire.ask(b"client unpause\r\n", b"+OK\r\n");
     other.expect(b"*2\r\n+OK\r\n$1\r\n2\r\n");
-    // The command of a client that disconnects during the pause is not carried out.
+    // The command of a client that disconnects during the pause is not executed.
     wire.ask(b"client pause 100000 write\r\n", b"+OK\r\n");
     other.ask(b"ping\r\nset a 3\r\n", b"+PONG\r\n");
     drop(other);

@@ -148,7 +148,7 @@ fn other_ports_speak_tls_too() {
         let mut secure = authority.connect(*address, None);
         let long = vec![b'x'; 300_000];
         secure.ask(&array(&[b"echo", &long]), &[b"$300000\r\n", &long[..], b"\r\n"].concat());
-        // A record that is none ends the connection.
+        // An invalid TLS record closes the connection.
         let mut broken = TcpStream::connect(address).expect("the server accepts");
         broken.write_all(&[0x16; 600]).expect("the server reads");
         broken.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
@@ -175,7 +175,7 @@ fn clients_may_have_to_show_a_certificate() {
             std::fs::copy(stranger.path(file), authority.path(&file.replace("client", "stranger"))).expect("a copy");
         }
         assert_eq!(answers(authority.connect(address, Some("stranger"))), wanted == "no", "{wanted}");
-        // Who speaks no TLS is cut off.
+        // A plaintext client is disconnected.
         let mut plain = TcpStream::connect(address).expect("the server accepts");
         plain.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         plain.write_all(b"ping\r\n").expect("the server reads");
@@ -290,14 +290,14 @@ fn a_certificate_may_say_who_the_user_is() {
     admin.send(b"info stats\r\n");
     let denied = std::iter::repeat_with(|| admin.line()).find(|line| line.starts_with("acl_access_denied_tls_cert:"));
     assert_eq!(denied.as_deref(), Some("acl_access_denied_tls_cert:6"));
-    // Who has a certificate needs no password, where others do.
+    // A client with a certificate needs no password, although other clients do.
     node.connect().ask(b"config set requirepass x\r\n", b"+OK\r\n");
     let address = node.server.addresses()[0].1;
     authority.connect(address, Some("shop")).ask(b"get shop:a\r\n", b"$-1\r\n");
     authority.connect(address, Some("gone")).ask(b"get a\r\n", b"-NOAUTH Authentication required.\r\n");
 }
 
-/// Thousands do after a network was away; nobody is turned away.
+/// Thousands of clients reconnect at once after a network outage; none is refused.
 #[test]
 fn many_clients_may_come_at_once() {
     let authority = Authority::new();

@@ -8,7 +8,7 @@ fn words(line: &str) -> bytes::Bytes {
 
 const CROSSSLOT: &[u8] = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n";
 
-/// What was there before is still there, whichever command is the first to need keys together.
+/// Existing keys survive the merge, whichever command triggers it.
 #[test]
 fn the_first_command_that_needs_it_joins_the_keys() {
     let firsts: [(&str, &str); 9] = [
@@ -64,7 +64,8 @@ fn what_was_watched_before_counts_after() {
     wire.ask(b"multi\r\nget b\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n*-1\r\n");
 }
 
-/// A client that waits for one list goes on waiting while keys are joined, and one that waits for several is served by any.
+/// A client that waits for one list goes on waiting while partitions are merged, and one that waits for several is
+/// served by any.
 #[test]
 fn who_waits_goes_on_waiting() {
     let node = Node::alone(&[]);
@@ -82,7 +83,7 @@ fn who_waits_goes_on_waiting() {
     first.expect(b"*2\r\n$2\r\nl1\r\n$1\r\na\r\n");
 }
 
-/// Several connections need it at once, in the middle of pipelines whose commands must keep their order.
+/// Several connections trigger the merge at once, in the middle of pipelines whose commands must keep their order.
 #[test]
 fn pipelines_keep_their_order_while_keys_are_joined() {
     for _ in 0..20 {
@@ -145,7 +146,7 @@ fn scan_meets_every_joined_key_once() {
     }
 }
 
-/// Whatever was under way when an operator spread the keys again.
+/// Commands that are in progress survive a split by an operator.
 #[test]
 fn keys_may_be_spread_again() {
     let node = Node::alone(&[]);
@@ -164,7 +165,7 @@ fn keys_may_be_spread_again() {
     other.ask(b"rpush l1 x\r\n", b":1\r\n");
     one.expect(b"*2\r\n$2\r\nl1\r\n$1\r\nx\r\n");
     assert!(!node.routes.is_together());
-    // This one needs them together.
+    // This transaction needs the partitions merged.
     queued.ask(b"exec\r\n", b"*2\r\n$1\r\n2\r\n$1\r\n3\r\n");
     assert!(node.routes.is_together());
 }

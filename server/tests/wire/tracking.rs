@@ -1,4 +1,4 @@
-//! CLIENT TRACKING: what clients that keep values are told.
+//! Client-side caching: the invalidations of CLIENT TRACKING.
 
 use super::harness::{Node, Wire};
 use larder::commands::observers::Observers;
@@ -58,7 +58,7 @@ fn the_client_chooses_what_it_keeps() {
     let mut writer = node.connect();
     let mut chosen = reader(&node, "optin noloop");
     chosen.ask(b"get a\r\nclient caching yes\r\nget b\r\nget c\r\n", b"_\r\n+OK\r\n_\r\n_\r\n");
-    // Its own change is no news.
+    // The client's own write sends it no invalidation.
     let commands = b"set b 1\r\nclient caching yes\r\nclient setname me\r\nget b\r\n";
     chosen.ask(commands, b"+OK\r\n+OK\r\n+OK\r\n$1\r\n1\r\n");
     writer.ask(b"mset a 1 b 1 c 1\r\n", b"+OK\r\n");

@@ -1,4 +1,4 @@
-//! Histories that one copy could have produced.
+//! Linearizable histories: each must be accepted.
 
 use super::fixtures::history;
 use crate::linearizability::{StringKey, check};

@@ -63,8 +63,8 @@ fn any_operation() -> impl Strategy<Value = StringOperation> {
     )
 }
 
-/// Upper bound of operations whose outcome is unknown. At worst the search is exponential in their number; a crash leaves few on
-/// one key.
+/// Upper bound of operations whose outcome is unknown. At worst the search is exponential in their number; a crash
+/// leaves few on one key.
 const UNKNOWN_MAX: usize = 8;
 
 /// Generates a history from a real order: each operation takes effect at an instant, and its reply follows from this.

@@ -1,4 +1,4 @@
-//! Histories that no single copy could have produced: each must be found.
+//! Non-linearizable histories: each must be rejected.
 
 use super::fixtures::history;
 use crate::linearizability::{StringKey, Verdict, check};

@@ -1,5 +1,5 @@
-//! One connection's commands to a key take effect in the order in which they were sent, pipelined or not, wherever they are
-//! routed; and a connection sees its own writes.
+//! One connection's commands to a key take effect in the order in which they were sent, pipelined or not, wherever they
+//! are routed; and a connection sees its own writes.
 
 use super::{Command, Evidence, Invariant, by_key};
 use crate::linearizability::oracle::TOKEN_END;

@@ -1,10 +1,10 @@
-//! Copies that have applied the same entry hold the same items.
+//! Replicas that have applied the same entry hold the same items.
 
 use super::{Invariant, Scene};
 use larder::ids::{CopyId, PartitionId};
 use std::collections::BTreeMap;
 
-/// Digests are compared at one look in this many.
+/// Digests are compared once in this many inspections.
 const PERIOD: u64 = 10;
 
 /// Partition, generation, log index and extent.
@@ -13,14 +13,14 @@ type Place = (PartitionId, u32, u64, u8);
 #[derive(Default)]
 pub struct Digests {
     looks: u64,
-    /// The entry's term, the digest after it, and the copy that first had it. While keys are being joined, each node has them change
-    /// their partition at a moment of its own.
+    /// The entry's term, the digest after it, and the replica that first had it. During a merge, each node moves the
+    /// keys between partitions at a different moment.
     seen: BTreeMap<Place, (u64, u64, CopyId)>,
 }
 
 impl Invariant for Digests {
     fn name(&self) -> &'static str {
-        "copies are alike"
+        "replicas are identical"
     }
 
     fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {

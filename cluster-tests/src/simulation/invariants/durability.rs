@@ -1,8 +1,9 @@
-//! One rule for all persistence modes. While a majority of a partition's replicas has its state, in memory or durably on disk, the
-//! partition goes on in its generation, and no loss is counted. The other invariants hold for every partition without a counted loss,
-//! so a loss that is not counted breaks one of those.
+//! One rule for all persistence modes. While a majority of a partition's replicas has its state, in memory or durably
+//! on disk, the partition goes on in its generation, and no loss is counted. The other invariants hold for every
+//! partition without a counted loss, so a loss that is not counted breaks one of those.
 //!
-//! Which states outlive their process is decided by the faults ([`Event::Ended`], [`Event::StateLost`]), not by what nodes claim.
+//! Which states outlive their process is decided by the faults ([`Event::Ended`], [`Event::StateLost`]), not by what
+//! nodes claim.
 
 use super::{Event, Evidence, Invariant, Scene};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
@@ -19,7 +20,8 @@ pub struct Durability {
     state: Option<Arc<DirectoryState>>,
     /// The replicas whose state was whole on disk when their process ended last, with partition and generation.
     on_disk: BTreeSet<(PartitionId, u32, CopyId)>,
-    /// Generations that began beside other nodes, and the items that their only voter had when it was first seen.
+    /// Generations that started in a cluster of several nodes, and the items that their only voter had when it was
+    /// first seen.
     rebuilt: BTreeMap<(PartitionId, u32), Option<(Shape, u64)>>,
 }
 
@@ -38,7 +40,7 @@ impl Durability {
             && (is_counted || record.voters.len() > 1)
         {
             return Err(format!(
-                "partition {id} begins anew (loss counted: {is_counted}), but most have their state: {record:?}"
+                "partition {id} has a new generation (loss counted: {is_counted}), but a majority has state: {record:?}"
             ));
         }
         Ok(())
@@ -63,7 +65,7 @@ impl Invariant for Durability {
                 let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
                 match (command, response, before) {
                     (DirectoryCommand::RenewCopies { over, lost, .. }, Ok(_), _) => {
-                        // These have ended in a process that runs.
+                        // These replicas have stopped while their process keeps running.
                         let ended = |id: PartitionId, copy| over.contains(&(id.0, copy)) && !lost.contains(&id.0);
                         self.on_disk.retain(|(id, _, copy)| !ended(*id, *copy));
                     }

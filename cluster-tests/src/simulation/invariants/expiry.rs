@@ -1,5 +1,5 @@
-//! Items expire on time: none is seen after its deadline, and none is gone before it, by more than the clocks of the nodes
-//! differ.
+//! Items expire on time: none is seen after its deadline, and none is gone before it, by more than the clocks of the
+//! nodes differ.
 
 use super::{Command, Evidence, Invariant, by_key};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
@@ -12,7 +12,7 @@ pub struct Expiry;
 
 impl Invariant for Expiry {
     fn name(&self) -> &'static str {
-        "deadlines are kept"
+        "items expire on time"
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
@@ -33,7 +33,7 @@ impl Invariant for Expiry {
 
 fn not_late(read: &Command, value: &[u8], commands: &[&Command], slack_ms: u64) -> Result<(), String> {
     let wrote = |other: &&&Command| matches!(&other.input, StringInput::Set(written) if written == value);
-    let Some(write) = commands.iter().find(wrote) else { return Err(format!("nobody wrote {value:?}")) };
+    let Some(write) = commands.iter().find(wrote) else { return Err(format!("no client wrote {value:?}")) };
     let (Some(ttl_ms), Outcome::Ok(_)) = (write.ttl_ms, &write.outcome) else { return Ok(()) };
     let until_ns = write.returned_ns + (ttl_ms + slack_ms) * 1_000_000;
     if read.invoked_ns <= until_ns {
@@ -43,7 +43,7 @@ fn not_late(read: &Command, value: &[u8], commands: &[&Command], slack_ms: u64) 
 }
 
 fn not_early(read: &Command, commands: &[&Command], slack_ms: u64) -> Result<(), String> {
-    // The last write that was answered before the read, provided that no other write may have come after it.
+    // The last write that was acknowledged before the read, provided that no other write may have come after it.
     let writes = || commands.iter().filter(|command| matches!(command.input, StringInput::Set(_)));
     let before =
         writes().filter(|write| matches!(write.outcome, Outcome::Ok(_)) && write.returned_ns < read.invoked_ns);

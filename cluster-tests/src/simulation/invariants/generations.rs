@@ -1,9 +1,10 @@
-//! A partition gets a new generation only after a proven loss: a copy that is merely unreachable is not lost. Either a majority
-//! of the voters is proven dead, by a later incarnation of their nodes or by an operator; or a change of voters is under way and
-//! a majority of the planned voters is dead. During such a change every living copy must have been sealed first.
+//! A partition gets a new generation only after a proven loss: a replica that is merely unreachable is not lost. Either
+//! a majority of the voters is proven dead, by a later incarnation of their nodes or by an operator; or a change of
+//! voters is under way and a majority of the planned voters is dead. During such a change every living replica must
+//! have been sealed first.
 //!
-//! Nothing that was kept is left behind: no living copy has applied more than the survivor from which the generation starts. And
-//! while a majority of the voters lives, the survivor has all that a leader committed with them.
+//! No surviving data is discarded: no living replica has applied more than the survivor from which the generation
+//! starts. And while a majority of the voters lives, the survivor has all that a leader committed with them.
 
 use super::{Event, Invariant, Scene};
 use crate::simulation::node::Node;
@@ -19,9 +20,10 @@ type EntryId = (u64, u64, u64);
 #[derive(Default)]
 pub struct Generations {
     before: Option<Arc<DirectoryState>>,
-    /// As of the last look.
+    /// As of the last inspection.
     nodes: Vec<Weak<Node>>,
-    /// By partition and generation: the last entry that a leader has applied, except what only the planned voters committed.
+    /// By partition and generation: the last entry that a leader has applied, except what only the planned voters
+    /// committed.
     committed: BTreeMap<(PartitionId, u32), EntryId>,
 }
 
@@ -37,7 +39,7 @@ fn has_majority(state: &DirectoryState, record: &PartitionRecord, voters: &[Copy
     voters.iter().filter(|copy| !is_proven_dead(state, record, **copy)).count() > voters.len() / 2
 }
 
-/// The last entry that the node has applied to its copy of a partition, if that is of this generation.
+/// The last entry that the node has applied to its replica of a partition, if that is of this generation.
 fn applied(node: &Node, partition: PartitionId, generation: u32) -> EntryId {
     let group = node.member.copies.group(partition).filter(|group| group.generation() == generation);
     let id = group.and_then(|group| group.partition().lock().applied());
@@ -51,7 +53,7 @@ impl Generations {
         if voters_live && record.planned.as_ref().is_none_or(|planned| has_majority(before, record, planned)) {
             let voters = &record.voters;
             let living: Vec<_> = voters.iter().filter(|copy| !is_proven_dead(before, record, **copy)).collect();
-            return Err(format!("partition {id} is begun anew while {living:?} of {voters:?} may live"));
+            return Err(format!("partition {id} gets a new generation while {living:?} of {voters:?} may live"));
         }
         let nodes: Vec<Arc<Node>> = self.nodes.iter().filter_map(Weak::upgrade).collect();
         let may_act = |copy: CopyId| record.copies().any(|one| one == copy) && !is_proven_dead(before, record, copy);
@@ -61,7 +63,7 @@ impl Generations {
             && let Some(node) = living().find(|node| group(node).is_some_and(|it| it.is_running()))
         {
             return Err(format!(
-                "partition {id} is begun anew while the copy of {:?} takes part in it",
+                "partition {id} gets a new generation while the replica of {:?} takes part in it",
                 node.member.me
             ));
         }
@@ -72,7 +74,7 @@ impl Generations {
         let last = survivor_group.standing().last;
         match most.max(committed) {
             Some(more) if more > last => Err(format!(
-                "partition {id} is begun anew with {survivor:?}, whose last entry is {last:?}, not {more:?}"
+                "partition {id} gets a new generation with {survivor:?}, whose last entry is {last:?}, not {more:?}"
             )),
             _ => Ok(()),
         }

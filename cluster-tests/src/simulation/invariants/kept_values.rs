@@ -1,5 +1,5 @@
-//! A client that keeps what it has read (CLIENT TRACKING) soon drops what is not current any more: at some time in the last
-//! [`STALE_MAX`](crate::simulation::caches::STALE_MAX), each value that it uses was the server's, too.
+//! Client-side caches (CLIENT TRACKING) have bounded staleness: each value that a client uses was the server's value at
+//! some time in the last [`STALE_MAX`](crate::simulation::caches::STALE_MAX).
 
 use super::{Command, Evidence, Invariant, by_key};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
@@ -10,7 +10,7 @@ pub struct KeptValues;
 
 impl Invariant for KeptValues {
     fn name(&self) -> &'static str {
-        "kept values are current"
+        "client-side caches are fresh"
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
@@ -33,8 +33,8 @@ fn check(kept: &Use, commands: &[&Command]) -> Result<(), String> {
     Err(format!("{late_ms} ms too long: {kept}, after {proof}"))
 }
 
-/// A command that proves that a value was replaced before the time in which it must have been current. Each value is written only
-/// once, so it never comes back.
+/// A command that proves that a value was replaced before the time in which it must have been current. Each value is
+/// written only once, so it never comes back.
 fn replaced<'a>(kept: &Use, value: &[u8], commands: &[&'a Command]) -> Option<&'a Command> {
     let wrote = |command: &&&Command| matches!(&command.input, StringInput::Set(written) if written == value);
     let written_ns = match commands.iter().find(wrote) {
@@ -50,7 +50,7 @@ fn replaced<'a>(kept: &Use, value: &[u8], commands: &[&'a Command]) -> Option<&'
     })
 }
 
-/// A command that proves that a key was there, and was not removed since, though a client goes on without it.
+/// Finds a command that proves that a key existed, and was not removed since, although a client still caches a miss.
 fn created<'a>(kept: &Use, commands: &[&'a Command]) -> Option<&'a Command> {
     if !KeyKind::of(&kept.key).is_kept() {
         return None;
@@ -99,7 +99,7 @@ mod tests {
         let unknown = command((40, 50), Set(Bytes::from_static(b"b")), Outcome::Unknown);
         assert!(fits(Some("a"), &[first(), unknown.clone()]), "perhaps nothing was written");
         let seen = command((60, 70), Get, Outcome::Ok(Value(Some(Bytes::from_static(b"b")))));
-        assert!(!fits(Some("a"), &[first(), unknown, seen]), "somebody has read what was written");
+        assert!(!fits(Some("a"), &[first(), unknown, seen]), "a client has read what was written");
         let gone = command((60, 70), Get, Outcome::Ok(Value(None)));
         assert!(!fits(Some("a"), &[first(), gone]), "it has expired, or was evicted");
     }

@@ -1,5 +1,5 @@
-//! When a cluster is at rest, the keys of every copy are either in the partition or joined with the others. One that stayed between
-//! the two would keep items that nobody uses, and would never be saved.
+//! In a settled cluster, every replica's keys are either in its own partition or merged with the others. A replica
+//! stuck in between would hold unused items and would never be checkpointed.
 
 use super::{Evidence, Invariant};
 
@@ -7,7 +7,7 @@ pub struct Layouts;
 
 impl Invariant for Layouts {
     fn name(&self) -> &'static str {
-        "keys are together or spread"
+        "partitions are fully merged or split"
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {

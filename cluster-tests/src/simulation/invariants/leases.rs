@@ -1,4 +1,4 @@
-//! Leases do not overlap: two copies of a partition never answer reads on their own at the same time.
+//! Leases do not overlap: two replicas of a partition never serve lease reads at the same time.
 
 use super::{Invariant, Scene};
 use crate::simulation::runtime::{MachineClock, current};

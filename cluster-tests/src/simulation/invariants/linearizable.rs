@@ -1,5 +1,5 @@
-//! Each key behaves as if it had a single copy: the replies fit some order of the commands that respects real time. A command of
-//! unknown outcome took effect once, at any time after it was sent, or never.
+//! Each key is linearizable: the replies fit some order of the commands that respects real time. A command of unknown
+//! outcome took effect once, at any time after it was sent, or never.
 
 use super::{Evidence, Invariant, fits, history, kept};
 use crate::linearizability::StringKey;

@@ -8,7 +8,7 @@ pub struct LostWrites;
 
 impl Invariant for LostWrites {
     fn name(&self) -> &'static str {
-        "no answered write is lost"
+        "no acknowledged write is lost"
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {

@@ -1,9 +1,9 @@
-//! Memory is accounted for. At rest, no memory is reserved for entries that no longer exist, and what a node reports equals the
-//! recomputed sum over the structures of its partitions. At no time does a node exceed its limit.
+//! Memory is accounted for. At rest, no memory is reserved for entries that no longer exist, and what a node reports
+//! equals the recomputed sum over the structures of its partitions. At no time does a node exceed its limit.
 
 use super::{Evidence, Invariant, Scene};
 
-/// How far a node may exceed its limit for a moment: evictions, reaps and snapshots do not wait for room.
+/// How far a node may exceed its limit for a moment: eviction, expiry and snapshots do not wait for the memory budget.
 const SLACK_BYTES: usize = 128 * 1024;
 
 pub struct Memory;
@@ -31,8 +31,8 @@ impl Invariant for Memory {
         if evidence.unsettled.is_some() {
             return Ok(());
         }
-        // Skips a node that was drained and forgotten while it was cut off: it knows of neither, and its proposals are never
-        // decided.
+        // Skips a node that was drained and forgotten while it was cut off: it knows of neither, and its proposals are
+        // never decided.
         let members = evidence.nodes.iter().filter(|node| evidence.directory.nodes.contains_key(&node.member.me.node));
         for node in members {
             let mut held = 0;

@@ -1,4 +1,4 @@
-//! What a cluster promises, one file for each promise.
+//! The invariants of a cluster, one per file.
 
 mod connection_order;
 mod digests;
@@ -45,7 +45,7 @@ fn fits<M: Model>(
     }
 }
 
-/// A promise. `Err` says how it was broken.
+/// An invariant. `Err` describes the violation.
 pub trait Invariant: Send {
     fn name(&self) -> &'static str;
 
@@ -94,20 +94,20 @@ fn partition_of(key: &str, state: &DirectoryState) -> PartitionId {
     PartitionId::of_slot(slot_of(key.as_bytes()), state.partitions.len() as u16)
 }
 
-/// The partition that holds a key now: the first one, if keys were joined.
+/// The partition that holds a key now: the first one, if partitions were merged.
 fn holder_of(key: &str, state: &DirectoryState) -> PartitionId {
     if state.keys.layout.is_together() { PartitionId(0) } else { partition_of(key, state) }
 }
 
-/// Whether the promises cover a key. They do not once a majority of its partition's copies was lost at once and for good; the
-/// directory records such losses. With logs on disks, they always do.
+/// Whether the invariants cover a key. They do not once a majority of its partition's replicas was lost at once and for
+/// good; the metadata group records such losses. With a WAL, they always do.
 fn is_covered(key: &str, evidence: &Evidence<'_>) -> bool {
     let partitions = [partition_of(key, evidence.directory), holder_of(key, evidence.directory)];
     let keeps = |id: &PartitionId| evidence.directory.partition(*id).is_some_and(|record| record.losses == 0);
     evidence.keeps_all || partitions.iter().all(keeps)
 }
 
-/// The commands of each key that the promises cover.
+/// The commands of each key that the invariants cover.
 fn by_key<'a>(evidence: &Evidence<'a>) -> BTreeMap<&'a str, Vec<&'a Command>> {
     let mut keys: BTreeMap<&str, Vec<&Command>> = BTreeMap::new();
     for command in evidence.commands {

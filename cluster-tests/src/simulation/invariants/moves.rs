@@ -1,5 +1,5 @@
-//! Moves of copies end: left alone, a cluster settles with every partition on the copies that it should have, and every key can
-//! be read.
+//! Rebalancing terminates: left alone, a cluster settles with every partition on the replicas that it should have, and
+//! every key can be read.
 
 use super::{Evidence, Invariant};
 
@@ -7,7 +7,7 @@ pub struct Moves;
 
 impl Invariant for Moves {
     fn name(&self) -> &'static str {
-        "moves end"
+        "rebalancing terminates"
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {

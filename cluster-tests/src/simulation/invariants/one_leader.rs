@@ -1,14 +1,15 @@
-//! Raft's promises about leaders, for leader ids as the groups use them.
+//! Raft's invariants about leaders, for leader ids as the groups use them.
 //!
-//! A leader id is a term and a copy, and ids are ordered by both (openraft's `leader_id_adv`). A copy that has voted for one id
-//! may vote for a greater one in the same term. So one term may have two leaders, one after the other, like two terms in Raft's
-//! paper. There, "one leader a term" follows from the single vote that a copy has in a term; here, one leader an id does. The
-//! consequences are checked in every message that carries entries:
+//! A leader id is a term and a replica, and ids are ordered by both (openraft's `leader_id_adv`). A replica that has
+//! voted for one id may vote for a greater one in the same term. So one term may have two leaders, one after the other,
+//! like two terms in Raft's paper. There, "one leader a term" follows from the single vote that a replica has in a
+//! term; here, one leader an id does. The consequences are checked in every message that carries entries:
 //!
-//! - a copy leads only under its own id;
-//! - under one id there is one entry at an index, whoever sends it, and whenever (Raft's log matching): two processes that used
-//!   the same id would put two entries there;
-//! - the entry that a leader reports as committed at an index stays the same for good, whoever leads (state machine safety).
+//! - a replica leads only under its own id;
+//! - under one id there is one entry at an index, regardless of sender and time (Raft's log matching): two processes
+//!   that used the same id would put two entries there;
+//! - the entry that a leader reports as committed at an index stays the same under every later leader (state machine
+//!   safety).
 
 use super::{Event, Invariant};
 use crate::simulation::runtime::Sim;

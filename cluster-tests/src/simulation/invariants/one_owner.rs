@@ -1,4 +1,5 @@
-//! Every slot has exactly one owner in an epoch: nodes that know the same epoch of the directory name the same copies for it.
+//! Every slot has exactly one owner in an epoch: nodes that know the same epoch of the metadata state name the same
+//! replicas for it.
 
 use super::{Event, Invariant, Scene};
 use larder::cluster::directory::DirectoryState;

@@ -1,5 +1,5 @@
-//! An element that was pushed to a queue is popped once and in order, whichever client waits for it at whichever node; and
-//! waiting clients are served in order of arrival.
+//! An element that was pushed to a queue is popped once and in order, whichever client waits for it at whichever node;
+//! and waiting clients are served in order of arrival.
 
 use super::{Evidence, Invariant, fits, is_covered};
 use crate::linearizability::Queue;

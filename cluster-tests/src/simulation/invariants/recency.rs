@@ -1,5 +1,5 @@
-//! The leader knows the exact order in which items were used: of the items that may be evicted, the one that was read longest ago
-//! is evicted first.
+//! The leader knows the exact order in which items were used: of the items that may be evicted, the one that was read
+//! longest ago is evicted first.
 
 use super::{Evidence, Invariant, holder_of};
 use crate::linearizability::{Outcome, StringOutput};

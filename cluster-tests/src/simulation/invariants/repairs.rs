@@ -1,5 +1,5 @@
-//! Copies of a node are rebuilt on others only after it was away for as long as `repair-after` says, and no partition has fewer
-//! copies for that.
+//! Replicas of a node are rebuilt on others only after it was away for as long as `repair-after` says, and no partition
+//! has fewer replicas for that.
 
 use super::{Event, Invariant, Scene};
 use crate::simulation::runtime::current;
@@ -9,11 +9,11 @@ use larder::setting;
 use larder::topology::NodeState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Clocks may run wrong by up to 5 %, and links are looked at every few milliseconds.
+/// Clocks may run wrong by up to 5 %, and links are sampled every few milliseconds.
 const TOLERANCE_PERCENT: u64 = 90;
-/// Nodes look ten times a second at whom they reach, so they may miss a link that is there for a shorter time.
+/// Nodes check reachability ten times a second, so they may miss a link that is up for less than this.
 const LINK_NS_MIN: u64 = 150_000_000;
-/// The directory may decide so much later than a node has asked.
+/// Maximum delay between a node's proposal and the metadata group's decision.
 const DECISION_NS_MAX: u64 = 11_000_000_000;
 
 #[derive(Default)]
@@ -23,10 +23,10 @@ pub struct Repairs {
     linked_since: BTreeMap<(NodeNo, NodeNo), u64>,
     /// When a node last had a link to another one that it cannot have missed.
     linked: BTreeMap<(NodeNo, NodeNo), u64>,
-    /// When somebody had been without a link to a node for long, for the last time.
+    /// For each node, the last time that some peer had been without a link to it for long.
     missed: BTreeMap<NodeNo, u64>,
     after_ns: u64,
-    /// The number of copies that each partition was to have.
+    /// The target number of replicas of each partition.
     copies: Vec<usize>,
 }
 
@@ -37,7 +37,9 @@ impl Repairs {
             record.target.len() < state.replicas().min(up).min(*before)
         };
         match state.partitions.iter().zip(&self.copies).position(is_thinner) {
-            Some(partition) => Err(format!("partition {partition} is to lose a copy, though {up} nodes are members")),
+            Some(partition) => {
+                Err(format!("partition {partition} is to lose a replica, though {up} nodes are members"))
+            }
             None => Ok(()),
         }
     }
@@ -77,7 +79,7 @@ impl Invariant for Repairs {
                 let missed_ns = self.missed.get(no).copied();
                 match missed_ns.is_some_and(|at_ns| current().now_ns() - at_ns < DECISION_NS_MAX) {
                     true => Ok(()),
-                    false => Err(format!("node {no} counts as away, and nobody has missed it for long")),
+                    false => Err(format!("node {no} counts as away, but no peer has missed it for long")),
                 }
             }
             (DirectoryCommand::SetTarget { .. }, Ok(_)) => self.targets(state),

@@ -1,4 +1,5 @@
-//! Transactions on any keys take effect one after the other, each between its request and its reply.
+//! Strict serializability: transactions on any keys take effect one after the other, each between its request and its
+//! reply.
 
 use super::{Evidence, Invariant, is_covered};
 use crate::serializability::check;

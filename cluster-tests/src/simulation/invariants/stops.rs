@@ -1,7 +1,8 @@
-//! One node at a time has permission to stop: no other node stops with permission until the first is a full member again.
+//! One node at a time has permission to stop: no other node stops with permission until the first is a full member
+//! again.
 //!
-//! The directory's record decides, not whether a process runs. A node without copies is a full member as soon as it has
-//! registered again, a moment before it serves; a node that serves is not a full member until its copies vote.
+//! The metadata group's record decides, not whether a process runs. A node without replicas is a full member as soon as
+//! it has registered again, a moment before it serves; a node that serves is not a full member until its replicas vote.
 
 use super::{Event, Invariant};
 use larder::cluster::directory::DirectoryState;

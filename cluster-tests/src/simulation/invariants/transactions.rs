@@ -1,4 +1,5 @@
-//! A transaction takes effect as a whole, at one instant, or not at all; under WATCH only if no watched key has changed.
+//! A transaction takes effect as a whole, at one instant, or not at all; under WATCH only if no watched key has
+//! changed.
 
 use super::{Evidence, Invariant, fits, is_covered};
 use crate::linearizability::Pair;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 /// Wall time at the beginning of a run, milliseconds since 1970.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
-/// Boot and monotonic time at the beginning of a run. It is not zero, because code subtracts timeouts from the current time.
+/// Boot and monotonic time at the beginning of a run. It is not zero, because code subtracts timeouts from the current
+/// time.
 const START_NS: u64 = 86_400 * 1_000_000_000;
 
 /// The clocks of a machine. True time is the executor's, in nanoseconds since the run began.
@@ -64,7 +65,8 @@ impl MachineClock {
         self.judgement.wall_ms(self.system_ms(now_ns), self.boot_ns(now_ns))
     }
 
-    /// The true time, approximately, at which monotonic time will be `monotonic_ns` if the clock does not change until then.
+    /// The true time, approximately, at which monotonic time will be `monotonic_ns` if the clock does not change until
+    /// then.
     pub fn true_ns_at(&self, monotonic_ns: u64, now_ns: u64) -> u64 {
         let left = monotonic_ns.saturating_sub(self.monotonic_ns(now_ns));
         now_ns + (left as i128 * 1_000_000 / (1_000_000 + self.rate_ppm as i128)) as u64

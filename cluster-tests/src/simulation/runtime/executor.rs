@@ -1,8 +1,9 @@
 //! The executor: one thread, virtual time, and every order drawn from a seed.
 //!
-//! Tasks belong to processes. A paused process has its tasks not polled. A killed process has its tasks dropped wherever they
-//! are: this is how a crash is simulated. Among the tasks that are ready, the next one is drawn at random or taken first come
-//! first served; the seed decides which for the whole run. When no task is ready, time jumps to the next timer.
+//! Tasks belong to processes. A paused process has its tasks not polled. A killed process has its tasks dropped
+//! wherever they are: this is how a crash is simulated. Among the tasks that are ready, the next one is drawn at random
+//! or taken first come first served; the seed decides which for the whole run. When no task is ready, time jumps to the
+//! next timer.
 
 use super::clock::MachineClock;
 use larder::clock::Judgement;
@@ -22,11 +23,11 @@ use std::task::{Context, Poll, Wake, Waker};
 /// More polls than this while time stands still are taken for an endless loop.
 const POLLS_PER_INSTANT_MAX: u32 = 100_000;
 
-/// A process of the simulation. Number 0 is the world outside of all nodes: clients, faults, the judge.
+/// A process of the simulation. Number 0 runs everything outside the nodes: clients, faults, the judge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pid(pub usize);
 
-/// The world outside of all nodes.
+/// The process of everything outside the nodes.
 pub const WORLD: Pid = Pid(0);
 
 type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -127,8 +128,8 @@ impl Drop for Installed {
     }
 }
 
-/// Runs `main` in the world outside of all nodes until it is done, and drops everything else then. Returns the result, and the
-/// number of polls.
+/// Runs `main` in the process outside the nodes until it is done, and drops everything else then. Returns the result,
+/// and the number of polls.
 ///
 /// # Panics
 /// If nothing can make progress any more, or if a task panics.
@@ -184,12 +185,12 @@ impl Executor {
         self.digest.get()
     }
 
-    /// A new random generator, seeded from the run's own.
+    /// A new RNG, seeded from the run's own.
     pub fn rng(&self) -> SmallRng {
         SmallRng::seed_from_u64(self.rng.borrow_mut().random())
     }
 
-    /// Draws from the run's random generator.
+    /// Draws from the run's RNG.
     pub fn draw<T>(&self, draw: impl FnOnce(&mut SmallRng) -> T) -> T {
         draw(&mut self.rng.borrow_mut())
     }
@@ -216,7 +217,7 @@ impl Executor {
         self.clock(MachineClock::monotonic_ns)
     }
 
-    /// Changes a process's clock, and wakes its tasks so that they set their timers anew.
+    /// Changes a process's clock, and wakes its tasks so that they rearm their timers.
     pub fn set_clock(&self, pid: Pid, change: impl FnOnce(&mut MachineClock, u64)) {
         change(&mut self.processes.borrow_mut()[pid.0].clock, self.now_ns.get());
         self.wake_all(pid);
@@ -254,7 +255,7 @@ impl Executor {
         self.ready.lock().extend(parked);
     }
 
-    /// The true time since which a process was able to work for `span_ns` in all: pauses do not count.
+    /// The true time since which a process has run for `span_ns` in total, not counting pauses.
     pub fn worked_since(&self, pid: Pid, span_ns: u64) -> u64 {
         let (mut since, mut left) = (self.now_ns.get(), span_ns);
         for (from, until) in self.processes.borrow()[pid.0].paused.iter().rev() {
@@ -343,8 +344,8 @@ impl Executor {
 
     fn drop_tasks(&self, which: impl Fn(Pid) -> bool) {
         loop {
-            // The futures are dropped while nothing is borrowed, because their drops may wake tasks, cancel timers and even
-            // spawn.
+            // The futures are dropped while nothing is borrowed, because their drops may wake tasks, cancel timers and
+            // even spawn.
             let gone: Vec<(Pid, Option<TaskFuture>)> = {
                 let mut tasks = self.tasks.borrow_mut();
                 let mut free = self.free.borrow_mut();

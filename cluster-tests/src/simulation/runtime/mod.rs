@@ -1,7 +1,7 @@
 //! The runtime of the simulated cluster: openraft's traits, implemented with [`executor`].
 //!
-//! openraft-rt-sim has a single clock and cannot pause or kill some of the tasks. Here every task belongs to a process, every
-//! process has the clock of its machine, and a crash drops the process's tasks.
+//! openraft-rt-sim has a single clock and cannot pause or kill some of the tasks. Here every task belongs to a process,
+//! every process has the clock of its machine, and a crash drops the process's tasks.
 
 mod clock;
 pub mod executor;
@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 pub struct Sim;
 
-/// What a node of the current process takes from outside.
+/// The env of a node in the current process: clocks, timers, tasks and RNG.
 pub fn world() -> World {
     World {
         tick,

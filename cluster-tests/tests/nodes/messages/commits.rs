@@ -1,4 +1,4 @@
-//! Messages of transactions and scripts leave when these commit, and nothing shows before.
+//! Transactions and scripts publish their messages at commit, and have no visible effect before.
 
 use super::{LIMIT, TIMEOUT, next, subscribe};
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
