@@ -1,4 +1,4 @@
-//! Measures what a log entry costs besides consensus: its commands are encoded once, and applied on every copy.
+//! Measures what a log entry costs besides consensus: its commands are encoded once, and applied on every replica.
 
 use bytes::BytesMut;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};

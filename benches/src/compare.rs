@@ -29,14 +29,14 @@ impl Kind {
         mixes.flat_map(|mix| [1, 16, 64].map(|pipeline| Self { mix, pipeline, connections: CONNECTIONS })).collect()
     }
 
-    /// For a single node over TLS, or with a log: GET and SET at two pipeline depths.
+    /// For a single node over TLS, or with a WAL: GET and SET at two pipeline depths.
     pub fn with_extras() -> Vec<Self> {
         let mixes = [Mix::Get, Mix::Set].into_iter();
         mixes.flat_map(|mix| [1, 16].map(|pipeline| Self { mix, pipeline, connections: CONNECTIONS })).collect()
     }
 
-    /// For a cluster: writes that a majority has stored, and reads that are never stale. A single connection, without pipelining,
-    /// shows how long one of them takes.
+    /// For a cluster: writes that a majority has stored, and reads that are never stale. A single connection, without
+    /// pipelining, shows how long one of them takes.
     pub fn of_a_cluster() -> Vec<Self> {
         let of = |mix: Mix| {
             [(1, 1), (1, CONNECTIONS), (16, CONNECTIONS)].map(|(pipeline, connections)| Self {
@@ -63,10 +63,10 @@ impl Kind {
 /// Number of connections, except where a single one is measured.
 const CONNECTIONS: usize = 50;
 
-/// With long values there are fewer operations than usual: no run stores more than this.
+/// Maximum bytes that one run writes. With long values, a run has fewer operations than usual.
 const VALUES_BYTES_MAX: u64 = 4 << 30;
 
-/// And fewer keys.
+/// Maximum bytes stored. With long values, there are fewer keys than usual.
 const STORED_BYTES_MAX: usize = 1 << 30;
 
 /// How much is measured.
@@ -83,9 +83,9 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// For figures that are to be quoted.
+    /// For published results.
     pub const FULL: Self = Self { keys: 1_000_000, value_bytes: 64, rounds: 5, divisor: 1 };
-    /// For a quick look while working.
+    /// For quick checks during development.
     pub const QUICK: Self = Self { keys: 1_000_000, value_bytes: 64, rounds: 3, divisor: 4 };
 
     /// The same with values of another length, or another number of keys.
@@ -127,8 +127,8 @@ struct Row {
     figures: Vec<Figures>,
 }
 
-/// Fills every target and runs every kind on it. `fresh` starts another server like the target at a position, to measure its
-/// memory per key; it returns `None` for servers that were not started here. Progress goes to stderr.
+/// Fills every target and runs every kind on it. `fresh` starts another server like the target at a position, to
+/// measure its memory per key; it returns `None` for servers that were not started here. Progress goes to stderr.
 ///
 /// # Errors
 /// If a server cannot be measured.
@@ -250,10 +250,10 @@ pub struct ClusterReport {
     /// Commands go directly to the leaders.
     #[serde(flatten)]
     pub cluster: Report,
-    /// Commands on the keys that one node leads, sent to another node (`forwarded`) and to the leader itself (`local`). Server
-    /// CPU is that of both nodes.
+    /// Commands on the keys that one node leads, sent to another node (`forwarded`) and to the leader itself (`local`).
+    /// Server CPU is that of both nodes.
     pub forwarding: Option<Report>,
-    /// Megabytes a second of one TCP connection, if nodes are apart.
+    /// Megabytes per second of one TCP connection, if nodes are apart.
     pub stream: Option<f64>,
 }
 

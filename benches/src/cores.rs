@@ -1,7 +1,7 @@
-//! Measures what more cores bring and what they cost each other: throughput, waits for the partitions' locks, how long these are
-//! held, and traffic between cores.
+//! Measures scaling with the number of cores: throughput, wait and hold times of the partition locks, and cross-core
+//! traffic.
 //!
-//! Every core of the server has a load generator of its own. If the machine has enough processors, server and generators use
+//! Every core of the server has a load generator of its own. If the machine has enough CPUs, server and generators use
 //! separate ones. If not, they share them, and only the counts show how a node scales.
 
 use crate::figures::{Run, measure_on};
@@ -29,7 +29,7 @@ pub struct Report {
 struct Row {
     what: String,
     mix: Mix,
-    /// Whether there are enough processors, so that the server need not share them with the load generators.
+    /// Whether there are enough CPUs, so that the server need not share them with the load generators.
     alone: bool,
     run: Run,
     /// Throughput relative to the first row with the same command.
@@ -49,8 +49,8 @@ struct Contention {
     hold_us: f64,
     /// How often a core went to sleep, per operation; each time costs a wake-up.
     sleeps: f64,
-    /// How many shares (one connection's commands for one partition in a batch) went to a Raft group on another core, per
-    /// operation. Each wakes that core, and then this one for the reply.
+    /// How many sub-batches (one connection's commands for one partition in a batch) went to a Raft group on another
+    /// core, per operation. Each wakes that core, and then this one for the reply.
     crossings: f64,
 }
 
@@ -75,7 +75,7 @@ impl Contention {
     }
 }
 
-/// Measures GET and SET on one node with each number of cores, and on three nodes that use all processors.
+/// Measures GET and SET on one node with each number of cores, and on three nodes that use all CPUs.
 ///
 /// # Errors
 /// If a node cannot be measured, or `taskset` is missing.
@@ -112,7 +112,7 @@ pub fn cores(sizes: &[usize], operations: u64) -> io::Result<Report> {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.machine)?;
-        writeln!(f, "pipeline {PIPELINE}; a load generator a core; *: they share the server's processors\n")?;
+        writeln!(f, "pipeline {PIPELINE}; a load generator a core; *: they share the server's CPUs\n")?;
         write!(f, "| | | operations/s | | CPU us/op | locks/op | wait | for us | held us | sleeps/op")?;
         writeln!(f, " | crossings/op |\n|-|-|-|-|-|-|-|-|-|-|-|")?;
         for Row { what, mix, alone, run, gain, contention } in &self.rows {

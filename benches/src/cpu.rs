@@ -10,7 +10,8 @@ use std::time::Duration;
 /// If there is no such process.
 pub fn cpu_time(pid: u32) -> io::Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Fields are counted after the name, which is in parentheses and may hold anything (proc_pid_stat(5): utime is the 14th).
+    // Fields are counted after the name, which is in parentheses and may hold anything (proc_pid_stat(5): utime is the
+    // 14th).
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let ticks = |index: usize| fields.split_whitespace().nth(index).and_then(|field| field.parse::<u64>().ok());
     match (ticks(11), ticks(12)) {

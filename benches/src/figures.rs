@@ -1,13 +1,13 @@
-//! The figures of a run, and their medians over several runs.
+//! The results of a run, and their medians over several runs.
 
 use crate::cpu::cpu_time;
 use crate::generator::{self, Plan};
 use std::io;
 
-/// Figures of one run.
+/// Results of one run.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 pub struct Run {
-    /// Operations a second.
+    /// Operations per second.
     pub operations_per_second: f64,
     /// Median latency.
     pub p50_us: f64,
@@ -21,15 +21,15 @@ pub struct Run {
     pub client_cpu_us: f64,
 }
 
-/// Carries out `plan` against a server whose processes are `pids`.
+/// Runs `plan` against a server whose processes are `pids`.
 ///
 /// # Errors
-/// If the plan cannot be carried out.
+/// If the plan cannot be executed.
 pub fn measure(plan: &Plan, pids: &[u32]) -> io::Result<Run> {
     measure_on(1, plan, pids)
 }
 
-/// Like [`measure`], but carries out `plan` on each of `threads` threads at the same time.
+/// Like [`measure`], but runs `plan` on each of `threads` threads at the same time.
 ///
 /// # Errors
 /// As [`measure`].
@@ -51,10 +51,10 @@ pub fn measure_on(threads: usize, plan: &Plan, pids: &[u32]) -> io::Result<Run> 
     })
 }
 
-/// The figures of several runs of one plan.
+/// The results of several runs of one plan.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Figures {
-    /// The median of each figure by itself.
+    /// The median of each value, taken separately.
     pub median: Run,
     /// (largest - smallest) / median of the operations per second.
     pub throughput_spread: f64,

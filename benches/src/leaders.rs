@@ -10,8 +10,8 @@ use std::time::Duration;
 /// Addresses, each with the keys that may be sent to it; `None` means all keys.
 pub type Shards = Vec<(SocketAddr, Option<Vec<u32>>)>;
 
-/// Waits until the slot map has stayed the same for a while. A cluster that has just started still evens its leaderships out, but
-/// a cluster at rest is to be measured.
+/// Waits until the slot map has stayed the same for a while. A cluster that has just started still evens its
+/// leaderships out, but a cluster at rest is to be measured.
 pub(crate) fn settled(seed: SocketAddr) -> io::Result<Vec<SlotRange>> {
     const LOOKS: usize = 6;
     const PAUSE: Duration = Duration::from_millis(500);
@@ -31,8 +31,8 @@ pub(crate) fn settled(seed: SocketAddr) -> io::Result<Vec<SlotRange>> {
     Err(io::Error::other("the slot map does not come to rest"))
 }
 
-/// Assigns the keys 0 to `keys` to the addresses of their slots' leaders. The slot map names them by their ports; `address` tells
-/// where each is.
+/// Assigns the keys 0 to `keys` to the addresses of their slots' leaders. The slot map names them by their ports;
+/// `address` maps a port to its address.
 pub(crate) fn leaders(address: impl Fn(u16) -> SocketAddr, ranges: &[SlotRange], keys: u32) -> io::Result<Shards> {
     let mut leader_of_slot = vec![None; usize::from(larder_protocol::SLOTS)];
     for range in ranges {

@@ -1,17 +1,16 @@
 //! Measures what an operation costs and how long it takes, in comparison with redis-server.
 //!
-//! [`generator`] keeps a fixed number of connections busy for a fixed number of operations, from one thread that needs little
-//! CPU. [`target`] starts servers, or connects to running ones, and knows their processes. [`compare`] runs them in turns, so
-//! that a machine that slows down slows all of them: one node beside redis-server, or a cluster, in which each key is sent to its
-//! leader ([`leaders`]), beside a redis-server with as many replicas. [`hitratio`] compares hit ratios at equal memory. [`load`]
-//! measures how long clients wait during heavy work, [`scale`] what growth costs, and [`cores`] what more cores bring. [`types`]
-//! measures commands on collections, and the memory of these, [`together`] scripts and transactions, [`messages`] PUBLISH,
-//! and [`near`] what a near cache saves.
-//! [`operate`] measures what operators do to a cluster while clients work, and [`reconnect`] how long clients wait that come back all
-//! at once over TLS. [`plot`] draws a comparison.
+//! [`generator`] keeps a fixed number of connections busy for a fixed number of operations, from one thread that needs
+//! little CPU. [`target`] starts servers, or connects to running ones, and knows their processes. [`compare`] runs them
+//! in turns, so that a machine that slows down slows all of them: one node beside redis-server, or a cluster, in which
+//! each key is sent to its leader ([`leaders`]), beside a redis-server with as many replicas. [`hitratio`] compares hit
+//! ratios at equal memory. [`load`] measures how long clients wait during heavy work, [`scale`] what growth costs, and
+//! [`cores`] what more cores bring. [`types`] measures commands on collections, and the memory of these, [`together`]
+//! scripts and transactions, [`messages`] PUBLISH, and [`near`] what a near cache saves. [`operate`] measures cluster
+//! operations under load, and [`reconnect`] a TLS reconnect storm. [`plot`] draws a comparison.
 //!
-//! Throughput on a shared machine depends on its other users. CPU time per operation, over a fixed number of operations, is
-//! stable: it is the figure to trust.
+//! Throughput on a shared machine depends on its other users. CPU time per operation, over a fixed number of
+//! operations, is stable: it is the number to trust.
 
 pub mod compare;
 pub mod cores;

@@ -1,13 +1,13 @@
-//! Describes the machine on which figures were measured.
+//! Describes the machine that ran a benchmark.
 
 use std::fmt;
 use std::fs;
 
-/// What a reader must know to judge the figures.
+/// The properties of the machine that are needed to interpret the results.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Machine {
     pub processor: String,
-    /// Processors that this process may use.
+    /// CPUs that this process may use.
     pub processors: usize,
     pub memory_gib: f64,
     pub kernel: String,
@@ -24,7 +24,7 @@ impl Machine {
             memory.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse().ok());
         let kernel = rustix::system::uname();
         Self {
-            processor: field("model name").unwrap_or("unknown processor").trim().into(),
+            processor: field("model name").unwrap_or("unknown CPU").trim().into(),
             processors: std::thread::available_parallelism().map_or(1, usize::from),
             memory_gib: kib.unwrap_or(0.0) / 1024.0 / 1024.0,
             kernel: format!("{} {}", kernel.sysname().to_string_lossy(), kernel.release().to_string_lossy()),

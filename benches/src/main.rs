@@ -35,22 +35,22 @@ struct Arguments {
 enum Command {
     /// Runs GET, SET and 90:10 at pipeline 1, 16 and 64 against servers side by side
     Compare(Compare),
-    /// Runs SET and GET against the leaders of a cluster, one node alone, and redis-server with replicas; and where commands
-    /// are forwarded to the leader against where they are not
+    /// Runs SET and GET against the leaders of a cluster, one node alone, and redis-server with replicas; and where
+    /// commands are forwarded to the leader against where they are not
     Cluster(ClusterArguments),
-    /// Prints what a further core brings, and how often cores wait for each other
+    /// Prints how throughput and lock contention scale with cores
     Cores(Cores),
     /// Replays a trace as a look-aside cache and prints hit ratios at equal resident memory
     Hitratio(HitRatio),
-    /// Prints what clients wait while a node evicts, expires, deletes large values, and takes in another node
+    /// Prints client latency while a node evicts, expires, deletes large values, and sends snapshots to a new node
     Load(LoadArguments),
     /// Fills servers side by side and prints resident bytes per key, with and without TTL
     Memory(Memory),
     /// Prints what PUBLISH costs on one node and on three, beside redis-server alone and with two replicas
     Messages(Messages),
-    /// Prints what readers gain by a near cache
+    /// Prints the gain from client-side caching
     Near(Near),
-    /// Prints what clients notice while a cluster grows, shrinks, restarts and imports
+    /// Prints client latency and errors while a cluster grows, shrinks, restarts and imports
     Operate(Operate),
     /// Prints how long a clean restart of all nodes takes, beside three independent nodes that restart together
     FullRestart {
@@ -61,7 +61,7 @@ enum Command {
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
-    /// Prints how long clients wait that come back all at once over TLS, and what those notice that stay connected
+    /// Prints the latency of a TLS reconnect storm, for the reconnecting clients and for those that stay connected
     Reconnect(Reconnect),
     /// Prints what an operation costs as connections, keys, partitions and nodes grow
     Scale(Scale),
@@ -72,20 +72,20 @@ struct Messages {
     /// Rounds
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
 
 #[derive(Args)]
 struct Cores {
-    /// Cores of a node; each has a load generator, so half of the machine's processors are the most that say all
+    /// Cores of a node; each needs a load generator, so use at most half of the machine's CPUs
     #[arg(long, value_delimiter = ',', default_value = "1,2")]
     cores: Vec<usize>,
     /// Commands of each load generator in a run
     #[arg(long, default_value_t = 2_000_000)]
     operations: u64,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -95,7 +95,7 @@ struct Near {
     /// Seconds of each run
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -111,41 +111,41 @@ struct Operate {
     /// Connections
     #[arg(long, default_value_t = 50)]
     clients: u32,
-    /// Commands a second of all of them
+    /// Commands per second over all connections
     #[arg(long, default_value_t = 5000)]
     rate: u32,
-    /// Seconds for which clients are watched before and after each step; 90 include a save of each node
+    /// Seconds of measurement before and after each step; 90 include a checkpoint of each node
     #[arg(long, default_value_t = 5)]
     quiet: u64,
     /// Only the join and the drain
     #[arg(long)]
     moves: bool,
-    /// Only the restart of one node after the other
+    /// Only the rolling restart
     #[arg(long, conflicts_with = "moves")]
     restarts: bool,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
 
 #[derive(Args)]
 struct Reconnect {
-    /// Clients that come back
+    /// Clients that reconnect
     #[arg(long, default_value_t = 10_000)]
     clients: usize,
     /// Clients that stay connected
     #[arg(long, default_value_t = 100)]
     staying: usize,
-    /// Commands a second of those
+    /// Commands per second of the clients that stay connected
     #[arg(long, default_value_t = 2000)]
     rate: u64,
-    /// Clients show certificates
+    /// Clients present certificates
     #[arg(long)]
     certificates: bool,
-    /// Clients remember their sessions, as few do
+    /// Clients resume their TLS sessions, as few real ones do
     #[arg(long)]
     resume: bool,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -167,7 +167,7 @@ struct Scale {
     /// Rounds of each row
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -180,10 +180,10 @@ struct LoadArguments {
     /// Connections that are busy
     #[arg(long, default_value_t = 1_000)]
     busy: usize,
-    /// Commands a second of all of them
+    /// Commands per second over all busy connections
     #[arg(long, default_value_t = 10_000)]
     rate: u64,
-    /// Keys that are due in the same second
+    /// Keys that expire in the same second
     #[arg(long, default_value_t = 1_000_000)]
     expiring: u64,
     /// MiB of the value that is deleted
@@ -198,7 +198,7 @@ struct LoadArguments {
     /// Seconds for which the quiet node is measured
     #[arg(long, default_value_t = 10)]
     quiet: u64,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -208,7 +208,7 @@ struct Memory {
     /// Keys
     #[arg(long, default_value_t = memory::KEYS)]
     keys: u32,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -221,7 +221,7 @@ struct HitRatio {
     /// A trace that comes with the tool, instead
     #[arg(long, value_enum, conflicts_with = "trace")]
     synthetic: Option<Synthetic>,
-    /// Requests: of a file at most so many, of a synthetic trace this many
+    /// Number of requests; for a trace file, the maximum
     #[arg(long, default_value_t = 2_000_000)]
     requests: usize,
     /// Keys of a synthetic trace
@@ -230,7 +230,7 @@ struct HitRatio {
     /// Resident memory that a server may reach, MiB
     #[arg(long, default_value_t = 64)]
     rss: u64,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -241,10 +241,10 @@ struct Rows {
     /// Only these commands
     #[arg(long, value_enum)]
     mix: Option<Mix>,
-    /// Only with so many commands at once
+    /// Only this pipeline depth
     #[arg(long, value_name = "N")]
     pipeline: Option<usize>,
-    /// Only with so many connections
+    /// Only this number of connections
     #[arg(long, value_name = "N")]
     connections: Option<usize>,
 }
@@ -267,7 +267,7 @@ struct Compare {
     /// Fewer operations and rounds
     #[arg(long)]
     quick: bool,
-    /// Commands on collections, and what those weigh, instead
+    /// Commands on collections, and their memory, instead
     #[arg(long)]
     types: bool,
     /// Everyday scripts instead
@@ -276,7 +276,7 @@ struct Compare {
     /// Transactions on several keys instead
     #[arg(long, conflicts_with_all = ["types", "scripts"])]
     transactions: bool,
-    /// GET with client tracking and SET with key events instead
+    /// GET with client tracking and SET with keyspace notifications instead
     #[arg(long, conflicts_with_all = ["types", "scripts", "transactions", "tls", "log"])]
     events: bool,
     /// Larder: HOST:PORT, `spawn` to start one, `none`
@@ -288,7 +288,8 @@ struct Compare {
     /// Further servers, which are filled and written to
     #[arg(long = "target", value_name = "NAME=ADDR")]
     targets: Vec<String>,
-    /// Another Larder with a limit that is not reached, which keeps the order in which to evict: HOST:PORT, `spawn`, `none`
+    /// Another Larder with a memory limit that is never reached, so that it maintains the LRU order: HOST:PORT,
+    /// `spawn`, `none`
     #[arg(long, value_name = "ADDR", default_value = "spawn")]
     limited: String,
     /// And another one through its cluster port
@@ -297,7 +298,7 @@ struct Compare {
     /// Over TLS, without pipelines and with 16 commands at once
     #[arg(long, conflicts_with_all = ["types", "scripts", "transactions", "cluster_port"])]
     tls: bool,
-    /// With all changes logged on disk (appendonly), without pipelines and with 16 commands at once
+    /// With a write-ahead log (appendonly), without pipelines and with 16 commands at once
     #[arg(long, conflicts_with_all = ["types", "scripts", "transactions", "cluster_port", "tls"])]
     log: bool,
     /// Bytes of every value
@@ -309,7 +310,7 @@ struct Compare {
     /// Rounds, instead of the usual number
     #[arg(long)]
     rounds: Option<usize>,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Also draw CPU and latency into FILE, an SVG
@@ -336,10 +337,10 @@ struct ClusterArguments {
     /// The cluster alone
     #[arg(long)]
     alone: bool,
-    /// All keys joined, as a command on several of them does
+    /// With all partitions merged, as after a multi-key command
     #[arg(long)]
     joined: bool,
-    /// Milliseconds that bytes take from one node to another; needs root
+    /// One-way latency between nodes in milliseconds; needs root
     #[arg(long, value_name = "MS", conflicts_with = "seed")]
     delay: Option<u64>,
     /// Bytes of every value
@@ -351,10 +352,10 @@ struct ClusterArguments {
     /// Everyday scripts instead
     #[arg(long)]
     scripts: bool,
-    /// Transactions on several keys instead, and SET and GET while keys are joined
+    /// Transactions on several keys instead, and SET and GET while partitions are merged
     #[arg(long, conflicts_with = "scripts")]
     transactions: bool,
-    /// Also write everything that was measured to FILE
+    /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }

@@ -15,7 +15,7 @@ pub const VALUE_BYTES: usize = 10;
 /// The kinds of items that are measured: size of the value, and whether the item has a time to live.
 const STORED: [(usize, bool); 4] = [(10, false), (10, true), (64, false), (64, true)];
 
-/// The figures of one server.
+/// The results of one server.
 #[derive(Debug, serde::Serialize)]
 struct Row {
     name: String,
@@ -32,7 +32,7 @@ pub struct Report {
     rows: Vec<Row>,
 }
 
-/// Measures each server for each kind of item. Every time the server is started anew and filled with `keys` keys.
+/// Measures each server for each kind of item. Every time the server is restarted and filled with `keys` keys.
 ///
 /// # Errors
 /// If a server does not start or cannot be filled. One that is not installed is left out.
@@ -68,7 +68,7 @@ fn pid(target: &Target) -> io::Result<u32> {
     }
 }
 
-/// Carries out [`Mix::Fill`] on an empty server; returns how much its resident memory grew per key.
+/// Runs [`Mix::Fill`] on an empty server; returns how much its resident memory grew per key.
 fn growth_per_key(target: &Target, requests: &Requests) -> io::Result<f64> {
     let pid = pid(target)?;
     let before = resident_bytes(pid)?;

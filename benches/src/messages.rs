@@ -1,5 +1,6 @@
-//! Measures what PUBLISH costs the servers, by the number of subscribers: a node beside redis-server, and a cluster beside a redis-server
-//! with as many replicas. The subscribers are spread over the nodes, and every message has to reach each of them.
+//! Measures what PUBLISH costs the servers, by the number of subscribers: a node beside redis-server, and a cluster
+//! beside a redis-server with as many replicas. The subscribers are spread over the nodes, and every message has to
+//! reach each of them.
 
 use crate::figures::{Figures, Run, measure};
 use crate::generator::{Plan, Requests};
@@ -29,7 +30,7 @@ const ROWS: [(usize, usize, u64); 7] = [
     (9_900, 16, 1_600),
 ];
 const MESSAGE: usize = b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$5\r\nhello\r\n".len();
-/// For so long, messages may be on their way after the last PUBLISH was answered.
+/// Maximum time for messages to arrive after the last PUBLISH was answered.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
 
 #[derive(serde::Serialize)]
@@ -38,7 +39,7 @@ pub struct Report {
     rounds: usize,
     /// Names and versions of the servers.
     targets: Vec<(String, String)>,
-    /// Subscribers and pipeline, and the figures of each target.
+    /// Subscribers and pipeline, and the results of each target.
     rows: Vec<(usize, usize, Vec<Figures>)>,
 }
 
@@ -50,7 +51,7 @@ pub(crate) struct Subscribers {
 }
 
 impl Subscribers {
-    /// So many subscribers of a channel, spread over the addresses.
+    /// Subscribes `count` clients to a channel, spread over the addresses.
     pub fn of(addresses: &[SocketAddr], channel: &str, count: usize) -> io::Result<Self> {
         let mut confirmation =
             format!("*3\r\n$9\r\nsubscribe\r\n${}\r\n{channel}\r\n:1\r\n", channel.len()).into_bytes();
@@ -69,7 +70,7 @@ impl Subscribers {
         Ok(Self { bytes, ends, reader: Some(reader) })
     }
 
-    /// Waits until so many bytes have come.
+    /// Waits until `bytes` bytes have arrived.
     pub fn wait(&self, bytes: u64) -> io::Result<()> {
         let start = Instant::now();
         while self.bytes.load(Ordering::Relaxed) < bytes {

@@ -14,7 +14,7 @@ const KEYS: u64 = 100_000;
 const VALUE: usize = 100;
 /// Memory for the near cache: a tenth of the keys.
 const BYTES_MAX: usize = 3_000_000;
-/// Writes a second.
+/// Writes per second.
 const WRITES: u64 = 200;
 
 /// One way to read.
@@ -23,7 +23,7 @@ pub struct Row {
     name: &'static str,
     reads: u64,
     seconds: f64,
-    /// Processor time of the server.
+    /// CPU time of the server.
     server_cpu_us: f64,
     /// The part of the reads that the near cache answered.
     hits: f64,

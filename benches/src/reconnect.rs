@@ -1,7 +1,7 @@
-//! Measures what happens when many clients come back at once over TLS, as they do when a network or a load balancer was away.
+//! Measures a TLS reconnect storm, as after an outage of the network or of a load balancer.
 //!
-//! A handshake takes a processor as long as some hundred commands. So the clients that come back wait for each other, and must not
-//! make those wait that have stayed connected.
+//! A handshake costs as much CPU time as a few hundred commands. So the reconnecting clients wait for each other, and
+//! must not delay the clients that stayed connected.
 
 use crate::cpu::cpu_time;
 use crate::generator::{Mix, Pace, Paced, Requests, Seen};
@@ -19,34 +19,34 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::task::LocalSet;
 
-/// Keys that the clients use which stay connected.
+/// Number of keys used by the clients that stay connected.
 const KEYS: u32 = 100_000;
 const VALUE_BYTES: usize = 64;
 /// For how long those are measured before the others come back.
 const QUIET: Duration = Duration::from_secs(5);
-/// How long a client waits that was refused.
+/// Backoff of a client that was refused.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How much less the system prefers the clients that come back (nice(2)): otherwise these would have machines of their own.
+/// The nice(2) value of the reconnecting clients, which in production would run on other machines.
 const NICENESS: i32 = 10;
 /// The measurement fails if clients are still refused after this time.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Who comes back, and who stays.
+/// The parameters of the storm.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 pub struct Size {
     /// Number of clients that come back.
     pub clients: usize,
     /// Number of clients that stay connected.
     pub staying: usize,
-    /// Commands a second of these.
+    /// Commands per second of these.
     pub rate: u64,
     /// Whether clients show certificates.
     pub certificates: bool,
-    /// Whether clients continue the sessions that they had.
+    /// Whether clients resume their TLS sessions.
     pub resume: bool,
 }
 
-/// What one of the clients that stay notices, in milliseconds.
+/// Latency of the clients that stay connected, in milliseconds.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 struct Noticed {
     p50_ms: f64,
@@ -65,7 +65,7 @@ pub struct Report {
     all_served_seconds: f64,
     /// Connections that were refused or lost; their clients tried again.
     refusals: usize,
-    /// The server's processor time for one client.
+    /// The server's CPU time for one client.
     server_cpu_us: f64,
     quiet: Noticed,
     during: Noticed,

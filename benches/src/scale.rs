@@ -1,7 +1,7 @@
 //! Measures what an operation costs as connections, keys, partitions or nodes grow.
 //!
-//! Only one of them grows at a time; the rest is as in `compare` and `cluster`. Growth is relative to the first row of its kind,
-//! because figures of different runs are not comparable.
+//! Only one of them grows at a time; the rest is as in `compare` and `cluster`. Growth is relative to the first row of
+//! its kind, because results of different runs are not comparable.
 
 use crate::figures::{Figures, measure};
 use crate::generator::{Mix, Plan, Requests};
@@ -114,8 +114,8 @@ pub fn scale(size: Size) -> io::Result<Report> {
         }
     }
     if let Some(&keys) = size.keys.iter().max() {
-        // Shows that nothing blocks while tables grow: storing new keys, compared with overwriting existing ones, without
-        // pipelining.
+        // Shows that nothing blocks while tables grow: storing new keys, compared with overwriting existing ones,
+        // without pipelining.
         let target = Target::spawn_larder()?;
         fill(&target, KEYS, VALUE_BYTES)?;
         let once = Size { rounds: 1, ..size.clone() };

@@ -17,7 +17,7 @@ impl Certificates {
     /// Makes them in a new directory.
     ///
     /// # Errors
-    /// If there is no room for one.
+    /// If the directory cannot be created.
     pub fn make() -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let authority = Authority::new(directory.path());
@@ -31,12 +31,12 @@ impl Certificates {
         [self.authority.flags("server"), vec!["--tls-auth-clients".to_owned(), "optional".to_owned()]].concat()
     }
 
-    /// What clients without a certificate connect with. Each connection begins with a whole handshake.
+    /// TLS settings for clients without a certificate. Every connection performs a full handshake.
     pub fn client(&self) -> Security {
         self.authority.client(None)
     }
 
-    /// The same for clients that show a certificate, or remember their sessions.
+    /// The same for clients that present a certificate or resume their sessions.
     pub fn client_with(&self, certificate: bool, resume: bool) -> Security {
         let mut config = ClientConfig::clone(&self.authority.client(certificate.then_some("client")));
         if resume {

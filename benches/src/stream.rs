@@ -1,4 +1,4 @@
-//! Measures what one TCP connection carries, which bounds what a log does.
+//! Measures the throughput of one TCP connection, which bounds that of log replication.
 
 use cluster_tests::process::late;
 use std::io::{self, Read, Write};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 const BYTES: usize = 2 << 30;
 const WRITE_BYTES: usize = 1 << 20;
 
-/// Megabytes a second over loopback, if all bytes arrive `delay` late.
+/// Megabytes per second over loopback, if all bytes arrive `delay` late.
 ///
 /// # Errors
 /// If the connection fails.

@@ -16,7 +16,7 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 /// The longest wait for a reply to an administrative command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Flags of either server for a log on disk.
+/// Flags of either server for a write-ahead log.
 const LOGGING: &[&str] = &["--appendonly", "yes", "--appendfsync", "everysec", "--save", ""];
 
 /// Metrics by name and labels. Those that exist once for each core are summed under their name.
@@ -41,7 +41,7 @@ pub struct Target {
     pub shards: Shards,
     /// Its processes, if they are on this machine.
     pub pids: Vec<u32>,
-    /// There if the load is sent over TLS.
+    /// Present if the load is sent over TLS.
     pub security: Option<Security>,
     keeper: Keeper,
 }
@@ -50,7 +50,7 @@ impl Target {
     /// Starts a single Larder node.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -61,7 +61,7 @@ impl Target {
     /// Like [`Target::spawn_larder`], with additional flags of `larder serve`.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -69,10 +69,10 @@ impl Target {
         Self::spawn_larder_at(Place::default(), flags)
     }
 
-    /// Starts a Larder node that may only use the first `processors` processors; other programs may use them, too.
+    /// Starts a Larder node that may only use the first `CPUs` CPUs; other programs may use them, too.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -94,7 +94,7 @@ impl Target {
     /// Starts a Larder node that gets its load over TLS.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -105,7 +105,7 @@ impl Target {
     /// Like [`Target::spawn_secure_larder`], with additional flags of `larder serve`.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -117,10 +117,10 @@ impl Target {
         Ok(Self { security: Some(certificates.client()), ..target })
     }
 
-    /// Starts a Larder node that logs all changes on disk, and syncs them each second.
+    /// Starts a Larder node with a WAL that is synced every second.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -151,11 +151,11 @@ impl Target {
         Ok(Self { shards, security: Some(certificates.client()), ..target })
     }
 
-    /// Starts a Larder node with a memory limit that is never reached. Because of the limit it maintains the exact eviction
-    /// order, which a node without a limit does not.
+    /// Starts a Larder node with a memory limit that is never reached. Because of the limit it maintains the exact
+    /// eviction order, which a node without a limit does not.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -167,7 +167,7 @@ impl Target {
     /// Starts a Larder node and connects to its cluster port, like cluster-aware clients.
     ///
     /// # Errors
-    /// If it does not say what it is.
+    /// If it does not answer INFO.
     ///
     /// # Panics
     /// If it does not start.
@@ -211,7 +211,7 @@ impl Target {
     /// Starts a cluster of `nodes` nodes. Load on `keys` keys goes to the cluster ports of their leaders.
     ///
     /// # Errors
-    /// If it does not say who leads.
+    /// If it does not report its leaders.
     ///
     /// # Panics
     /// If it does not start.
@@ -222,7 +222,7 @@ impl Target {
     /// Like [`Target::spawn_cluster`], with additional flags of `larder serve`.
     ///
     /// # Errors
-    /// If it does not say who leads.
+    /// If it does not report its leaders.
     ///
     /// # Panics
     /// If it does not start.
@@ -232,10 +232,11 @@ impl Target {
         Self::cluster(seed, keys, Keeper::Cluster { nodes, _network: None })
     }
 
-    /// Like [`Target::spawn_cluster`], but what nodes send to each other arrives after `delay`. Clients are near to all of them.
+    /// Like [`Target::spawn_cluster`], but what nodes send to each other arrives after `delay`. Clients are near to all
+    /// of them.
     ///
     /// # Errors
-    /// If the machine allows no network namespaces, or a node does not say who leads.
+    /// If the machine allows no network namespaces, or a node does not report its leaders.
     ///
     /// # Panics
     /// If it does not start.
@@ -280,8 +281,8 @@ impl Target {
         Ok(target)
     }
 
-    /// Two targets for the keys that one node of this cluster leads: another node, which forwards the commands, and the leader
-    /// itself. Both are used through their client ports, and CPU time is that of both nodes.
+    /// Two targets for the keys that one node of this cluster leads: another node, which forwards the commands, and the
+    /// leader itself. Both are used through their client ports, and CPU time is that of both nodes.
     ///
     /// # Errors
     /// If a node does not report its client port, or if there is only one leader.
@@ -311,7 +312,8 @@ impl Target {
         }
     }
 
-    /// Has all keys joined, which a command on keys of several slots does, and then sends all load to the node that leads them.
+    /// Merges all partitions, as a command on keys of several slots does, and then sends all load to the leader of the
+    /// merged partition.
     ///
     /// # Errors
     /// If a node does not answer.
@@ -320,7 +322,7 @@ impl Target {
         if !self.shards.is_empty() && self.shards[0].1.is_some() {
             let ranges = settled(self.address)?;
             let leader = ranges.first().and_then(|range| range.ports.first());
-            let leader = leader.ok_or_else(|| io::Error::other("the joined keys have no leader"))?;
+            let leader = leader.ok_or_else(|| io::Error::other("the merged partition has no leader"))?;
             self.address = client_port(node_at(&self.keeper, self.address, *leader))?;
             self.shards = vec![(self.address, None)];
         }
@@ -371,7 +373,8 @@ impl Target {
     }
 }
 
-/// The address of a cluster's node that has this cluster port. Nodes that were not started here are taken to be beside `seed`.
+/// The address of a cluster's node that has this cluster port. Nodes that were not started here are taken to be beside
+/// `seed`.
 fn node_at(keeper: &Keeper, seed: SocketAddr, port: u16) -> SocketAddr {
     let host = match keeper {
         Keeper::Cluster { nodes, .. } => {

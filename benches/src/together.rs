@@ -1,5 +1,6 @@
-//! Measures what surrounds plain commands, in comparison with redis-server: everyday scripts, transactions, tracking and key events, one at
-//! a time and at pipeline 16. For scripts and transactions, Larder has joined all keys before.
+//! Measures features beyond plain commands, in comparison with redis-server: everyday scripts, transactions, tracking
+//! and keyspace notifications, one at a time and at pipeline 16. For scripts and transactions, Larder merges all
+//! partitions first.
 
 use crate::figures::{Figures, Run, measure};
 use crate::generator::{Plan, Requests};
@@ -34,9 +35,9 @@ enum Setting {
     None,
     /// A script; its call by digest begins the only command.
     Script(&'static str),
-    /// The server remembers what each connection reads.
+    /// Client tracking is on for each connection.
     Tracking,
-    /// All key events are published, and one client has subscribed to those of SET.
+    /// All keyspace notifications are published, and one client has subscribed to those of SET.
     KeyEvents,
 }
 
@@ -45,9 +46,9 @@ enum Setting {
 pub enum Subject {
     /// Scripts, called by their digests.
     Scripts,
-    /// SET and GET while keys are joined, and a transaction of three commands on three keys.
+    /// SET and GET while partitions are merged, and a transaction of three commands on three keys.
     Transactions,
-    /// GET with tracking, and SET with key events.
+    /// GET with tracking, and SET with keyspace notifications.
     Events,
 }
 
@@ -124,7 +125,7 @@ pub struct Report {
     effort: Effort,
     /// Names and versions of the servers.
     targets: Vec<(String, String)>,
-    /// The figures of each kind of work at each pipeline, one for each target.
+    /// The results of each kind of work at each pipeline, one for each target.
     works: Vec<(&'static str, usize, Vec<Figures>)>,
 }
 

@@ -1,7 +1,7 @@
 //! Measures commands on collections, and the memory that collections need, in comparison with redis-server.
 //!
-//! There is one collection of each type, as in `redis-benchmark`, at pipeline 16. The server's CPU time is compared, because it
-//! is stable where throughput is not.
+//! There is one collection of each type, as in `redis-benchmark`, at pipeline 16. The server's CPU time is compared,
+//! because it is stable where throughput is not.
 
 use crate::cpu::resident_bytes;
 use crate::figures::{Figures, Run, measure};
@@ -120,9 +120,9 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// For figures that are to be quoted.
+    /// For published results.
     pub const FULL: Self = Self { rounds: 5, operations: 1_000_000 };
-    /// For a quick look while working.
+    /// For quick checks during development.
     pub const QUICK: Self = Self { rounds: 3, operations: 300_000 };
 }
 
@@ -132,7 +132,7 @@ pub struct Report {
     effort: Effort,
     /// Names and versions of the servers.
     targets: Vec<(String, String)>,
-    /// The figures of each command, one for each target.
+    /// The results of each command, one for each target.
     commands: Vec<(&'static str, Vec<Figures>)>,
     /// Resident bytes per element of each collection, one for each target.
     weights: Vec<(&'static str, Vec<Option<f64>>)>,
@@ -213,8 +213,8 @@ fn weight(target: &Target, words: &'static [&'static str]) -> io::Result<f64> {
             security: None,
         })
     };
-    // A first small load, so that connection buffers, and the parts of the program that are used for the first time, are not
-    // counted.
+    // A first small load, so that connection buffers, and the parts of the program that are used for the first time,
+    // are not counted.
     load(WARM_UP)?;
     Client::connect(target.address, Duration::from_secs(60))?.words("FLUSHALL")?;
     let before = resident_bytes(pid)?;

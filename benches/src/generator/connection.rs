@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
-/// Upper bound of the bytes read at once.
+/// Maximum number of bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
 
 /// A socket, the requests that it sends, and the number of replies that are still missing.
@@ -87,7 +87,8 @@ impl Connection {
             match self.link.write(rest) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(written) => rest = &rest[written..],
-                // The socket has room soon: a pipeline is far smaller than its buffer, and the previous one was answered.
+                // The socket has room soon: a pipeline is far smaller than its buffer, and the previous one was
+                // answered.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::yield_now(),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),

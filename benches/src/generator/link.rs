@@ -14,7 +14,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Connects, and agrees on keys if `security` is given.
+    /// Connects, and performs the TLS handshake if `security` is given.
     ///
     /// # Errors
     /// If the server does not accept, or the handshake fails.
@@ -34,7 +34,7 @@ impl Link {
         &self.tcp
     }
 
-    /// Takes as many bytes as there is room for.
+    /// Writes as many bytes as possible without blocking.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return self.tcp.write(bytes) };
         let taken = tls.writer().write(bytes)?;

@@ -1,8 +1,8 @@
 //! A load generator: one thread that keeps many connections busy.
 //!
-//! Every connection has one pipeline at a time and sends the next one when the last reply has arrived. Requests are patched
-//! templates, and replies are counted instead of decoded. So the generator needs little CPU, and on two cores the server is what
-//! is measured.
+//! Every connection has one pipeline at a time and sends the next one when the last reply has arrived. Requests are
+//! patched templates, and replies are counted instead of decoded. So the generator needs little CPU, and on two cores
+//! the server is what is measured.
 
 mod connection;
 mod link;
@@ -20,7 +20,7 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Upper bound of the events taken at once.
+/// Maximum number of events taken at once.
 const EVENTS: usize = 64;
 /// The run fails if no reply arrives for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -39,7 +39,7 @@ pub struct Plan {
     pub operations: u64,
     /// The commands.
     pub requests: Requests,
-    /// There if the connections speak TLS.
+    /// Present if the connections speak TLS.
     pub security: Option<Security>,
 }
 
@@ -59,7 +59,7 @@ pub fn run(plan: &Plan) -> io::Result<Outcome> {
     run_one(plan, 0)
 }
 
-/// Carries out `plan` on each of `threads` threads at the same time. Each thread has its own connections and random keys.
+/// Runs `plan` on each of `threads` threads at the same time. Each thread has its own connections and random keys.
 ///
 /// # Errors
 /// As [`run`].
@@ -77,7 +77,7 @@ pub fn run_on(threads: usize, plan: &Plan) -> io::Result<Outcome> {
     })
 }
 
-/// Carries out `plan` on this thread. Its connections draw keys like those with the numbers from `first` on.
+/// Runs `plan` on this thread. Its connections draw keys like those with the numbers from `first` on.
 fn run_one(plan: &Plan, first: u64) -> io::Result<Outcome> {
     let epoll = epoll::create(CreateFlags::CLOEXEC)?;
     let mut connections = Vec::new();

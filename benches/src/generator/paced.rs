@@ -1,7 +1,7 @@
 //! Many connections at a steady rate: measures how long clients wait while the server is busy with something else.
 //!
-//! Each command is due at a fixed time, whether or not earlier ones were answered, and its latency counts from then. So a server
-//! that blocks for a second is charged for every command that was due in that second.
+//! Each command is due at a fixed time, whether or not earlier ones were answered, and its latency counts from then. So
+//! a server that blocks for a second is charged for every command that was due in that second.
 
 use super::connection::Connection;
 use super::{EVENTS, LATENCY_NS_MAX, Requests};
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Upper bound of the error texts that are kept.
+/// Maximum number of error texts that are kept.
 const SAMPLES: usize = 8;
 
 /// The commands and their rate.
@@ -30,7 +30,7 @@ pub struct Pace {
     pub rate: u64,
     /// The commands.
     pub requests: Requests,
-    /// There if the connections speak TLS.
+    /// Present if the connections speak TLS.
     pub security: Option<Security>,
 }
 

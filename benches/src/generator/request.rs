@@ -64,8 +64,9 @@ impl Requests {
         Self { mix, keys, value_bytes, expiring: false, greeting: None, next: Arc::default(), template: Arc::default() }
     }
 
-    /// Operations that consist of these commands, given by their words. Each run of `#` stands for a number below `keys` with as
-    /// many digits. The numbers are random; or, if `in_order`, consecutive, and the same for all runs of `#` in an operation.
+    /// Operations that consist of these commands, given by their words. Each run of `#` stands for a number below
+    /// `keys` with as many digits. The numbers are random; or, if `in_order`, consecutive, and the same for all runs of
+    /// `#` in an operation.
     pub fn of<'a>(commands: &[impl AsRef<[&'a str]>], keys: u32, in_order: bool) -> Self {
         let template = Arc::new(Template::new(commands, in_order));
         Self { template, ..Self::new(Mix::Template, keys, 0) }
@@ -76,7 +77,7 @@ impl Requests {
         Self { expiring, ..self }
     }
 
-    /// Has each connection begin with a command, whose words are separated by spaces.
+    /// Makes each connection start with a command, whose arguments are separated by spaces.
     pub fn after(self, greeting: Option<&'static str>) -> Self {
         Self { greeting, ..self }
     }

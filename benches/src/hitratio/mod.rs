@@ -1,8 +1,8 @@
 //! Measures the hit ratio of caches that use the same amount of memory.
 //!
-//! Every contestant, a server with an eviction policy, replays the same trace as a look-aside cache. A search finds the memory
-//! limit with which its resident memory peaks just below what is allowed. So all memory that a server needs besides its items,
-//! when idle or through fragmentation, counts against it.
+//! Every contestant, a server with an eviction policy, replays the same trace as a look-aside cache. A search finds the
+//! memory limit with which its resident memory peaks just below what is allowed. So all memory that a server needs
+//! besides its items, when idle or through fragmentation, counts against it.
 
 mod replay;
 pub mod trace;
@@ -17,13 +17,13 @@ use std::io;
 use std::time::Duration;
 use trace::Trace;
 
-/// Upper bound of the limits that are tried.
+/// Maximum number of limits that are tried.
 const STEPS: usize = 6;
 /// The search ends if the peak is this close below what is allowed.
 const CLOSE: f64 = 0.01;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A server, which is started anew for each limit, and its policy.
+/// A server, which is restarted for each limit, and its policy.
 pub struct Contestant {
     /// Starts the server.
     pub spawn: fn() -> io::Result<Target>,
@@ -96,8 +96,8 @@ fn best(trace: &Trace, contestant: &Contestant, allowed_bytes: u64) -> io::Resul
         } else {
             high = limit;
         }
-        // The peak grows about as much as the limit. So the next limit is a linear guess, if it is between the limits that are
-        // known to be too low and too high.
+        // The peak grows about as much as the limit. So the next limit is a linear guess, if it is between the limits
+        // that are known to be too low and too high.
         let guess =
             (limit as i128 + i128::from(allowed_bytes) - i128::from(peak)).clamp(0, i128::from(u64::MAX)) as u64;
         limit = if guess > low && guess < high { guess } else { (low + high) / 2 };

@@ -27,7 +27,7 @@ pub struct Replayed {
 /// Replays `trace` against the server at `address`, process `pid`.
 ///
 /// # Errors
-/// If the connection fails, or a reply makes no sense.
+/// If the connection fails, or a reply is malformed.
 pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Result<Replayed> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;

@@ -30,19 +30,19 @@ pub struct Trace {
 /// Traces that come with the tool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Synthetic {
-    /// Zipf keys; value sizes as published of Meta's ETC pool (Atikoglu et al., SIGMETRICS 2012: generalized Pareto, sigma
-    /// 214.476, k 0.348238)
+    /// Zipf keys; value sizes as published of Meta's ETC pool (Atikoglu et al., SIGMETRICS 2012: generalized Pareto,
+    /// sigma 214.476, k 0.348238)
     Etc,
     /// Zipf keys; sizes evenly spread, by their logarithm, over 4 KiB to 4 MiB: what fragments memory
     Large,
-    /// Zipf keys; sizes evenly spread, by their logarithm, over 1 KiB to 1 MiB; a scan of keys that are asked for once in
-    /// every eighth of the trace. Nobody's workload, but what block storage does to a cache
+    /// Zipf keys; sizes evenly spread, by their logarithm, over 1 KiB to 1 MiB; a scan of keys that are asked for once
+    /// in every eighth of the trace. Not a recorded workload; it models the effect of block storage on a cache
     Scans,
 }
 
 impl Trace {
-    /// Reads a text file with one request per line: `key size`, `key,size`, or libCacheSim's CSV (`time,obj_id,obj_size,...`,
-    /// with or without a header).
+    /// Reads a text file with one request per line: `key size`, `key,size`, or libCacheSim's CSV
+    /// (`time,obj_id,obj_size,...`, with or without a header).
     ///
     /// # Errors
     /// If the file cannot be read, or a line is none of these.

@@ -1,8 +1,8 @@
 //! Measures how long clients wait while a server has heavy work to do.
 //!
-//! Ten thousand connections are idle and a thousand are busy, at a rate that a quiet server handles with ease. Meanwhile the node
-//! does work that may block a server: it evicts, expires a million keys in the same second, deletes large values, or sends
-//! snapshots to a node that joins. The table has a line for each, and one for the quiet server.
+//! Ten thousand connections are idle and a thousand are busy, at a rate that a quiet server handles with ease.
+//! Meanwhile the node does work that may block a server: it evicts, expires a million keys in the same second, deletes
+//! large values, or sends snapshots to a node that joins. The table has a line for each, and one for the quiet server.
 
 mod trouble;
 

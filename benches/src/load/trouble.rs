@@ -16,8 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const AFTER: Duration = Duration::from_secs(2);
 /// Size of the values that are written to a full node.
 const EVICTING_BYTES: usize = 1_000;
-/// Lower bound of the keys that can be written in a second. The deadline of the expiring keys is fixed before they are written,
-/// and must be after that.
+/// Lower bound of the keys that can be written in a second. The deadline of the expiring keys is fixed before they are
+/// written, and must be after that.
 const WRITTEN_PER_SECOND: u64 = 20_000;
 
 /// A kind of heavy work.
@@ -31,7 +31,7 @@ pub enum Trouble {
     LargeValue,
     /// A large set is deleted.
     LargeSet,
-    /// A node joins and gets copies of everything.
+    /// A node joins and receives replicas of all partitions.
     Join,
 }
 

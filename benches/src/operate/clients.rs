@@ -1,6 +1,7 @@
-//! Clients as applications have them: they know several nodes, and repeat a command whose connection was closed at the next one.
+//! Clients that behave like applications: they know several nodes, and retry a command at the next node if its
+//! connection is closed.
 //!
-//! They are tasks of one thread. A thread for each would take as much processor time as a node.
+//! They are tasks of one thread. A thread for each would take as much CPU time as a node.
 
 use hdrhistogram::Histogram;
 use larder_client::{Address, Connection, Error, Options};
@@ -15,14 +16,15 @@ use std::time::{Duration, Instant};
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
 /// The pause after a node that cannot be reached.
 const PAUSE: Duration = Duration::from_millis(5);
-/// One command in so many writes.
+/// One in this many commands is a write.
 const WRITES: u64 = 10;
-/// So many error texts are kept.
+/// Maximum number of error texts kept.
 const SAMPLES: usize = 5;
 
-/// What the clients have met since the last time that somebody asked.
+/// The clients' latencies and errors since the last `take`.
 pub(super) struct Seen {
-    /// From when each command was sent until its reply. One that had to wait for the reply before it counts from when it was due.
+    /// From when each command was sent until its reply. One that had to wait for the reply before it counts from when
+    /// it was due.
     pub latency_ns: Histogram<u64>,
     /// Commands that were answered with an error, or did not find their key.
     pub failed: u64,
@@ -74,7 +76,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Clients {
-    /// Starts `count` clients, which together send `rate` commands a second on keys `key:0` to `key:N`.
+    /// Starts `count` clients, which together send `rate` commands per second on keys `key:0` to `key:N`.
     pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, (keys, value): (u64, Vec<u8>)) -> io::Result<Self> {
         let interval = Duration::from_secs(1) * count / rate.max(1);
         let (nodes, seen) = (Mutex::new(nodes), Mutex::new(Seen::new()?));
@@ -111,7 +113,7 @@ impl Clients {
         *locked(&self.shared.since) = Instant::now();
     }
 
-    /// What was met since the last call.
+    /// Returns the measurements since the last call, and resets them.
     pub fn take(&self) -> io::Result<Seen> {
         Ok(std::mem::replace(&mut *locked(&self.shared.seen), Seen::new()?))
     }
@@ -155,7 +157,7 @@ impl Shared {
         }
     }
 
-    /// Asks one node after the other until one answers; `None` once nobody wants to know.
+    /// Tries one node after the other until one answers; `None` once the clients are stopped.
     async fn ask(
         &self,
         command: &[&[u8]],

@@ -1,4 +1,5 @@
-//! Measures a clean restart of all nodes of a cluster, beside three independent nodes with the same keys that restart together.
+//! Measures a clean restart of all nodes of a cluster, beside three independent nodes with the same keys that restart
+//! together.
 
 use super::{LIMIT, SAVE, STOP_LIMIT, count, fill};
 use crate::figures::median;

@@ -1,5 +1,5 @@
-//! Measures what operators do to a cluster while clients work: a node joins and is drained, all are restarted one by one and at
-//! once, and the data of a redis-server is imported.
+//! Measures cluster operations under load: a node joins and is drained, all are restarted one by one and at once, and
+//! the data of a redis-server is imported.
 
 mod clients;
 mod full_restart;
@@ -15,10 +15,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The longest wait for an end of any of these.
+/// Timeout of each step.
 const LIMIT: Duration = Duration::from_secs(900);
 const STOP_LIMIT: Duration = Duration::from_secs(120);
-/// How often it is looked whether something is done: as often as tools of operators do, since looking takes time of the nodes.
+/// Polling interval for the end of a step. It matches that of operators' tools, since polling costs the nodes time.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
 /// The default of the setting `save`, which clusters of tests do without.
 const SAVE: &str = "3600 1 300 100 60 10000";
@@ -32,7 +32,7 @@ pub struct Size {
     pub value_bytes: usize,
     /// Connections, each with one command at a time; a tenth are SET, the others GET.
     pub clients: u32,
-    /// Commands a second of all of them.
+    /// Commands per second of all of them.
     pub rate: u32,
     /// For how long clients are watched before and after.
     pub quiet: Duration,
@@ -42,7 +42,7 @@ pub struct Size {
     pub restarts_only: bool,
 }
 
-/// One thing that an operator does.
+/// The results of one operation.
 #[derive(Clone, Debug, serde::Serialize)]
 struct Row {
     what: String,
@@ -71,12 +71,12 @@ struct Watch<'a> {
     clients: &'a Clients,
     size: Size,
     rows: Vec<Row>,
-    /// What was met after the last step, and so before the next one.
+    /// The measurements after the last step, which are the baseline of the next one.
     after: Option<Seen>,
 }
 
 impl Watch<'_> {
-    /// Carries out `work`, which says how many bytes of items it has moved.
+    /// Runs and measures `work`, which returns the bytes of items that it moved.
     fn row(&mut self, what: &str, work: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
         eprintln!("{what}");
         let quietly = || {
@@ -123,7 +123,7 @@ fn restart_in_turn(watch: &mut Watch<'_>, cluster: &mut Cluster) -> io::Result<(
     })
 }
 
-/// Starts three nodes, and does all of it.
+/// Starts three nodes and runs all steps.
 ///
 /// # Errors
 /// If a connection fails or a command is refused.
@@ -195,7 +195,7 @@ pub fn operate(size: Size) -> io::Result<Report> {
     Ok(Report { machine: Machine::here(), size, rows })
 }
 
-/// Returns once it is so.
+/// Polls until `is_so` returns true.
 fn until(mut is_so: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let begun = Instant::now();
     while !is_so()? {
