@@ -1,7 +1,7 @@
 //! Replies of commands as Lua values.
 //!
-//! The frames were written by this process, a moment ago and completely, and become Lua values on the way through, without a tree
-//! of their own in between.
+//! The frames were just written by this process and are complete. They are converted to Lua values in one pass, without
+//! an intermediate tree.
 
 use crate::stack::{Slot, Stack};
 use larder_protocol::ProtocolVersion;
@@ -21,8 +21,8 @@ pub fn reply(stack: &mut Stack<'_>, bytes: &[u8], version: ProtocolVersion) -> m
 
 struct Reader<'a> {
     bytes: &'a [u8],
-    /// Whether nulls become nil. The length of an array with such holes depends on how the table has grown, so it must grow here as it
-    /// does in Redis.
+    /// Whether nulls become nil. The length of an array with such holes depends on how the table has grown, so it must
+    /// grow here as it does in Redis.
     has_nil: bool,
 }
 
@@ -39,7 +39,7 @@ fn tagged(
     stack.set_pair()
 }
 
-/// The same for a value that is at hand.
+/// [`tagged`] for a value that is already known.
 fn wrapped(stack: &mut Stack<'_>, name: &str, value: Slot<'_>) -> mlua::Result<()> {
     tagged(stack, name, |stack| {
         stack.push(value);

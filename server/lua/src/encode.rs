@@ -1,4 +1,4 @@
-//! What a script returns, as a reply.
+//! Converts a script's return value to a reply.
 
 use crate::stack::{Slot, Stack};
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
@@ -6,10 +6,11 @@ use larder_protocol::{ProtocolVersion, ReplyBuffer};
 /// Tables may be nested this deep. In Redis, Lua's stack allows some 8,000.
 const DEPTH_MAX: usize = 1000;
 
-/// A table that holds itself twice is too deep in more places than could ever be written.
+/// Maximum number of tables that are cut off for their depth. A table that contains itself twice would otherwise
+/// produce exponentially many.
 const CUTS_MAX: usize = 10_000;
 
-/// The fields that give a table a meaning. The first one counts that has a value of the right type.
+/// The fields that select a table's reply type. The first one with a value of the right type applies.
 const FIELDS: [&str; 7] = ["err", "ok", "double", "map", "set", "big_number", "verbatim_string"];
 
 /// Appends the value at a position to `out`. `version` is the one that the script has chosen for its own replies.
@@ -35,7 +36,8 @@ struct Writer<'a, 'l> {
 }
 
 impl Writer<'_, '_> {
-    /// Whether the reply is given up. Headers may make it somewhat longer than its values are in Lua.
+    /// Whether the reply exceeds its limits and is abandoned. Headers may make it somewhat longer than its values are
+    /// in Lua.
     #[inline]
     fn is_endless(&mut self) -> bool {
         self.out.is_over_bound() || self.cuts > CUTS_MAX || self.stack.is_too_long((self.out.len() - self.start) / 2)
@@ -83,7 +85,7 @@ impl Writer<'_, '_> {
         self.put_before(start, ReplyBuffer::array_header, count);
     }
 
-    /// Writes what a field says. False if it has another type than it should.
+    /// Writes the reply that a field selects. False if its value has the wrong type.
     fn field(&mut self, name: &str, field: usize, depth: usize) -> bool {
         let on_one_line = |text: &[u8]| -> Vec<u8> {
             text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }).collect()

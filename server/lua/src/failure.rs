@@ -29,7 +29,7 @@ pub fn error(text: impl Into<Vec<u8>>) -> Error {
     Error::external(ReplyError(text.into()))
 }
 
-/// What an error of mlua is to scripts.
+/// An mlua error as scripts see it.
 enum Raised {
     /// An error line, as a command answers it.
     Line(Vec<u8>),

@@ -1,4 +1,4 @@
-//! What scripts need from the server.
+//! The interface between scripts and the server.
 
 use larder_protocol::{Args, ReplyBuffer};
 
@@ -18,16 +18,16 @@ impl LogLevel {
 
 /// The server, as a running script sees it.
 pub trait Host {
-    /// Carries out a command and writes its reply, or its error.
+    /// Executes a command and writes its reply, or its error.
     fn call(&mut self, args: Args<'_>, reply: &mut ReplyBuffer);
 
-    /// Whether there is such a command, and the client may use it.
+    /// Whether the user may run the command; `None` if it does not exist.
     fn may_call(&self, args: Args<'_>) -> Option<bool>;
 
     /// Writes to the server's log.
     fn log(&mut self, level: LogLevel, text: &[u8]);
 
-    /// Asked now and then while the script runs: the error that it is to be stopped with.
+    /// Polled while the script runs. Returns the error to abort it with, if any.
     fn interrupted(&mut self) -> Option<&'static str>;
 }
 

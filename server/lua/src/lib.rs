@@ -1,5 +1,5 @@
-//! Lua as Redis's scripts know it: the sandbox, the libraries, and the way between replies and Lua's values. It knows nothing of
-//! keys or nodes; a [`Host`] carries out the commands that scripts call.
+//! The Lua runtime of Redis scripts: the sandbox, the libraries, and conversion between replies and Lua values. It
+//! knows nothing of keys or nodes; a [`Host`] executes the commands that scripts call.
 
 mod decode;
 mod encode;

@@ -150,7 +150,8 @@ fn random(lua: &Lua, natives: &Table, shared: &Rc<Shared>) -> mlua::Result<()> {
     natives.set(
         "random",
         lua.create_function(move |_, args: MultiValue| {
-            // The generator of POSIX's lrand48, which Redis has, so that scripts with a seed of their own get the same numbers.
+            // The generator of POSIX's lrand48, which Redis has, so that scripts with a seed of their own get the same
+            // numbers.
             const LIMIT: u64 = (1 << 31) - 1;
             let state = own.random.get().wrapping_mul(0x5_DEEC_E66D).wrapping_add(0xB) & ((1 << 48) - 1);
             own.random.set(state);

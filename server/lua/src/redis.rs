@@ -17,7 +17,7 @@ const KEPT_BYTES_MAX: usize = 64 * 1024;
 /// A message for the log is cut to this length.
 const LOG_BYTES_MAX: usize = 64 * 1024;
 
-/// The arguments of a command that a script calls, and its reply. Kept, so that calls need no memory.
+/// The arguments of a command that a script calls, and its reply. Reused, so that calls do not allocate.
 #[derive(Default)]
 pub struct Command {
     bytes: Vec<u8>,
@@ -67,7 +67,8 @@ impl Command {
     }
 }
 
-/// Carries out the command of `redis.call` and `redis.pcall`. The first `raises` an error that the second returns as a table.
+/// Executes the command of `redis.call` and `redis.pcall`. The first `raises` an error that the second returns as a
+/// table.
 fn call(stack: &mut Stack<'_>, shared: &Shared, raises: bool) -> mlua::Result<()> {
     let (mut command, version) = (shared.command.take().unwrap_or_default(), shared.version.get());
     let encoded = command.encode(stack);
@@ -86,7 +87,7 @@ fn call(stack: &mut Stack<'_>, shared: &Shared, raises: bool) -> mlua::Result<()
     result
 }
 
-/// The table `redis`, with what is known of the server: the version that it stands for.
+/// Builds the table `redis`. `version` is the Redis version that it reports.
 pub fn table(lua: &Lua, shared: &Rc<Shared>, version: (u8, u8, u8)) -> mlua::Result<Table> {
     let redis = lua.create_table()?;
     for (name, raises) in [("call", true), ("pcall", false)] {
@@ -160,7 +161,7 @@ fn replies(lua: &Lua, redis: &Table) -> mlua::Result<()> {
     )
 }
 
-/// What decides in Redis where changes are repeated. Here they always are on every copy.
+/// Redis's replication controls. They have no effect here: writes always reach every replica.
 fn replication(lua: &Lua, redis: &Table) -> mlua::Result<()> {
     for (name, bits) in [("NONE", 0), ("AOF", 1), ("REPLICA", 2), ("SLAVE", 2), ("ALL", 3)] {
         redis.set(format!("REPL_{name}"), bits)?;

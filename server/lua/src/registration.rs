@@ -1,4 +1,4 @@
-//! What a library finds in `redis` while it is being loaded: above all `register_function`.
+//! The `redis` table of a library that is being loaded, mainly `register_function`.
 
 use crate::failure::error;
 use crate::redis::logging;

@@ -1,7 +1,7 @@
 -- The globals that scripts see: a selection of Lua's own, the libraries of Redis, and nothing that can be changed.
 --
--- Lua 5.1 has no read-only tables. A script gets an empty table instead of the real one: reads pass through it, and writes, which
--- would reach an empty table, are errors.
+-- Lua 5.1 has no read-only tables. A script gets an empty table instead of the real one: reads pass through it, and
+-- writes, which would reach an empty table, are errors.
 
 local libraries, native = ...
 
@@ -70,7 +70,7 @@ function globals.setmetatable(table, metatable)
     return setmetatable(table, metatable)
 end
 
--- Scripts get the text of an error that a command has caused. One that is to end cannot catch that.
+-- Scripts get a command's error as text. An interrupted script cannot catch the interrupt.
 local function settle(ok, ...)
     if ok then
         return ok, ...
@@ -127,7 +127,7 @@ function_globals._G = readonly(function_globals)
 setmetatable(globals, complete)
 globals._G = readonly(globals)
 
--- What a library finds while it is being loaded.
+-- The globals of a library while it is being loaded.
 local registration = readonly(setmetatable(native.registration, complete))
 local loading = setmetatable({ redis = registration, server = registration }, complete)
 
@@ -141,7 +141,8 @@ local function library()
     end
 end
 
--- What was compiled, by number. Rust keeps none of it, since it can refer to some 8,000 values of Lua at once only.
+-- Compiled scripts and functions, by number. Rust holds none of them, since it can refer to only about 8,000 Lua values
+-- at once.
 local scripts, functions = {}, {}
 
 -- Runs a script with its keys and arguments.

@@ -1,13 +1,14 @@
-//! Values on Lua's stack, read and made where they are (decision 0036).
+//! Direct access to the values on Lua's stack (decision 0036).
 //!
-//! mlua gives each string and table a handle, which costs more than most commands. [`Stack`] is a vector with checked positions
-//! instead. Wrong use of it panics. With [`guards`] it is the only `unsafe` code of the crate.
+//! mlua gives each string and table a handle, which costs more than most commands. [`Stack`] is a vector with checked
+//! positions instead. Wrong use of it panics. With [`guards`] it is the only `unsafe` code of the crate.
 //!
 //! Two things make every call of Lua's C functions here sound:
 //!
 //! - **Positions exist and there is room.** `len` and `room` mirror the stack, and are checked before each call.
-//! - **Lua raises no error**, which would jump over Rust's frames. Memory has no limit while a [`Stack`] is used, no metamethod runs,
-//!   keys that tables refuse are refused before, tables stay below Lua's largest size, and the key of a walk cannot be changed.
+//! - **Lua raises no error**, which would jump over Rust's frames. Memory has no limit while a [`Stack`] is used, no
+//!   metamethod runs, invalid table keys are rejected beforehand, tables stay below Lua's maximum size, and the key of
+//!   a walk cannot be changed.
 #![expect(unsafe_code, reason = "Lua's C functions have no safe names")]
 
 pub mod guards;
@@ -17,7 +18,7 @@ use mlua::{Error, FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Value, 
 use std::ffi::c_int;
 use std::marker::PhantomData;
 
-/// Free places that a function finds on the stack. Lua promises 20, of which mlua may take one.
+/// Free slots that a function finds on the stack. Lua promises 20, of which mlua may take one.
 const ROOM_AT_FIRST: usize = 16;
 /// No table can have more elements than this in one of its parts.
 const ELEMENTS_MAX: usize = 1 << 26;
@@ -31,9 +32,9 @@ pub enum Slot<'a> {
     Text(&'a [u8]),
     /// `cjson.null`.
     Null,
-    /// What is in it is found by its position. Pushed, it is a new one.
+    /// A table, whose content is accessed by its position. Pushing this creates an empty table.
     Table,
-    /// What has no form outside of Lua, with the name of its type. Pushed, it is nil.
+    /// A value that exists only in Lua, with its type name. Pushing this pushes nil.
     Other(&'static str),
 }
 
@@ -52,7 +53,7 @@ impl Slot<'_> {
     }
 }
 
-/// A visit of all pairs of a table.
+/// An iteration over the pairs of a table.
 #[must_use = "it has to be ended"]
 pub struct Walk {
     table: usize,
@@ -69,10 +70,10 @@ pub struct Stack<'l> {
     /// Lua's index of what lies below position 0.
     base: c_int,
     len: usize,
-    /// How long it may become.
+    /// The reserved capacity of the stack.
     room: usize,
     arguments: usize,
-    /// So many values cannot be popped: the arguments, and all up to the key of the innermost walk.
+    /// Number of values that cannot be popped: the arguments, and all up to the key of the innermost walk.
     fixed: usize,
     /// How many more pairs may be put into tables.
     pairs_left: usize,
@@ -103,10 +104,11 @@ impl IntoLuaMulti for InPlace {
     }
 }
 
-/// Makes a function that returns all that `body` leaves behind its arguments. `raise` makes the error that the script gets.
+/// Makes a function that returns all that `body` leaves behind its arguments. `raise` makes the error that the script
+/// gets.
 ///
-/// What `body` makes has to be in proportion to the limit of memory, which holds again only afterwards. An interpreter that has passed
-/// its limit in that way calls no further function. `body` must not use handles of mlua.
+/// What `body` makes has to be in proportion to the limit of memory, which holds again only afterwards. An interpreter
+/// that has passed its limit in that way calls no further function. `body` must not use handles of mlua.
 pub fn function<E>(
     lua: &Lua,
     body: impl Fn(&mut Stack<'_>) -> Result<(), E> + 'static,
@@ -126,8 +128,9 @@ pub fn function<E>(
     })
 }
 
-/// Calls `function` with what `push` pushes, and with so much memory for the interpreter (0: any), and lets `read` look at its first
-/// result, whose position it is told. `failed` is called with an error where it is raised; what it returns is returned as the error.
+/// Calls `function` with the arguments that `push` pushes, under the memory limit `bytes_max` (0: none), and passes the
+/// position of its first result to `read`. `failed` is the error handler: it runs where an error is raised, and its
+/// result is returned as the error.
 ///
 /// Neither closure may use handles of mlua.
 pub fn call<R>(
@@ -158,7 +161,8 @@ pub fn call<R>(
     push(&mut stack).map_err(value)?;
     assert_eq!(stack.fixed, 2, "all walks have ended");
     lua.set_memory_limit(bytes_max).map_err(value)?;
-    // SAFETY: the function and its arguments are on top, the handler below them. Errors are caught. One value takes their place.
+    // SAFETY: the function and its arguments are on top, the handler below them. Errors are caught. One value takes
+    // their place.
     let status = unsafe { ffi::lua_pcall(stack.state, stack.len as c_int - 2, 1, stack.base + 1) };
     lua.set_memory_limit(0).map_err(value)?;
     (stack.len, stack.room) = (2, 2);
@@ -219,8 +223,8 @@ impl<'l> Stack<'l> {
         self.arguments
     }
 
-    /// Whether a text of so many bytes is more than a script may have. Tables that hold one value many times, or each other, have far
-    /// longer texts than they take memory.
+    /// Whether a text of this length exceeds a script's memory limit. Tables with repeated or cyclic references
+    /// serialize to far more than their size in memory.
     #[inline]
     pub fn is_too_long(&self, bytes: usize) -> bool {
         self.bytes_max != 0 && bytes > self.bytes_max
@@ -231,7 +235,7 @@ impl<'l> Stack<'l> {
         self.len - 1
     }
 
-    /// Makes room for so many further values.
+    /// Reserves stack slots for `count` more values.
     ///
     /// # Errors
     /// If there would be more than Lua allows a function, which is 8,000.
@@ -251,8 +255,8 @@ impl<'l> Stack<'l> {
     #[inline]
     pub fn get(&self, at: usize) -> Slot<'_> {
         let (state, index) = (self.state, self.index(at));
-        // SAFETY: the position exists, and each value is read as the type that it has. A string is not collected while it is on the
-        // stack, from which it is taken only by methods that borrow `self` mutably.
+        // SAFETY: the position exists, and each value is read as the type that it has. A string is not collected while
+        // it is on the stack, from which it is taken only by methods that borrow `self` mutably.
         unsafe {
             match ffi::lua_type(state, index) {
                 ffi::LUA_TSTRING => Slot::Text(text(state, index)),
@@ -271,8 +275,8 @@ impl<'l> Stack<'l> {
     /// An argument that is a string, or a number, which becomes one. It can be used while values are pushed.
     pub fn text_argument(&mut self, at: usize) -> Option<&'l [u8]> {
         let is_text = at < self.arguments && matches!(self.get(at), Slot::Text(_) | Slot::Number(_));
-        // SAFETY: the position exists and is no key of a walk. Arguments stay until the function returns, and the closure that is given
-        // the stack has to work for any lifetime `'l`, so it cannot keep the text.
+        // SAFETY: the position exists and is no key of a walk. Arguments stay until the function returns, and the
+        // closure that is given the stack has to work for any lifetime `'l`, so it cannot keep the text.
         is_text.then(|| unsafe { text(self.state, self.index(at)) })
     }
 
@@ -302,7 +306,7 @@ impl<'l> Stack<'l> {
         }
     }
 
-    /// Adds a table that has room for so many elements of an array, and so many other pairs.
+    /// Pushes a table with capacity for `elements` array elements and `pairs` other pairs.
     #[inline]
     pub fn push_table(&mut self, elements: usize, pairs: usize) {
         self.grow();
@@ -315,7 +319,7 @@ impl<'l> Stack<'l> {
     #[inline]
     pub fn pop(&mut self) {
         self.shrink(1);
-        // SAFETY: it is there, and nobody relies on it.
+        // SAFETY: it is there, and no borrow or walk refers to it.
         unsafe { ffi::lua_pop(self.state, 1) }
     }
 
@@ -323,11 +327,12 @@ impl<'l> Stack<'l> {
     pub fn replace(&mut self, at: usize) {
         assert!(at >= self.fixed && at < self.top());
         self.shrink(1);
-        // SAFETY: both are there, and nobody relies on them.
+        // SAFETY: both are there, and no borrow or walk refers to them.
         unsafe { ffi::lua_replace(self.state, self.index(at)) }
     }
 
-    /// Counts a pair that is about to be put into a table, and returns Lua's index of that, which lies below so many values.
+    /// Accounts for a pair that is about to be stored, and returns Lua's index of the table, which lies below `values`
+    /// values.
     #[inline]
     fn takes_pair(&mut self, values: usize) -> mlua::Result<c_int> {
         self.pairs_left = self.pairs_left.checked_sub(1).ok_or_else(|| Error::runtime("table overflow"))?;
@@ -387,7 +392,7 @@ impl<'l> Stack<'l> {
         self.top()
     }
 
-    /// Begins to visit the pairs of the table at a position. That takes two places.
+    /// Starts iterating over the table at a position. Needs two stack slots.
     #[inline]
     pub fn begin_walk(&mut self, table: usize) -> Walk {
         self.table(table);
@@ -395,14 +400,14 @@ impl<'l> Stack<'l> {
         Walk { table, key: self.top(), fixed: std::mem::replace(&mut self.fixed, self.len) }
     }
 
-    /// Goes to the next pair of the innermost walk, and removes what was pushed since the last one. False after the last pair;
-    /// then it begins again.
+    /// Goes to the next pair of the innermost walk, and removes what was pushed since the last one. False after the
+    /// last pair; then the walk restarts.
     #[inline]
     pub fn next_pair(&mut self, walk: &Walk) -> bool {
         assert!(self.fixed == walk.key + 1 && self.fixed < self.room);
         let (table, key) = (self.table(walk.table), self.index(walk.key));
-        // SAFETY: the key is nil or the one that the last call left, since it is fixed, and the table has not changed. There is room for
-        // the value. At the end the key is gone, and nil takes its place.
+        // SAFETY: the key is nil or the one that the last call left, since it is fixed, and the table has not changed.
+        // There is room for the value. At the end the key is gone, and nil takes its place.
         let is_more = unsafe {
             ffi::lua_settop(self.state, key);
             let is_more = ffi::lua_next(self.state, table) != 0;

@@ -13,15 +13,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// How many instructions run between two looks at whether the script is to be stopped: some ten microseconds.
+/// Instructions between two checks for an interrupt: about ten microseconds.
 const INSTRUCTIONS_BETWEEN_LOOKS: u32 = 10_000;
 /// When more scripts than this are compiled, all are dropped, and compiled again when they are next used.
 const COMPILED_MAX: usize = 2_000;
 
-/// The same for libraries, which are more and larger, but few.
+/// The same limit for libraries.
 const LIBRARIES_MAX: usize = 1_000;
 
-/// So much garbage may stay behind after a script, beside as much as is in use.
+/// Garbage that may remain after a script, in addition to an amount equal to the live memory.
 const GARBAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What the functions of a script share.
@@ -31,11 +31,11 @@ pub(crate) struct Shared {
     pub version: Cell<ProtocolVersion>,
     /// State of the random numbers.
     pub random: Cell<u64>,
-    /// Why the script has to end, whatever it catches.
+    /// The error of an interrupt, which the script cannot catch.
     pub stopped: Cell<Option<&'static str>>,
     /// Why the script has ended.
     pub failure: RefCell<Option<Failure>>,
-    /// Of the last call, to be used again by the next.
+    /// The buffers of the last call, for reuse.
     pub command: Cell<Option<Box<Command>>>,
     /// The functions of the library that is being loaded.
     pub registered: RefCell<Vec<(Registered, Function)>>,
@@ -47,15 +47,15 @@ pub struct Vm {
     shared: Rc<Shared>,
     environment: Table,
     json: Option<library::cjson::Shared>,
-    /// Most memory of the interpreter.
+    /// Memory limit of the interpreter.
     bytes_max: Cell<usize>,
-    /// Notes an error that ends a script, and where it is raised.
+    /// The error handler, which records the error that ends a script and its location.
     failed: Function,
     run: Function,
     /// The compiled scripts, in a table of Lua's: mlua can hold some 8,000 values at once only, scripts' own included.
     scripts: Table,
     compiled: BTreeSet<u64>,
-    /// What was in use when garbage was last looked for after a script.
+    /// Memory in use after the last garbage collection that followed a script.
     live_bytes: Cell<usize>,
     call: Function,
     new_library: Function,
@@ -67,7 +67,7 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// An interpreter without a limit of memory. `version` is that of Redis which scripts are told.
+    /// Creates an interpreter without a memory limit. `version` is the Redis version reported to scripts.
     ///
     /// # Errors
     /// If there is not enough memory for its libraries.
@@ -131,7 +131,7 @@ impl Vm {
     /// ([`shebang::split`](crate::shebang::split)).
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The compiler's error message.
     pub fn compile(&mut self, number: u64, code: &[u8]) -> Result<(), Vec<u8>> {
         let function = self.chunk("@user_script", code, self.environment.clone())?;
         let failed = |error: mlua::Error| error.to_string().into_bytes();
@@ -190,8 +190,8 @@ impl Vm {
         })
     }
 
-    /// Loads a library under a number that no other one has, and returns its functions. `code` is without the first line
-    /// ([`shebang::split_library`](crate::shebang::split_library)).
+    /// Loads a library under a number that no other one has, and returns its functions. `code` is without the first
+    /// line ([`shebang::split_library`](crate::shebang::split_library)).
     ///
     /// # Errors
     /// The error line, if it does not compile, or ends by an error, or has no functions.
@@ -266,15 +266,15 @@ impl Vm {
             self.shared.failure.take().unwrap_or_else(|| Failure { text: failure::line(&value), place: None })
         });
         if self.lua.used_memory() > 2 * self.live_bytes.get() + GARBAGE_BYTES_MAX {
-            // Lua looks for garbage only while a script runs. Until the next one, this would count as used memory, and Lua 5.1 fails
-            // rather than look for garbage when there is none left.
+            // Lua collects garbage only while a script runs. Until then the garbage would count as used memory, and Lua
+            // 5.1 fails instead of collecting when it runs out of memory.
             let _ = self.lua.gc_collect();
             self.live_bytes.set(self.lua.used_memory());
         }
         result
     }
 
-    /// Memory that it takes.
+    /// Memory in use.
     pub fn bytes(&self) -> usize {
         self.lua.used_memory()
     }

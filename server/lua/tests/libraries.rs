@@ -1,4 +1,5 @@
-//! Compares the libraries with those of a real redis-server: the same scripts run in both, and must return the same bytes.
+//! Compares the libraries with those of a real redis-server: the same scripts run in both, and must return the same
+//! bytes.
 
 use larder_lua::library;
 use mlua::{Error, Function, IntoLuaMulti, Lua, LuaString, MultiValue};

@@ -1,9 +1,9 @@
-//! What a script can do to those that follow it, and to the server: nothing.
+//! Tests that a script cannot affect later scripts or the server.
 
 use larder_lua::{Host, LogLevel, Vm};
 use larder_protocol::{Args, ReplyBuffer};
 
-/// Answers each command with its name, and lets a script run for so many looks.
+/// A host that answers each command with its name, and interrupts a script after a number of checks.
 struct Echo {
     looks: usize,
 }

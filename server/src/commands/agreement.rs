@@ -1,4 +1,4 @@
-//! How a command changes what all nodes share: the directory takes the next version, or says that others were faster.
+//! Compare-and-set updates of cluster-wide state: the metadata group accepts the next version, or reports a conflict.
 
 use super::CommandError;
 use super::port::Unset;
@@ -8,14 +8,14 @@ use std::hash::BuildHasher;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// How often a change is tried again because another node's came between.
+/// Maximum number of attempts when updates from other nodes conflict.
 const TRIES: u64 = 50;
 
-/// Makes the next version and has the directory take it. `what` names it in errors. Changes of one node wait for each other in
-/// `turn`.
+/// Builds the next version and proposes it to the metadata group. `what` names the state in errors. `turn` serializes
+/// the updates of one node.
 ///
 /// # Errors
-/// Those of `next`, or if the directory cannot decide.
+/// Those of `next`, or if the metadata group cannot decide.
 pub async fn agree<T: Clone, F: Future<Output = Result<(), Unset>>>(
     what: &str,
     turn: &Mutex<()>,
@@ -27,7 +27,7 @@ pub async fn agree<T: Clone, F: Future<Output = Result<(), Unset>>>(
         let wanted = next()?;
         match set(wanted.clone()).await {
             Ok(()) => return Ok(wanted),
-            // Nodes that begin again at different moments do not meet again.
+            // A random backoff keeps the nodes from colliding again.
             Err(Unset::Outdated) => tokio::time::sleep(Duration::from_millis(dice(attempt) % (attempt + 2))).await,
             Err(why) => return Err(unchanged(what, why)),
         }

@@ -1,9 +1,9 @@
-//! Commands in binary form, as they travel in Raft entries and to other nodes.
+//! Encoded batches: the binary form of commands in Raft entries and forwarded requests.
 //!
-//! A block is a sequence of commands. Each consists of `id: u16`, `flags: u8`, `database: varint`, `databases: varint` and
-//! `user: varint` if the flags announce them, `argc: varint`, and `argc` times `length: varint, bytes`. Integers are little endian,
-//! varints are LEB128. The name (argument 0) is left out, since the id implies it; a subcommand's block includes the argument that
-//! names the subcommand.
+//! An encoded batch is a sequence of commands. Each consists of `id: u16`, `flags: u8`, `database: varint`, `databases:
+//! varint` and `user: varint` if the flags announce them, `argc: varint`, and `argc` times `length: varint, bytes`.
+//! Integers are little endian, varints are LEB128. The name (argument 0) is left out, since the id implies it; an
+//! encoded subcommand includes the argument that names the subcommand.
 
 use super::spec::CommandSpec;
 use super::table;
@@ -22,21 +22,22 @@ const NO_TOUCH: u8 = 2;
 const DATABASE: u8 = 4;
 /// The command may need keys of other partitions than its own ([`Scope::All`]).
 const ALL_KEYS: u8 = 16;
-/// The command is for exactly the partition's own keys ([`Scope::OwnOnly`]). With both, it needs none ([`Scope::Nothing`]).
+/// The command is for exactly the partition's own keys ([`Scope::OwnOnly`]). With both, it needs none
+/// ([`Scope::Nothing`]).
 const OWN_KEYS_ONLY: u8 = 32;
-/// Memory is full ([`CommandOptions::full`]).
+/// The memory limit is reached ([`CommandOptions::full`]).
 const FULL: u8 = 64;
 /// The same bit for commands other than scripts: see [`BlockCommand::continues`]. Version 0.2 ignores it there.
 const CONTINUES: u8 = FULL;
-/// The command runs scripts for a user who may not do everything; the user's number follows.
+/// The command runs a script for a user with restricted permissions; the user's number follows.
 const USER: u8 = 128;
 /// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
 const DATABASES: u8 = 8;
 
-/// The same commands for another scope.
+/// Returns a copy of the batch in which all commands have `scope`.
 ///
 /// # Errors
-/// If the block does not decode.
+/// If the batch does not decode.
 pub fn with_scope(block: &[u8], scope: Scope) -> Result<Bytes, BlockError> {
     let mut bytes = BytesMut::from(block);
     let (mut reader, mut start) = (BlockReader::new(block), 0);
@@ -48,21 +49,21 @@ pub fn with_scope(block: &[u8], scope: Scope) -> Result<Bytes, BlockError> {
     Ok(bytes.freeze())
 }
 
-/// What a command carries besides its arguments.
+/// The options that are encoded with a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandOptions {
-    /// How its reply is encoded.
+    /// Protocol version of the reply.
     pub version: ProtocolVersion,
     pub no_touch: bool,
     pub database: DatabaseNo,
-    /// Number of databases on the node that received the command, so that its arguments are checked alike everywhere. Encoded
-    /// only for commands that name databases.
+    /// Number of databases on the node that received the command, so that its arguments are checked alike everywhere.
+    /// Encoded only for commands that name databases.
     pub databases: u16,
-    /// Which keys have to be in the partition that carries it out. The same for all commands of a block.
+    /// The keys that the executing partition must hold. The same for all commands of a batch.
     pub scope: Scope,
-    /// Whether memory was full when it came. Matters to scripts only.
+    /// Whether the memory limit was reached when the command arrived. Only scripts use this.
     pub full: bool,
-    /// Whose rights its scripts have; nobody's number stands for all rights.
+    /// The user whose permissions apply to scripts. The default number means unrestricted.
     pub user: UserNo,
 }
 
@@ -103,13 +104,13 @@ fn scope_of_flags(flags: u8) -> Scope {
     }
 }
 
-/// The scope of a block's commands.
+/// The scope of the commands in an encoded batch.
 #[inline]
 pub fn scope(block: &[u8]) -> Scope {
     block.get(2).map_or(Scope::Own, |flags| scope_of_flags(*flags))
 }
 
-/// Appends one command to a block.
+/// Appends one command to an encoded batch.
 pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
     debug_assert_ne!(spec.id, 0, "{} does not travel", spec.name);
     let user = if spec.runs_scripts { options.user } else { UserNo::default() };
@@ -158,20 +159,20 @@ fn put_optional(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions)
     }
 }
 
-/// A command read from a block.
+/// A command decoded from a batch.
 pub struct BlockCommand<'a> {
     /// Its row in the command table.
     pub spec: &'static CommandSpec,
     pub options: CommandOptions,
     /// The arguments; argument 0, the name, is empty.
     pub args: Args<'a>,
-    /// Whether it belongs to the transaction of the command before it. Not known of scripts.
+    /// Whether it belongs to the transaction of the command before it. Always false for scripts.
     pub continues: bool,
-    /// Length of the command in the block.
+    /// Encoded length of the command.
     pub bytes: usize,
 }
 
-/// Why a block does not decode.
+/// Why an encoded batch cannot be decoded or applied.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone, Copy)]
 pub enum BlockError {
     /// It ends in the middle of a command, or a length does not fit.
@@ -180,12 +181,12 @@ pub enum BlockError {
     /// A command that this version does not know: the sender is newer.
     #[error("unknown command id {0}")]
     UnknownCommand(u16),
-    /// It is right, but the items that it is to change are not the ones of the other copies.
+    /// The batch is valid, but this replica's items differ from those of the other replicas.
     #[error("this copy lacks the items that the log is about")]
     OtherItems,
 }
 
-/// Reads commands from a block, one after another.
+/// Decodes the commands of a batch in order.
 pub struct BlockReader<'a> {
     block: &'a [u8],
     at: usize,
@@ -213,8 +214,8 @@ impl<'a> BlockReader<'a> {
         Self { block: self.block, at: self.at, ranges: SmallVec::new() }
     }
 
-    /// Skips a command and returns its key, if it has exactly one at a fixed position. The outer `None` means the end of the
-    /// block.
+    /// Skips a command and returns its key, if it has exactly one at a fixed position. The outer `None` means the end
+    /// of the batch.
     ///
     /// # Errors
     /// As [`BlockReader::next_command`].

@@ -1,9 +1,8 @@
 //! How blocking commands wait (BLPOP, XREAD BLOCK ...).
 //!
-//! The handler of such a command is a single attempt: it does what can be done now, or replies null. So it also works within a
-//! transaction and a log entry, where nothing may wait. This module tells the leader of the partition
-//! ([`partition::waiters`](crate::raft::Ticket)) what a null reply means: how long to wait, for which keys, and when another attempt
-//! is worthwhile.
+//! The handler of a blocking command makes one non-blocking attempt and replies null if it finds nothing. It therefore
+//! also works in transactions and log entries, which must not wait. [`Blocking`] describes to the partition's leader
+//! (`partition::waiters`) what a null reply means: how long to wait, for which keys, and when to retry.
 
 use super::extended::Extended;
 use super::{CommandError, CommandSpec, Context};
@@ -21,20 +20,20 @@ pub enum WaitFor {
     Ms(u64),
 }
 
-/// How a command waits.
+/// The blocking behaviour of a command.
 pub struct Blocking {
-    /// Checks all arguments, in Redis's order and with its error texts, and returns how long to wait. Called before the handler.
-    /// The handler repeats the checks, since it runs without this inside a transaction.
+    /// Checks all arguments, in Redis's order and with its error texts, and returns how long to wait. Called before the
+    /// handler. The handler repeats the checks, since it runs without this inside a transaction.
     pub timeout: fn(Args<'_>) -> Result<WaitFor, CommandError>,
-    /// The keys that it waits for: position of the first, and the position after the last. Called only if `timeout` found no
-    /// error.
+    /// The keys that it waits for: position of the first, and the position after the last. Called only if `timeout`
+    /// found no error.
     pub keys: fn(Args<'_>) -> (usize, usize),
-    /// How many attempts are worthwhile with what a key holds now; 0 if the reply would certainly be null.
+    /// The number of attempts that a key's current value can satisfy; 0 if the reply would certainly be null.
     pub worth: WorthFn,
-    /// For arguments that refer to the moment at which the command arrived (XREAD's `$`).
+    /// Resolves arguments that are relative to the command's arrival (XREAD's `$`).
     pub settle: Option<Settle>,
-    /// For commands to which time alone may give something (XREADGROUP with CLAIM): when another attempt is worthwhile even if no key
-    /// has changed. May be too early, but not too late.
+    /// The time of the next retry even if no key changes, for commands that can succeed through time alone (XREADGROUP
+    /// with CLAIM). May be early, but never late.
     pub ripens: Option<RipensFn>,
 }
 
@@ -44,25 +43,25 @@ pub type RipensFn = fn(&mut Context<'_>, Args<'_>) -> Option<UnixMs>;
 /// See [`Blocking::worth`].
 pub type WorthFn = fn(Option<ValueRef<'_>>) -> usize;
 
-/// Positions of arguments, and the values that they stand for.
+/// Positions of time-relative arguments with their resolved values.
 pub type Settled = Vec<(usize, Vec<u8>)>;
 
-/// Finds out what arguments mean that refer to a moment.
+/// Resolves time-relative arguments to absolute values.
 #[derive(Clone, Copy)]
 pub struct Settle {
-    /// Returns the position of each such argument and the value that it stands for now.
+    /// Returns the position and the current value of each such argument.
     pub now: fn(&mut Context<'_>, Args<'_>) -> Settled,
-    /// The value that such an argument had at the first time, if it has `value` at the second.
+    /// Backdates an argument: returns its value at the first time, given its `value` at the second.
     pub earlier: fn(value: &[u8], UnixMs, UnixMs) -> Vec<u8>,
 }
 
-/// How `command` waits; `None` if it never does.
+/// The blocking behaviour of `command`; `None` if it never blocks.
 pub fn of(command: &CommandSpec) -> Option<&'static Blocking> {
     command.waits
 }
 
-/// Longest wait. Its end has to fit into 64 bits, whatever the clock says within the next thousand years (2^45 ms). The clock
-/// itself is not read, since this also runs in log entries.
+/// Longest wait. Its end has to fit into 64 bits, whatever the clock says within the next thousand years (2^45 ms). The
+/// clock itself is not read, since this also runs in log entries.
 const MS_MAX: i64 = i64::MAX - (1 << 45);
 
 const OUT_OF_RANGE: CommandError = CommandError::text("ERR timeout is out of range");

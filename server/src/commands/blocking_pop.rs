@@ -1,5 +1,5 @@
-//! Shared by the blocking commands that pop from the first non-empty one of several keys: BLPOP and BZPOPMIN (keys, then a
-//! timeout), BLMPOP and BZMPOP (a timeout, keys, an end, a count).
+//! Shared by the blocking commands that pop from the first non-empty one of several keys: BLPOP and BZPOPMIN (keys,
+//! then a timeout), BLMPOP and BZMPOP (a timeout, keys, an end, a count).
 
 use super::blocking::{self, Blocking, WaitFor, WorthFn};
 use super::{CommandError, number};
@@ -8,12 +8,12 @@ use larder_protocol::{Args, ReplyBuffer};
 /// Position of the first key of BLMPOP and BZMPOP, after the number of keys.
 const MANY_KEYS: usize = 3;
 
-/// How a command with the arguments `key [key ...] timeout` waits.
+/// Blocking behaviour for the arguments `key [key ...] timeout`.
 pub const fn waits(worth: WorthFn) -> Blocking {
     Blocking { timeout, keys: |args| (1, args.len() - 1), worth, settle: None, ripens: None }
 }
 
-/// How a command with the arguments `timeout numkeys key [key ...] end [COUNT count]` waits; `timeout` reads them.
+/// Blocking behaviour for the arguments `timeout numkeys key [key ...] end [COUNT count]`, which `timeout` parses.
 pub const fn waits_for_many(timeout: fn(Args<'_>) -> Result<WaitFor, CommandError>, worth: WorthFn) -> Blocking {
     let keys = |args: Args<'_>| (MANY_KEYS, args.len().min(MANY_KEYS + key_count(args).unwrap_or(0)));
     Blocking { timeout, keys, worth, settle: None, ripens: None }
@@ -23,8 +23,8 @@ fn timeout(args: Args<'_>) -> Result<WaitFor, CommandError> {
     blocking::seconds(&args[args.len() - 1])
 }
 
-/// Tries the keys of `key [key ...] timeout` one after another until `take` finds something to pop; replies null if it never
-/// does.
+/// Tries the keys of `key [key ...] timeout` one after another until `take` finds something to pop; replies null if it
+/// never does.
 pub fn take_first(
     args: Args<'_>,
     reply: &mut ReplyBuffer,

@@ -1,11 +1,11 @@
 //! Whether a script has been running for longer than `busy-reply-threshold`, on this node or another one.
 //!
-//! A node with such a script tells the others. They take that as a hint only, and ask before they refuse a command, so nothing is
-//! refused after the script has ended.
+//! A node with a busy script notifies the others. They treat that as a hint and query the node before they refuse a
+//! command, so no command is refused after the script has ended.
 //!
 //! ```text
-//! tell  61, 1   -> nothing
-//! ask   61, 0   -> 1 if a script is busy, else 0
+//! notify  61, 1   -> nothing
+//! query   61, 0   -> 1 if a script is busy, else 0
 //! ```
 
 use crate::commands::port::NodePort;
@@ -20,7 +20,7 @@ const TELL: &[u8] = &[61, 1];
 const ASK: &[u8] = &[61, 0];
 /// How often the time of running scripts is checked.
 const CHECK_PERIOD: Duration = Duration::from_millis(10);
-/// How often the others are told again, for those that were out of reach.
+/// Interval at which the notification is repeated, for nodes that were unreachable.
 const TELL_PERIOD: Duration = Duration::from_millis(500);
 
 fn is_busy_here(node: &dyn NodePort) -> bool {
@@ -45,7 +45,7 @@ pub async fn is_busy(node: &dyn NodePort, anywhere: bool) -> bool {
     is_busy
 }
 
-/// Answers a request of another node; `None` if it is about something else.
+/// Handles a peer request; `None` if its opcode belongs to another module.
 pub(in crate::commands) fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     match request {
         TELL => {
@@ -57,7 +57,7 @@ pub(in crate::commands) fn answer(node: &dyn NodePort, request: &[u8]) -> Option
     }
 }
 
-/// Tells the other nodes of busy scripts, until the node is gone.
+/// Notifies the other nodes of busy scripts until this node shuts down.
 pub async fn announce(node: Weak<dyn NodePort>) {
     let Some((scripts, world)) = node.upgrade().map(|node| (Arc::clone(&node.clients().scripts), node.world())) else {
         return;

@@ -3,7 +3,7 @@
 use super::{CommandSpec, Family, Handler};
 use larder_protocol::{Flags, KeySpec};
 
-/// All of them.
+/// The names of all categories.
 pub const NAMES: [&str; 21] = [
     "@keyspace",
     "@read",
@@ -28,8 +28,8 @@ pub const NAMES: [&str; 21] = [
     "@scripting",
 ];
 
-/// The categories of a command, by the rules of Redis's `setImplicitACLCategories`, the group of its family, and those that its
-/// row adds.
+/// The categories of a command, by the rules of Redis's `setImplicitACLCategories`, the group of its family, and those
+/// that its row adds.
 pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
     let has = |flag| spec.flags.contains(flag);
     let of_data = spec.keys != KeySpec::None || spec.id != 0;

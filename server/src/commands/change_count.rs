@@ -1,14 +1,14 @@
 //! How many changes a write counts as, for `rdb_changes_since_last_save` and the save points.
 //!
-//! As in Redis, each key or element that is stored or removed is one change, and a command that does nothing is none. Most replies
-//! tell that number. A handler whose reply does not sets [`Context::changes`](super::Context::changes). Where neither is exact, the
-//! count errs upwards, so that no change stays unsaved.
+//! As in Redis, each key or element that is stored or removed is one change, and a command that does nothing is none.
+//! The number usually follows from the reply; otherwise the handler sets [`Context::changes`](super::Context::changes).
+//! Where neither is exact, the count errs upwards, so that no change stays unsaved.
 
 use super::{CommandSpec, maintenance, table};
 use larder_protocol::{Args, scan};
 use std::sync::LazyLock;
 
-/// How the number follows from a command that has succeeded.
+/// How the change count is derived from a successful command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
     One,
@@ -16,15 +16,15 @@ enum Rule {
     UnlessNothing,
     /// One, unless the reply is null and is not the former value.
     Set,
-    /// The reply.
+    /// The integer reply.
     Number,
     /// The reply, but at least one: an empty result removes the destination.
     Stored,
-    /// The arguments from a position on, in groups of so many.
+    /// The number of argument groups: first position, group size.
     Arguments(usize, usize),
     /// The same, unless the reply is 0.
     ArgumentsUnlessNothing(usize, usize),
-    /// The values in the reply, in groups of so many.
+    /// The number of value groups in the reply, given the group size.
     Values(usize),
     /// The same without the key that the reply begins with.
     ValuesOfKey(usize),
@@ -64,7 +64,7 @@ static BY_ID: LazyLock<Box<[Rule]>> = LazyLock::new(|| {
     rules.into()
 });
 
-/// The changes of a write that has succeeded with this reply. Expiry and eviction are none.
+/// The change count of a successful write with this reply. Expiry and eviction count as 0.
 #[inline]
 pub(super) fn of(spec: &CommandSpec, args: Args<'_>, reply: &[u8]) -> u64 {
     match BY_ID.get(usize::from(spec.id)) {

@@ -1,4 +1,5 @@
-//! A connection as other tasks see it: what CLIENT LIST shows, and how it is closed, paused and unblocked.
+//! The state of a connection that other tasks access: the fields of CLIENT LIST, and the means to close, pause and
+//! unblock it.
 
 use super::access::{Call, User};
 use super::block::BlockReader;
@@ -16,14 +17,14 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use tokio::sync::Notify;
 
-/// The part of a connection that CLIENT LIST shows and CLIENT KILL reaches.
+/// The shared part of a connection, used by CLIENT LIST and CLIENT KILL.
 #[derive(Debug)]
 pub struct Client {
-    /// Grows with every connection of the node.
+    /// Increases with every connection to this node.
     pub id: u64,
-    /// The other end.
+    /// The client's socket address.
     pub address: SocketAddr,
-    /// This end.
+    /// The node's socket address.
     pub local_address: SocketAddr,
     /// Boot time at accept; the wall clock might be changed later.
     pub created_boot_ms: u64,
@@ -32,7 +33,7 @@ pub struct Client {
     /// Boot time of the last command.
     pub last_active_boot_ms: AtomicU64,
     pub memory: ClientMemory,
-    /// Commands carried out.
+    /// Number of executed commands.
     pub commands: AtomicU64,
     /// Queued commands of MULTI plus 1, or 0 outside of it.
     pub multi: AtomicU64,
@@ -44,7 +45,7 @@ pub struct Client {
     pub database: AtomicU16,
     /// CLIENT NO-EVICT.
     pub no_evict: AtomicBool,
-    /// What the client wants to hear before the node stops.
+    /// The notification that the client has requested before a shutdown.
     pub farewell: AtomicFarewell,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: AtomicBool,
@@ -52,27 +53,29 @@ pub struct Client {
     activity: AtomicU8,
     closing: AtomicBool,
     killed: AtomicBool,
-    /// Set when its task has to look at `killed` and `closing`. The task is polled for each command, and then only looks at this.
+    /// Set when the connection's task must check `killed` and `closing`. The task is polled for each command, and
+    /// normally reads only this flag.
     is_interrupted: AtomicBool,
     task: Mutex<Option<Waker>>,
-    /// Whether it waits in a blocking command and how that wait is to end: one of the constants below, or an [`Unblock`].
+    /// Whether it waits in a blocking command and how that wait is to end: one of the constants below, or an
+    /// [`Unblock`].
     blocked: AtomicU8,
     unblocked: Notify,
-    /// There from its first subscription on.
+    /// Created at the first subscription.
     inbox: OnceLock<Box<Inbox>>,
     /// See [`Session::user`].
     pub(super) user: Mutex<Option<Arc<User>>>,
-    /// The blocking command that it waits in, as a block.
+    /// The encoded command that the client is blocked in.
     waits_for: Mutex<Option<Bytes>>,
 }
 
-/// What a client wants to hear before the node stops (CLIENT MAINT_NOTIFICATIONS).
+/// The handoff notification that a client has requested before a shutdown (CLIENT MAINT_NOTIFICATIONS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Farewell {
     Nothing = 0,
-    /// That it should connect anew. It knows where.
+    /// A request to reconnect; the client chooses the address.
     Leave = 1,
-    /// Which node to go to.
+    /// A request to reconnect that names the target node.
     Elsewhere = 2,
 }
 
@@ -108,7 +111,7 @@ pub enum Unblock {
     Error = 3,
     /// The node stops: the connection closes without a reply.
     Forced = 4,
-    /// Its user may not run the command any more.
+    /// The user has lost the permission to run the command.
     Denied = 6,
 }
 
@@ -119,11 +122,11 @@ pub enum Activity {
     Reading,
     /// For the result of a command, from this task or another: a reply is due.
     Working,
-    /// For the client to take its replies.
+    /// For the client to read its replies.
     Writing,
 }
 
-/// What a client says about itself, and its last command.
+/// The names that a client has set, and its last command.
 #[derive(Debug, Default, Clone)]
 pub struct Labels {
     /// CLIENT SETNAME.
@@ -174,7 +177,7 @@ impl Client {
         }
     }
 
-    /// Notes the port that it came through.
+    /// Records the port that the client connected to.
     pub fn set_port(&self, port: PortKind) {
         self.cluster_port.store(port == PortKind::Cluster, Ordering::Relaxed);
     }
@@ -184,12 +187,12 @@ impl Client {
         self.cluster_port.load(Ordering::Relaxed)
     }
 
-    /// Its messages, if it has ever subscribed to any.
+    /// The client's pub/sub inbox, if one was created.
     pub fn inbox(&self) -> Option<&Inbox> {
         self.inbox.get().map(|inbox| &**inbox)
     }
 
-    /// Its messages.
+    /// The client's pub/sub inbox, created on first use.
     pub fn open_inbox(&self) -> &Inbox {
         self.inbox.get_or_init(|| {
             let inbox = Box::<Inbox>::default();
@@ -198,29 +201,29 @@ impl Client {
         })
     }
 
-    /// The same for another task than its own, which may be waiting for input alone.
+    /// Creates the inbox from another task, and wakes the client's task, which may be waiting only for input.
     pub fn open_inbox_for_it(&self) {
         self.open_inbox();
         self.interrupt();
     }
 
-    /// The protocol that it speaks.
+    /// The client's protocol version.
     pub fn version(&self) -> ProtocolVersion {
         if self.resp.load(Ordering::Relaxed) > 2 { ProtocolVersion::Resp3 } else { ProtocolVersion::Resp2 }
     }
 
-    /// Notes the protocol that it speaks from now on. Only for its own task.
+    /// Sets the protocol version. Only for the client's own task.
     pub fn set_version(&self, version: ProtocolVersion) {
         self.resp.store(if version == ProtocolVersion::Resp3 { 3 } else { 2 }, Ordering::Relaxed);
         self.inbox().into_iter().for_each(|inbox| inbox.set_version(version));
     }
 
-    /// Whether it is subscribed to messages.
+    /// Whether the client has a pub/sub subscription.
     pub fn is_subscribed(&self) -> bool {
         self.inbox().is_some_and(Inbox::is_subscribed)
     }
 
-    /// Bytes that wait for it: replies and messages.
+    /// Bytes of unsent replies and messages.
     pub fn waiting_bytes(&self) -> u64 {
         self.memory.get(ClientMemoryKind::Output) + self.inbox().map_or(0, Inbox::bytes)
     }
@@ -246,7 +249,7 @@ impl Client {
         self.killed.load(Ordering::Acquire)
     }
 
-    /// Asks the connection to close as soon as the commands that it has begun are answered.
+    /// Asks the connection to close once the commands in progress are answered.
     pub fn close_when_idle(&self) {
         self.closing.store(true, Ordering::Release);
         self.interrupt();
@@ -266,12 +269,12 @@ impl Client {
         self.user.lock().clone()
     }
 
-    /// Notes the blocking command that it waits in.
+    /// Records the encoded command that the client is blocked in.
     pub fn set_waits_for(&self, block: Option<Bytes>) {
         *self.waits_for.lock() = block;
     }
 
-    /// Looks at the blocking command that it waits in.
+    /// Calls `look` with the command that the client is blocked in.
     pub fn waits_for<R>(&self, look: impl FnOnce(&Call<'_>) -> R) -> Option<R> {
         let block = self.waits_for.lock().clone()?;
         let mut reader = BlockReader::new(&block);
@@ -285,7 +288,7 @@ impl Client {
         self.blocked.store(PAUSED, Ordering::SeqCst);
     }
 
-    /// Whether its blocking command has lost its permissions, and may still take an element until the leader knows.
+    /// Whether the blocked command has lost its permissions. It may still pop an element until the leader is notified.
     pub fn is_being_denied(&self) -> bool {
         self.blocked.load(Ordering::Acquire) == Unblock::Denied as u8
     }
@@ -295,14 +298,14 @@ impl Client {
         self.blocked.load(Ordering::Acquire) != NOT_BLOCKED
     }
 
-    /// Ends its wait in a blocking command; false if it does not wait, or if somebody else ended the wait already.
+    /// Ends the wait of a blocking command; false if the client is not blocked or was already unblocked.
     pub fn unblock(&self, how: Unblock) -> bool {
         let was = self.blocked.compare_exchange(BLOCKED, how as u8, Ordering::SeqCst, Ordering::Acquire);
         self.unblocked.notify_one();
         was.is_ok()
     }
 
-    /// Returns when somebody ends the wait of the blocking command. Only for the connection's own task.
+    /// Waits until another task unblocks the client. Only for the connection's own task.
     pub async fn until_unblocked(&self) -> Unblock {
         loop {
             match self.blocked.load(Ordering::Acquire) {
@@ -333,8 +336,8 @@ impl Client {
         self.activity.store(activity as u8, Ordering::Release);
     }
 
-    /// Returns when the connection must close: at once after [`Client::kill`], when idle after [`Client::close_when_idle`]. Only
-    /// for the connection's own task.
+    /// Returns when the connection must close: at once after [`Client::kill`], when idle after
+    /// [`Client::close_when_idle`]. Only for the connection's own task.
     pub async fn until_interrupted(&self) {
         let mut is_first = true;
         poll_fn(|context| {

@@ -1,26 +1,25 @@
-//! Memory that a node keeps for a client: partly received commands, commands queued between MULTI and EXEC, and replies that wait
-//! to be sent.
+//! Accounting of client buffers: partly received commands, commands queued between MULTI and EXEC, and unsent replies.
 //!
-//! It counts against `maxmemory`, as in Redis. The small amounts that most clients have are added up periodically. A large amount
-//! counts as soon as it is there, and no longer than that: if its release were noticed a second late, a long command would count
-//! beside the value that it stored, and more items would be evicted than that value needs.
+//! These buffers count against `maxmemory`, as in Redis. Small amounts are summed periodically. Large amounts are
+//! charged and released immediately: if the release were noticed a second late, a long command would count in addition
+//! to the value that it stored, and too many items would be evicted.
 
 use crate::clock;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-/// From this size on, memory of one kind counts at once.
+/// Buffers of at least this size are charged immediately.
 pub const LARGE_BYTES: u64 = 64 * 1024;
 
-/// From this length on, commands noticeably add to the resident memory while they run: see [`RunningCommandMemory`]. Their
-/// buffers go back to the system right afterwards; those of shorter commands are reused.
+/// From this length on, commands noticeably add to the resident memory while they run: see [`RunningCommandMemory`].
+/// Their buffers go back to the system right afterwards; those of shorter commands are reused.
 pub const LONG_BYTES: usize = 16 * 1024 * 1024;
 
-/// What the memory is kept for.
+/// The kind of a client buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientMemoryKind {
-    /// Received bytes that are not carried out yet.
+    /// Received bytes that have not been executed yet.
     Query,
     /// Commands after MULTI.
     Queued,
@@ -28,13 +27,13 @@ pub enum ClientMemoryKind {
     Output,
 }
 
-/// The memory kept for one client, by kind. Only the client's own task changes it.
+/// The buffer sizes of one client, by kind. Only the client's own task changes them.
 #[derive(Debug, Default)]
 pub struct ClientMemory {
     bytes: [AtomicU64; 3],
     /// Number of chunks that hold the waiting replies.
     reply_chunks: AtomicU64,
-    /// Boot time at which the client last took some of its replies, or at which they began to wait.
+    /// Boot time at which the client last read output, or at which output began to queue.
     taken_ns: AtomicU64,
     /// Sum of all large amounts of the node's clients.
     much: Arc<AtomicUsize>,
@@ -43,7 +42,7 @@ pub struct ClientMemory {
 }
 
 impl ClientMemory {
-    /// Nothing yet; `much` and `replies` are shared by all clients of a node.
+    /// Creates an empty account. `much` and `replies` are shared by all clients of a node.
     pub fn new(much: Arc<AtomicUsize>, replies: Arc<WaitingReplies>) -> Self {
         let (bytes, reply_chunks, taken_ns) = Default::default();
         Self { bytes, reply_chunks, taken_ns, much, replies }
@@ -65,7 +64,7 @@ impl ClientMemory {
         }
     }
 
-    /// Sets how much output waits. `taken`: the client has just taken some of it, or it has only begun to wait.
+    /// Sets the size of the queued output. `taken` means that the client has just read some, or that the queue is new.
     pub fn set_replies(&self, bytes: u64, chunks: usize, taken: bool) {
         let before = self.get(ClientMemoryKind::Output);
         // A decrease is added as its two's complement, so the sum comes out right.
@@ -82,7 +81,7 @@ impl ClientMemory {
         self.reply_chunks.load(Relaxed)
     }
 
-    /// How long replies have waited without the client taking any.
+    /// Time since the client last read any of its queued replies.
     pub fn replies_stuck_for(&self) -> Duration {
         match self.get(ClientMemoryKind::Output) {
             0 => Duration::ZERO,
@@ -96,7 +95,7 @@ impl ClientMemory {
         self.much.fetch_add(much(now).wrapping_sub(much(before)) as usize, Relaxed);
     }
 
-    /// Sum of the small amounts, which do not count at once.
+    /// Sum of the small amounts, which are not charged immediately.
     pub fn little(&self) -> u64 {
         self.bytes.iter().map(|bytes| bytes.load(Relaxed)).filter(|bytes| *bytes < LARGE_BYTES).sum()
     }
@@ -115,7 +114,7 @@ impl Drop for ClientMemory {
     }
 }
 
-/// Size of the replies that wait for all clients of a node together, and its limit, `maxmemory-clients`.
+/// Total size of the unsent replies of a node's clients, and its limit, `maxmemory-clients`.
 #[derive(Debug, Default)]
 pub struct WaitingReplies {
     bytes: AtomicU64,
@@ -146,8 +145,8 @@ impl WaitingReplies {
     }
 }
 
-/// Accounts for the buffers of long commands while they run. The values made from them are counted already, so for a moment the
-/// resident memory is higher than the counted memory. Nothing has to be evicted for that.
+/// Accounts for the buffers of long commands while they run. The values made from them are counted already, so for a
+/// moment the resident memory is higher than the counted memory. Nothing has to be evicted for that.
 #[derive(Debug)]
 pub struct RunningCommandMemory(Arc<AtomicUsize>, usize);
 
@@ -165,12 +164,12 @@ impl Drop for RunningCommandMemory {
     }
 }
 
-/// Limits the number of unauthenticated clients for which the node keeps a partly received command. A client whose password takes
-/// more than one packet needs a place for a moment.
+/// Limits the number of unauthenticated clients for which the node keeps a partly received command. A client whose
+/// password takes more than one packet briefly needs a permit.
 #[derive(Debug, Default)]
 pub struct UnauthenticatedInputs(Arc<AtomicUsize>);
 
-/// One of these places.
+/// A permit to buffer one partial command of an unauthenticated client.
 #[derive(Debug)]
 pub struct UnauthenticatedInput(Arc<AtomicUsize>);
 
@@ -181,7 +180,7 @@ const UNAUTHENTICATED_MAX: usize = 256;
 pub const UNAUTHENTICATED_COMMAND_BYTES_MAX: u32 = 32 * 1024;
 
 impl UnauthenticatedInputs {
-    /// A place, unless all are taken.
+    /// Acquires a permit; `None` if all are in use.
     pub fn place(&self) -> Option<UnauthenticatedInput> {
         let taken = self.0.try_update(Relaxed, Relaxed, |taken| (taken < UNAUTHENTICATED_MAX).then_some(taken + 1));
         taken.is_ok().then(|| UnauthenticatedInput(Arc::clone(&self.0)))

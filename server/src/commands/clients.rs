@@ -1,4 +1,4 @@
-//! All connections of a node, and what they share.
+//! The registry of a node's connections, and the state that they share.
 
 use super::access::Access;
 use super::client::Client;
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 #[derive(Debug, Default)]
 pub struct Clients {
     next_id: AtomicU64,
-    /// What comes before the id of a client in its [number](Clients::number_of).
+    /// Offset that turns a local client id into its cluster-wide [number](Clients::number_of).
     first_number: u64,
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
     /// Which commands CLIENT PAUSE holds.
@@ -32,31 +32,31 @@ pub struct Clients {
     much: Arc<AtomicUsize>,
     /// See [`RunningCommandMemory`].
     passing: Arc<AtomicUsize>,
-    /// Replies that wait for the clients.
+    /// Unsent replies of all clients.
     pub replies: Arc<WaitingReplies>,
-    /// Who has subscribed to messages.
+    /// Pub/sub subscriptions on this node.
     pub subscriptions: Subscriptions,
-    /// Who listens at the other nodes, and what waits for them.
+    /// Remote subscriptions and send queues, per peer.
     pub other_nodes: OtherNodes,
-    /// Who sees the commands of all others.
+    /// Clients in MONITOR.
     pub monitors: Monitors,
-    /// Clients that keep values, and hear when these change (CLIENT TRACKING).
+    /// Client-side caching state (CLIENT TRACKING).
     pub tracking: Arc<Tracking>,
-    /// Whether clients of other nodes keep values.
+    /// Whether other nodes have tracking clients.
     pub interest: Interest,
-    /// Commands that took long or moved much data.
+    /// Logs of slow and large commands (SLOWLOG, COMMANDLOG).
     pub command_logs: CommandLogs,
-    /// Who may do what.
+    /// ACL users and their permissions.
     pub access: Access,
-    /// What each key costs, while somebody wants to know.
+    /// Per-key costs, while HOTKEYS is active.
     pub hot_keys: Arc<HotKeys>,
-    /// The scripts that clients have brought.
+    /// The script cache.
     pub scripts: Arc<Scripts>,
-    /// Places for unauthenticated clients that have sent only a part of a command.
+    /// Permits for unauthenticated clients that have sent a partial command.
     pub unauthenticated: UnauthenticatedInputs,
 }
 
-/// Each node can number so many connections, and JavaScript can count 8,000 nodes.
+/// Bits of the connection number. Up to 8,192 nodes, ids stay below 2^53, exact in JavaScript.
 const NUMBER_BITS: u32 = 40;
 
 impl Clients {
@@ -74,12 +74,12 @@ impl Clients {
         Self { much, first_number: u64::from(node.0).saturating_sub(1) << NUMBER_BITS, ..Self::default() }
     }
 
-    /// The number by which clients know each other. No two clients of a cluster have the same.
+    /// The client id that CLIENT commands use, which is unique in the cluster.
     pub fn number_of(&self, id: u64) -> u64 {
         self.first_number + id
     }
 
-    /// The other node at which the client of this number is, if it is not this one.
+    /// The node of the client with this number; `None` if it is this node.
     pub fn node_of(&self, number: u64) -> Option<NodeNo> {
         let node = number >> NUMBER_BITS;
         (node != self.first_number >> NUMBER_BITS).then_some(NodeNo(node as u32 + 1))
@@ -105,7 +105,7 @@ impl Clients {
         self.passing.load(Ordering::Relaxed)
     }
 
-    /// Forgets a connection that has closed.
+    /// Removes a closed connection.
     pub fn unregister(&self, id: u64) {
         let client = self.open.lock().remove(&id);
         if let Some(client) = client {
@@ -130,17 +130,16 @@ impl Clients {
         self.monitors.remove(client, &self.other_nodes);
     }
 
-    /// All that are open, by id.
+    /// All open connections, ordered by id.
     pub fn list(&self) -> Vec<Arc<Client>> {
         self.open.lock().values().cloned().collect()
     }
 
-    /// How many are open.
+    /// Number of open connections.
     pub fn len(&self) -> usize {
         self.open.lock().len()
     }
 
-    /// Whether none is open.
     pub fn is_empty(&self) -> bool {
         self.open.lock().is_empty()
     }

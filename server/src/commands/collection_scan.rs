@@ -1,7 +1,7 @@
 //! Shared by HSCAN, SSCAN and ZSCAN.
 //!
-//! A small collection is visited whole in one step. A large one is walked in the order of its elements' hashes, which are
-//! computed with the cluster's seed. So a cursor stays valid while elements come and go, and on every copy.
+//! A small collection is visited whole in one step. A large one is walked in the order of its elements' hashes, which
+//! are computed with the cluster's seed. So a cursor stays valid while elements come and go, and on every replica.
 
 use super::generic::keys::KeyFilter;
 use super::generic::scan::COUNT_DEFAULT;
@@ -49,8 +49,8 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// Writes the next cursor and the elements found. `step` writes the elements to the buffer that it is given, and returns the
-/// cursor and the number of array elements that it wrote.
+/// Writes the next cursor and the elements found. `step` writes the elements to the buffer that it is given, and
+/// returns the cursor and the number of array elements that it wrote.
 pub(super) fn reply_step(reply: &mut ReplyBuffer, step: impl FnOnce(&mut ReplyBuffer) -> (u64, usize)) {
     let mut shown = reply.nested();
     let (next, count) = step(&mut shown);

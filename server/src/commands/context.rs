@@ -1,4 +1,4 @@
-//! What a data handler sees besides its arguments.
+//! The execution context of a data handler.
 
 use super::CommandError;
 use super::events::KeyEvent;
@@ -25,36 +25,36 @@ use crate::limits::DATABASES_DEFAULT;
 pub struct Context<'a> {
     /// The partition's items.
     pub keyspace: &'a mut Keyspace,
-    /// The instant of the command: for a write the clock of its entry, the same on every copy; for a read
-    /// max(wall clock, clock of the last entry). What is due at `now` is absent.
+    /// The time of the command. For a write it is the log entry's clock, the same on every replica; for a read it is
+    /// max(wall clock, clock of the last entry). Items that have expired at `now` are absent.
     pub now: UnixMs,
     /// Access time to set on the items that are used; `None` leaves recency alone (CLIENT NO-TOUCH).
     pub touch: Option<Tick>,
     /// Number of databases on the node that received the command.
     pub databases: u16,
-    /// The feature level that every copy running the command supports.
+    /// The feature level that every replica running the command supports.
     pub level: Level,
-    /// Seed for random choices, the same on every copy.
+    /// Seed for random choices, the same on every replica.
     pub seed: u64,
-    /// Hash of the command's key, if the command has only one and `conversation` has hashed it already.
+    /// Hash of the command's key, if the command has only one and the client executor has hashed it already.
     pub key_hash: Option<u64>,
     /// The scripts of this node. There are none for log entries, which contain what scripts have changed.
     pub scripts: Option<&'a Scripts>,
-    /// Where commands that may change something are noted, if they have to be repeated.
+    /// Collects the writes that must be replicated, if the command is executed speculatively.
     pub effects: Option<&'a mut Effects>,
-    /// Where what happens to keys is noted, if anybody may have asked for messages about it.
+    /// Collects keyspace notifications, if any client may need them.
     pub events: Option<&'a mut Vec<KeyEvent>>,
     /// Where published messages wait for the commit. Only the replica that answers the command records them.
     pub messages: Option<&'a mut Vec<PendingMessage>>,
-    /// What counts the cost of the command for its keys, if somebody wants to know.
+    /// Accounts the command's cost to its keys, while HOTKEYS is active.
     pub hot_keys: Option<&'a HotKeys>,
-    /// Set if the command is one of those whose keys are looked at.
+    /// Set if the command was sampled for key statistics.
     pub sample: Option<Sample<'a>>,
-    /// The client that has sent the command: the number of its node in the upper 24 bits, and its own. 0 if that is not known.
+    /// The client that sent the command: its node's number in the upper 24 bits, its local id below. 0 if unknown.
     pub by: u64,
-    /// Whose rights scripts have; nobody's number stands for all rights.
+    /// The user whose permissions apply to scripts. The default number means unrestricted.
     pub user: UserNo,
-    /// Whether a command that takes long may be ended, to begin again where it holds up nobody.
+    /// Whether a slow command may be aborted and restarted on an offload thread.
     pub may_begin_again: bool,
     /// Whether memory is full, so that a script must not call commands that need more.
     pub is_full: bool,
@@ -62,12 +62,13 @@ pub struct Context<'a> {
     pub hits: u64,
     /// Lookups by read commands that found none (INFO `keyspace_misses`).
     pub misses: u64,
-    /// How many changes the command counts as, where its reply does not tell ([`change_count`](super::change_count)).
+    /// How many changes the command counts as, where its reply does not show that
+    /// ([`change_count`](super::change_count)).
     pub changes: Option<u64>,
 }
 
 impl<'a> Context<'a> {
-    /// The least that a command needs, for use with `..`.
+    /// A minimal context, as the base for struct update syntax.
     pub fn new(keyspace: &'a mut Keyspace, now: UnixMs) -> Self {
         Self {
             keyspace,
@@ -136,8 +137,8 @@ impl Context<'_> {
     }
 }
 
-/// Lookups of write commands. They count neither hits nor misses, and remove an item that is due: otherwise, what is stored next
-/// with [`Deadline::Keep`] would inherit the past deadline.
+/// Lookups of write commands. They count neither hits nor misses, and remove an expired item: otherwise, what is stored
+/// next with [`Deadline::Keep`] would inherit the past deadline.
 impl Context<'_> {
     /// Whether there is an item at `key`, of any type.
     pub fn exists_for_write(&mut self, key: &[u8]) -> bool {
@@ -165,14 +166,14 @@ impl Context<'_> {
         self.item_for_write(key, |item| string_of(item.value).map(inspect)).transpose()
     }
 
-    /// Removes the item at `key` if it is due. To clients it is absent already.
+    /// Removes the item at `key` if it has expired. Clients already see it as absent.
     pub fn drop_due(&mut self, key: &[u8]) {
         if self.keyspace.is_due(key, self.now) {
             self.keyspace.expire(key, self.now);
         }
     }
 
-    /// Lets `store` give `key` a value that owes nothing to the one before, and notes what has become of that one.
+    /// Runs `store`, which overwrites `key` with an unrelated value, and records the notifications for the old value.
     #[inline]
     pub fn replace(&mut self, key: &[u8], store: impl FnOnce(&mut Self)) {
         let before = if self.events.is_some() { self.type_to_replace(key) } else { None };
@@ -182,8 +183,8 @@ impl Context<'_> {
         }
     }
 
-    /// The type of the item at `key`, and the place among the notes for what becomes of it. An item that is due is removed, or there
-    /// would be no event `expired`.
+    /// The type of the item at `key`, and the position among the recorded changes for its notifications. Removes an
+    /// expired item, which would otherwise get no `expired` notification.
     #[cold]
     fn type_to_replace(&mut self, key: &[u8]) -> Option<(&'static str, usize)> {
         let found = self.keyspace.peek(key, self.now).map(|item| (type_name(item.value), changes::count()));
@@ -202,12 +203,13 @@ impl Context<'_> {
         changes::insert(place, self.keyspace.database(), key, How::Named("overwritten"));
     }
 
-    /// Notes another event than the one that the command's row names.
+    /// Records a notification in addition to the one that the command's row names.
     pub fn also(&self, key: &[u8], event: &'static str) {
         changes::note(self.keyspace.database(), key, How::Named(event));
     }
 
-    /// Stores a string in place of what is there. If its deadline has passed already, the key is deleted instead, as in Redis.
+    /// Stores a string in place of what is there. If its deadline has passed already, the key is deleted instead, as in
+    /// Redis.
     #[inline]
     pub fn store_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
         self.replace(key, |context| context.update_string(key, value, deadline));
@@ -232,7 +234,8 @@ impl Context<'_> {
         }
     }
 
-    /// Copies the item at `from`, deadline included, to `to`, and replaces what is there. Does nothing if `from` is absent.
+    /// Copies the item at `from`, deadline included, to `to`, and replaces what is there. Does nothing if `from` is
+    /// absent.
     pub fn copy_item(&mut self, from: &[u8], to: &[u8]) {
         let Some(item) = self.keyspace.get(from, self.now, None) else { return };
         let deadline = item.deadline.map_or(Deadline::Clear, Deadline::At);
@@ -244,8 +247,8 @@ impl Context<'_> {
         }
     }
 
-    /// Moves the item at `from`, deadline included, to `to`, and replaces what is there. O(1) for a large collection. The keys
-    /// must differ.
+    /// Moves the item at `from`, deadline included, to `to`, and replaces what is there. O(1) for a large collection.
+    /// The keys must differ.
     pub fn move_item(&mut self, from: &[u8], to: &[u8]) {
         match self.keyspace.take_collection(from) {
             Some((built, deadline)) => {
@@ -282,8 +285,8 @@ impl Context<'_> {
         }
     }
 
-    /// Moves the item at `key`, deadline included, to the same key of another database, and replaces what is there. O(1) for a
-    /// large collection.
+    /// Moves the item at `key`, deadline included, to the same key of another database, and replaces what is there.
+    /// O(1) for a large collection.
     pub fn move_item_to(&mut self, key: &[u8], database: DatabaseNo) {
         match self.keyspace.take_collection(key) {
             Some((built, deadline)) => {
@@ -392,8 +395,8 @@ pub enum OrCreate {
 }
 
 impl Context<'_> {
-    /// Stores a new collection at `key`, without a deadline, and replaces what is there. An empty collection just removes the
-    /// key.
+    /// Stores a new collection at `key`, without a deadline, and replaces what is there. An empty collection just
+    /// removes the key.
     pub fn store_built(&mut self, key: &[u8], built: Built) {
         self.replace(key, |context| context.keyspace.store_collection(key, built, Deadline::Clear, context.touch));
     }

@@ -1,4 +1,4 @@
-//! Random choices that follow from a seed, so that every copy makes the same ones.
+//! Seeded random choices, so that every replica makes the same ones.
 
 use super::{CommandError, Context, number};
 use std::collections::HashSet;
@@ -47,8 +47,8 @@ impl Dice {
     }
 }
 
-/// Sampling fewer positions than this from a small collection is faster by looking each of them up, although that means counting
-/// elements, than by listing all elements first.
+/// Sampling fewer positions than this from a small collection is faster by looking each of them up, although that means
+/// counting elements, than by listing all elements first.
 pub(super) const FEW: usize = 8;
 
 /// The elements that HRANDFIELD, SRANDMEMBER or ZRANDMEMBER returns.
@@ -59,12 +59,12 @@ pub(super) enum Sample {
     Places(Vec<usize>),
 }
 
-/// Longest sample with repetitions. It bounds the memory of the reply, and how long the partition is kept from others.
+/// Longest sample with repetitions. It bounds the memory of the reply, and how long the partition stays locked.
 const REPEATS_MAX: u64 = 1 << 24;
 
 impl Sample {
-    /// Draws from a collection of `size` elements: up to `count` different ones or, if `count` is negative, `-count` with
-    /// repetitions.
+    /// Draws from a collection of `size` elements: up to `count` different ones or, if `count` is negative, `-count`
+    /// with repetitions.
     ///
     /// # Errors
     /// If more repetitions are asked for than one reply may hold.

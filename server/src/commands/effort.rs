@@ -1,8 +1,8 @@
 //! Estimates how long a command will take, before it runs.
 //!
-//! Between two commands a core also answers heartbeats, votes and other clients, so commands that take long run elsewhere
-//! ([`raft::Partition::begin_long`](crate::raft::Partition::begin_long)). Most commands cannot take long; their row says so, and
-//! the check costs them next to nothing. For the others, the estimate is based on their arguments and on the size of their keys.
+//! A core also serves heartbeats, votes and other clients between two commands, so expensive commands are offloaded to
+//! another thread (`partition::long`). Most commands are always cheap; their row says so, which makes the check almost
+//! free. For the others, the estimate is based on the arguments and on the size of the keys.
 
 use super::number::parse_i64;
 use super::spec::CommandSpec;
@@ -12,17 +12,17 @@ use larder_protocol::{Args, KeySpec, stream_keys};
 /// Estimated cost; one unit is about a nanosecond of one core.
 pub type Effort = u64;
 
-/// Commands that cost more than this do not run on the cores that serve connections.
+/// Commands that cost more than this are offloaded.
 pub const LONG: Effort = 1_000_000;
 
-/// A read whose reply turns out longer than this is started again off the core, too.
+/// A read whose reply exceeds this length is restarted on an offload thread.
 pub const REPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Minimum cost of a command.
 pub const COMMAND: Effort = 200;
 /// Cost of an argument.
 const ARGUMENT: Effort = 100;
-/// A command with more arguments than this may take long for their number alone.
+/// With more arguments than this, their number alone may make a command expensive.
 pub const ARGUMENTS_MANY: usize = 8192;
 
 /// What the cost of a command depends on.
@@ -44,11 +44,11 @@ pub enum Work {
     Smallest,
     /// Every element of one key combined with every element of the other (LCS).
     Product,
-    /// The pending entries of a stream's groups, if these were not put in order of age yet.
+    /// The pending entries of a stream's groups that are not yet sorted by age.
     Pending,
     /// Every item of the partition.
     Items,
-    /// What a script does.
+    /// The script that it runs.
     Script,
 }
 
@@ -86,10 +86,10 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Effort {
     cost.saturating_add(COMMAND + args.len() as u64 * ARGUMENT)
 }
 
-/// Cost of putting a pending entry in order.
+/// Cost of sorting one pending entry.
 const SORTED_ENTRY: Effort = 150;
 
-/// How many pending entries the groups of a stream have that are not in order of age yet.
+/// Number of pending entries in a stream's groups that are not yet sorted by age.
 fn unsorted(keyspace: &Keyspace, key: &[u8]) -> u64 {
     match keyspace.peek(key, 0).map(|item| item.value) {
         Some(ValueRef::Stream(stream)) => stream.groups().map(|group| group.unsorted() as u64).sum(),
@@ -100,12 +100,12 @@ fn unsorted(keyspace: &Keyspace, key: &[u8]) -> u64 {
 /// COUNT of the SCAN family, if it is not given.
 const SCAN_COUNT: u64 = 10;
 
-/// So many bytes of a string count as one element.
+/// Bytes of a string that count as one element.
 const BYTES_AS_ELEMENT: u64 = 64;
 
 /// Number of elements that a key holds.
 fn elements(keyspace: &Keyspace, key: &[u8]) -> u64 {
-    // At time 0 nothing is due, so expired items that are still stored count, too.
+    // At time 0 nothing has expired, so expired items that are still stored count, too.
     let count = match keyspace.peek(key, 0).map(|item| item.value) {
         None => 0,
         Some(ValueRef::String(bytes)) => return (bytes.len() as u64).div_ceil(BYTES_AS_ELEMENT),
@@ -146,8 +146,8 @@ fn after(args: Args<'_>, word: &[u8], places: usize) -> Option<(usize, u64)> {
     Some((at, u64::try_from(number(args, at + places)?).ok()?))
 }
 
-/// Number of elements that are asked for, and the cost of each. Without a number all elements are assumed, at a low cost, since
-/// most such commands use only a small part of them.
+/// Number of elements that are asked for, and the cost of each. Without a number all elements are assumed, at a low
+/// cost, since most such commands use only a small part of them.
 fn part(args: Args<'_>, size: u64) -> (u64, Effort) {
     let limit = after(args, b"limit", 2)
         .map(|(at, count)| count.saturating_add(number(args, at + 1).unwrap_or(0).max(0) as u64));
@@ -163,7 +163,7 @@ mod tests {
     use crate::commands::table;
     use crate::commands::testing::Bench;
 
-    /// A list, a set and a sorted set of so many elements, and a string of so many bytes.
+    /// A list, a set and a sorted set of `elements` elements, and a string of as many bytes.
     fn bench(elements: usize) -> Bench {
         let mut bench = Bench::new();
         for chunk in (0..elements).collect::<Vec<_>>().chunks(1000) {

@@ -66,13 +66,13 @@ pub enum CommandError {
         "ERR the command was carried out, but its reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow"
     )]
     DoneReplyTooLong,
-    /// Nothing was done: the command has to begin again on another thread. No client sees this.
+    /// The command was aborted without effect and must be restarted on an offload thread. Never sent to clients.
     #[error("ERR the command takes too long here")]
     BeginAgain,
     /// Any other error: its whole text, prefix included.
     #[error("{0}")]
     Other(Cow<'static, str>),
-    /// An error whose text repeats arguments of the client, which may be any bytes.
+    /// An error whose text echoes arguments of the client, which may be any bytes.
     #[error("{}", String::from_utf8_lossy(.0))]
     Repeating(Vec<u8>),
 }

@@ -1,8 +1,8 @@
-//! Key events that are kept for clients that are away: `notify-keyspace-stream` names a stream that they go to, in the database of
-//! the key.
+//! Stores keyspace notifications for disconnected clients in the stream that `notify-keyspace-stream` names, in the
+//! key's database.
 //!
-//! An event is stored together with the change that caused it (`partition::kept_events`), so there is one for each change that was
-//! answered, and for no other.
+//! An event is stored atomically with the change that caused it (`partition::kept_events`), so there is one for each
+//! acknowledged change, and for no other.
 
 use super::events::KeyEvent;
 use crate::config::Settings;
@@ -10,17 +10,17 @@ use crate::config::key_events::Classes;
 use crate::ids::DatabaseNo;
 use crate::setting;
 
-/// The stream that key events go to.
+/// The stream that stores keyspace notifications.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventStream {
     key: Vec<u8>,
-    /// About how many entries it has at most.
+    /// Approximate maximum number of entries.
     length_max: String,
     classes: Classes,
 }
 
 impl EventStream {
-    /// The one that the settings ask for.
+    /// The configured stream, if any.
     pub fn of(settings: &Settings) -> Option<Self> {
         let key = settings.get(setting!("notify-keyspace-stream"));
         let classes = settings.live().key_events();
@@ -28,12 +28,12 @@ impl EventStream {
         (!key.is_empty() && classes.has_events()).then(|| Self { key: key.into_bytes(), length_max, classes })
     }
 
-    /// Whether an event belongs into it. Its own changes do not, nor does a read that has found nothing: that changes nothing.
+    /// Whether an event is stored. Changes of the stream itself and key misses, which change nothing, are not.
     pub fn takes(&self, event: &KeyEvent) -> bool {
         event.class != Classes::MISSED && self.classes.has(event.class) && event.key != self.key
     }
 
-    /// Its own change in a database: an event without a name, which only invalidates what clients keep.
+    /// The event for a change of the stream itself. It has no name and only invalidates client-side caches.
     pub fn change(&self, database: DatabaseNo) -> KeyEvent {
         KeyEvent { class: Classes::default(), name: "", database, key: self.key.clone(), by: 0 }
     }

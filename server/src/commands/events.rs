@@ -1,10 +1,10 @@
-//! Key events: messages about what happens to keys, for clients that subscribe to them (`notify-keyspace-events`).
+//! Keyspace notifications: names the changes that a command makes to keys (`notify-keyspace-events`).
 //!
 //! ```text
-//! command --> changes of its keys (keyspace::changes) --name--> KeyEvent --> pubsub::key_events --> subscribers of all nodes
+//! command --> changes (keyspace::changes) --> KeyEvent --> pubsub::key_events --> subscribers of all nodes
 //! ```
-//! The row of a command says how its changes are called ([`Event`]). Only the copy that answers a command notes events, so there is
-//! one message for each.
+//! A command's row says how its changes are named ([`Event`]). Only the replica that answers the command records
+//! events, so each is published once.
 
 use super::{CommandSpec, Family};
 use crate::clock::UnixMs;
@@ -15,34 +15,34 @@ use crate::keyspace::changes::{self, Change, How};
 use larder_protocol::Args;
 use smallvec::SmallVec;
 
-/// Something that has happened to a key.
+/// A keyspace notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyEvent {
     pub class: Classes,
     pub name: &'static str,
     pub database: DatabaseNo,
     pub key: Vec<u8>,
-    /// The client that has done it ([`Context::by`](super::Context::by)).
+    /// The client that caused it ([`Context::by`](super::Context::by)).
     pub by: u64,
 }
 
-/// The name of what FLUSHALL and its kin do. Subscribers get no event for it; it only invalidates what clients keep.
+/// The event of FLUSHALL and similar commands. It is not published and only invalidates client-side caches.
 pub const CLEARED: &str = "cleared";
 
-/// How the changes that a command makes are called. A key that is removed, also because nothing is left in it, causes a `del`.
+/// How a command's changes are named. Removing a key causes `del`, also when a collection becomes empty.
 #[derive(Clone, Copy)]
 pub enum Event {
-    /// Like the command.
+    /// The command's name.
     Own,
-    /// Like this.
+    /// A fixed name.
     Named(&'static str),
-    /// As this function says. Of several changes, those with the lowest number come first.
+    /// The names that this function returns. Several changes are ordered by the returned number, lowest first.
     By(fn(Args<'_>, &Change) -> (u8, &'static [&'static str])),
-    /// They are no events.
+    /// The changes are not published.
     Silent,
 }
 
-/// Names what a command of client `by` has done to keys. `is_there` says whether a key of a database exists now.
+/// Appends the events for the changes that a command of client `by` made. `is_there` returns whether a key exists now.
 pub fn name(
     spec: &CommandSpec,
     (args, by): (Args<'_>, u64),
@@ -63,7 +63,7 @@ pub fn name(
             (How::Cleared, _) => names.push(CLEARED),
             (How::Missed, _) => names.push("keymiss"),
             (How::Named(name), _) => names.push(name),
-            // It has no name, and only invalidates what clients keep.
+            // It has no name, and only invalidates client-side caches.
             (_, Event::Silent) => names.push(""),
             (_, Event::By(by)) => {
                 let named = by(args, change);
@@ -86,7 +86,7 @@ pub fn name(
     out.extend(ordered.into_iter().map(|(_, event)| event));
 }
 
-/// [`name`] for what `work` does to `keyspace` at `now`.
+/// Runs `work` on `keyspace` at `now`, and passes its changes to [`name`].
 pub fn noting<R>(
     spec: &CommandSpec,
     (args, by): (Args<'_>, u64),

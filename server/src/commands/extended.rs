@@ -1,9 +1,9 @@
 //! The floating-point arithmetic of INCRBYFLOAT: x87's 80-bit `long double`, computed with integers.
 //!
-//! Redis reads with `strtold`, adds in `long double` and prints `%.17Lf` without trailing zeros. An `f64` would print other
-//! digits (10.5 + 0.1), and the precision of `long double` differs between machines, while all copies of a partition must store
-//! the same bytes. So the few operations that are needed are implemented here: 64 bits of mantissa, round half to even,
-//! subnormals.
+//! Redis reads with `strtold`, adds in `long double` and prints `%.17Lf` without trailing zeros. An `f64` would print
+//! other digits (10.5 + 0.1), and the precision of `long double` differs between machines, while all replicas of a
+//! partition must store the same bytes. So the few operations that are needed are implemented here: 64 bits of
+//! mantissa, round half to even, subnormals.
 
 /// Longest text that is read (Redis: `MAX_LONG_DOUBLE_CHARS` less its terminator).
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
@@ -14,8 +14,8 @@ const EXPONENT_MAX: i64 = 16_320;
 /// Digits after the point that are printed.
 const FRACTION_DIGITS: usize = 17;
 
-/// A finite number, `mantissa * 2^exponent`, or infinity. The top bit of the mantissa is set unless the exponent is the smallest
-/// possible.
+/// A finite number, `mantissa * 2^exponent`, or infinity. The top bit of the mantissa is set unless the exponent is the
+/// smallest possible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extended {
     negative: bool,
@@ -39,8 +39,8 @@ impl Extended {
     /// The least finite number.
     pub const MIN: Self = Self { negative: true, ..Self::MAX };
 
-    /// Reads what `strtold` accepts, if that is all of `text`: decimal, hexadecimal, `inf`. `None` for NaN, for overflow, for
-    /// numbers so small that they become zero, and for anything else, as Redis's `string2ld`.
+    /// Reads what `strtold` accepts, if that is all of `text`: decimal, hexadecimal, `inf`. `None` for NaN, for
+    /// overflow, for numbers so small that they become zero, and for anything else, as Redis's `string2ld`.
     pub fn parse(text: &[u8]) -> Option<Self> {
         if text.len() > TEXT_BYTES_MAX {
             return None;
@@ -204,7 +204,8 @@ fn in_range(magnitude: Magnitude, is_zero: bool) -> Option<Magnitude> {
     }
 }
 
-/// Splits `digits[.digits][marker[sign]digits]` into all its digits, the number of digits after the point, and the exponent.
+/// Splits `digits[.digits][marker[sign]digits]` into all its digits, the number of digits after the point, and the
+/// exponent.
 fn split(text: &[u8], marker: u8, is_digit: fn(&u8) -> bool) -> Option<(Vec<u8>, i64, i64)> {
     let (number, exponent) = match text.iter().position(|byte| byte.eq_ignore_ascii_case(&marker)) {
         Some(at) => (&text[..at], parse_exponent(&text[at + 1..])?),
@@ -272,7 +273,8 @@ fn round_natural(number: &Natural) -> Magnitude {
     round(value, exponent, sticky)
 }
 
-/// Divides bit by bit until 67 bits of the quotient are known: enough to round correctly, with the remainder as the sticky bit.
+/// Divides bit by bit until 67 bits of the quotient are known: enough to round correctly, with the remainder as the
+/// sticky bit.
 fn round_quotient(mut numerator: Natural, mut denominator: Natural) -> Magnitude {
     const BITS: i64 = 67;
     let scale = BITS - (numerator.bits() as i64 - denominator.bits() as i64);

@@ -1,10 +1,11 @@
-//! The figures for which a node has to look into its partitions.
+//! Node stats that require partition locks.
 //!
-//! A script holds the lock of a partition, so commands that it calls cannot ask for them. They get those of the last second.
+//! A script holds a partition's lock, so the commands that it calls cannot collect these stats. They get a cached set
+//! that is at most a second old.
 
 use super::port::{ConnectionContext, DatabaseMemory, KeyspaceFigures, MemoryFigures, NodePort, SaveFigures};
 
-/// The figures at one moment. Each is what the method of that name in [`NodePort`] returns.
+/// A cached set of stats. Each field is the result of the [`NodePort`] method of the same name.
 #[derive(Debug, Clone, Default)]
 pub struct Figures {
     pub memory: MemoryFigures,
@@ -17,7 +18,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Those of a node now.
+    /// Collects the node's current stats.
     pub fn of(node: &dyn NodePort) -> Self {
         Self {
             memory: node.memory(),
@@ -32,7 +33,7 @@ impl Figures {
 }
 
 impl ConnectionContext<'_> {
-    /// One of the figures: from the node, or in a script from what was noted.
+    /// Reads one stat from the node or, in a script, from the cached set.
     pub(super) fn figure<T: Clone>(&self, now: fn(&(dyn NodePort + 'static)) -> T, noted: fn(&Figures) -> &T) -> T {
         self.session.in_script.as_ref().map_or_else(|| now(&**self.node), |figures| noted(figures).clone())
     }

@@ -1,11 +1,11 @@
 //! The patterns of KEYS and SCAN MATCH, as Redis matches them (`stringmatchlen`).
 //!
-//! `*` stands for any bytes, `?` for any one byte, `[abc]` `[a-z]` `[^a]` for one byte of a class, and `\` takes the next byte
-//! literally. Redis's special cases hold, too: an unclosed class runs to the end of the pattern, a range may be written
-//! backwards, and its bounds compare as signed bytes (as `char` is on x86-64).
+//! `*` stands for any bytes, `?` for any one byte, `[abc]` `[a-z]` `[^a]` for one byte of a class, and `\` takes the
+//! next byte literally. Redis's special cases hold, too: an unclosed class runs to the end of the pattern, a range may
+//! be written backwards, and its bounds compare as signed bytes (as `char` is on x86-64).
 //!
-//! Redis tries every position for every `*`. Here a pattern is split at its stars once, and each part between two stars is
-//! matched where it first occurs, which gives the same result. The search for a part passes over the text only once.
+//! Redis tries every position for every `*`. Here a pattern is split at its stars once, and each part between two stars
+//! is matched where it first occurs, which gives the same result. The search for a part passes over the text only once.
 
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -168,7 +168,8 @@ impl<'a> Segment<'a> {
 
 /// A non-empty segment, prepared for searching.
 enum Search<'a> {
-    /// Knuth, Morris and Pratt (1977): for each prefix of the bytes, the length of the longest shorter prefix that it ends with.
+    /// Knuth, Morris and Pratt (1977): for each prefix of the bytes, the length of the longest shorter prefix that it
+    /// ends with.
     Bytes(Cow<'a, [u8]>, Vec<u32>),
     /// Baeza-Yates and Gonnet (1992): for each byte, a row of words with a bit for each position at which it may occur.
     Classes { length: usize, words: usize, places: Vec<u64> },

@@ -1,7 +1,7 @@
 //! What a command does to its keys, in the words of COMMAND's key specifications.
 
-/// Redis's flags for one run of keys: first how the value is accessed (RO, RW, OW, RM), then whether its content is returned, and
-/// what happens to it.
+/// Redis's flags for one run of keys: first how the value is accessed (RO, RW, OW, RM), then whether its content is
+/// returned, and what happens to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyAccess(pub &'static [&'static str]);
 

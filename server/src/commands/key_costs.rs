@@ -1,6 +1,6 @@
-//! Counts how much processor time and traffic each key causes, while somebody wants to know (HOTKEYS).
+//! Per-key accounting of CPU time and network traffic, while HOTKEYS is active.
 //!
-//! The node that carries a command out counts it, so the figures of all nodes together are those of the cluster.
+//! The node that executes a command counts it, so the stats of all nodes add up to those of the cluster.
 
 use super::CommandSpec;
 use super::key_positions::key_positions;
@@ -15,27 +15,27 @@ use std::ops::AddAssign;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// If there are more keys than this, the colder half of them is forgotten.
+/// Above this number of keys, the colder half is dropped.
 const KEYS_MAX: usize = 16_384;
 /// How many keys a node reports.
 const KEYS_REPORTED: usize = 1024;
 
-/// What is to be counted.
+/// The options of HOTKEYS START.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Plan {
     pub time: bool,
     pub traffic: bool,
     /// How many keys are shown.
     pub count: usize,
-    /// One command in so many is counted for its keys.
+    /// Sampling ratio: one in this many commands is attributed to its keys.
     pub ratio: u64,
     /// Only keys of these slots count; all if there are none.
     pub slots: Vec<Slot>,
-    /// After this time it ends by itself.
+    /// Duration after which the collection stops.
     pub seconds: Option<u64>,
 }
 
-/// Nanoseconds of processor time, and bytes of commands and replies.
+/// Nanoseconds of CPU time, and bytes of commands and replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Cost {
     pub ns: u64,
@@ -49,23 +49,23 @@ impl AddAssign for Cost {
     }
 }
 
-/// What has been counted.
+/// The results of a collection.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Report {
     pub plan: Plan,
     pub active: bool,
     pub began_unix_ms: u64,
     pub lasted_ms: u64,
-    /// Processor time of the node since then, for its program and for the system.
+    /// User and system CPU time of the node since the start.
     pub processor_ms: [u64; 2],
-    /// Of all commands, of those with keys in the chosen slots, and of those among them that were counted for their keys.
+    /// Total costs of all commands, of those with keys in the selected slots, and of the sampled ones among these.
     pub costs: [Cost; 3],
     /// The keys that cost most, in any order.
     pub keys: Vec<(Vec<u8>, Cost)>,
 }
 
 impl Report {
-    /// Adds what another node has counted.
+    /// Merges the report of another node.
     pub fn add(&mut self, other: Self) {
         self.active |= other.active;
         self.lasted_ms = self.lasted_ms.max(other.lasted_ms);
@@ -76,7 +76,7 @@ impl Report {
         self.keys = keys.into_iter().collect();
     }
 
-    /// The keys with the highest figures, the highest first.
+    /// The keys with the highest values of a metric, in descending order.
     pub fn top(&self, figure: fn(&Cost) -> u64) -> Vec<(&[u8], u64)> {
         let mut keys: Vec<(&[u8], u64)> = self.keys.iter().map(|(key, cost)| (&key[..], figure(cost))).collect();
         keys.sort_by(|one, other| other.1.cmp(&one.1).then(one.0.cmp(other.0)));
@@ -91,7 +91,7 @@ struct Counting {
     began: Instant,
     began_unix_ms: u64,
     lasted: Option<Duration>,
-    /// Processor time of the node when it began, and when it ended.
+    /// CPU time of the node at the start and at the end.
     processor_ms: [u64; 2],
     processor_until_ms: Option<[u64; 2]>,
     commands: u64,
@@ -100,7 +100,7 @@ struct Counting {
 }
 
 impl Counting {
-    /// How long it has been counting, and whether it goes on.
+    /// The elapsed time, and whether the collection is still active.
     fn time(&self) -> (Duration, bool) {
         let limit = self.plan.seconds.map_or(Duration::MAX, Duration::from_secs);
         let elapsed = self.began.elapsed();
@@ -113,7 +113,7 @@ impl Counting {
     fn add(&mut self, keys: &[&[u8]], cost: Cost) {
         self.costs[1] += cost;
         self.commands += 1;
-        // In turn would miss keys that are used in a rhythm.
+        // Hashing the counter avoids missing keys with a periodic access pattern.
         if !(self.commands.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).is_multiple_of(self.plan.ratio) {
             return;
         }
@@ -144,7 +144,7 @@ impl Counting {
     }
 }
 
-/// Counts for HOTKEYS.
+/// The HOTKEYS collector.
 #[derive(Default)]
 pub struct HotKeys {
     is_counting: AtomicBool,
@@ -163,7 +163,7 @@ impl HotKeys {
         self.is_counting.load(Ordering::Relaxed)
     }
 
-    /// Begins anew.
+    /// Starts a new collection, discarding the previous one.
     pub(super) fn start(&self, plan: Plan) {
         let began_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         *self.counting.lock() = Some(Counting {
@@ -180,7 +180,7 @@ impl HotKeys {
         self.is_counting.store(true, Ordering::Relaxed);
     }
 
-    /// Counts no more. Returns whether it did.
+    /// Stops the collection. Returns whether it was active.
     pub(super) fn stop(&self) -> bool {
         self.is_counting.store(false, Ordering::Relaxed);
         let mut counting = self.counting.lock();
@@ -191,13 +191,13 @@ impl HotKeys {
         active
     }
 
-    /// Forgets what was counted.
+    /// Discards the results.
     pub(super) fn reset(&self) {
         self.is_counting.store(false, Ordering::Relaxed);
         *self.counting.lock() = None;
     }
 
-    /// What was counted; `None` if nothing was to be.
+    /// The results; `None` if no collection was started.
     pub(super) fn report(&self) -> Option<Report> {
         let counting = self.counting.lock();
         let counting = counting.as_ref()?;
@@ -215,7 +215,7 @@ impl HotKeys {
         })
     }
 
-    /// Counts a command that began at `begun` and has just been carried out.
+    /// Counts a command that began at `begun` and has just been executed.
     #[cold]
     pub(super) fn count(&self, spec: &CommandSpec, args: Args<'_>, begun: Instant, reply_bytes: usize) {
         let bytes = (request_bytes(args) + reply_bytes) as u64;

@@ -9,12 +9,12 @@ pub(crate) fn key_positions(spec: KeySpec, args: Args<'_>) -> impl Iterator<Item
     let mut streams = 0..0;
     if let Some((at, _)) = spec.counted() {
         counted = count(spec, args);
-        // Each command has its own error for a wrong count. The count itself is taken for a key, so that the handler runs and
-        // answers it.
+        // Each command has its own error for a wrong count. The count itself is taken for a key, so that the handler
+        // runs and answers it.
         stand_in = (counted.is_none() && at < args.len()).then_some(at);
     }
     if spec == KeySpec::Streams {
-        // If the keys cannot be found, any position will do: the handler answers what is wrong, wherever it runs.
+        // If the keys cannot be found, any position will do: the handler reports the error, wherever it runs.
         streams = stream_keys(args.iter()).unwrap_or(1..2);
     }
     if spec == KeySpec::Migrate {
@@ -25,7 +25,7 @@ pub(crate) fn key_positions(spec: KeySpec, args: Args<'_>) -> impl Iterator<Item
     stand_in.into_iter().chain(streams).chain(positions).chain(spec.stores(args))
 }
 
-/// Whether the keys of a command can be found. If they cannot, its handler answers what is wrong.
+/// Whether the keys of a command can be found. If they cannot, its handler reports the error.
 pub(crate) fn can_find_keys(spec: KeySpec, args: Args<'_>) -> bool {
     match spec {
         KeySpec::Streams => stream_keys(args.iter()).is_some(),
@@ -33,7 +33,7 @@ pub(crate) fn can_find_keys(spec: KeySpec, args: Args<'_>) -> bool {
     }
 }
 
-/// The number of keys that the arguments name, if there can be as many.
+/// The key count in the arguments, if enough arguments follow it.
 pub(crate) fn count(spec: KeySpec, args: Args<'_>) -> Option<usize> {
     let (at, step) = spec.counted()?;
     let most = args.len().saturating_sub(at + 1) / step;

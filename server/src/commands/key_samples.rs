@@ -1,4 +1,4 @@
-//! Looks at the keys of some commands, so that the node knows which ones are used much ([`KeyUse`]).
+//! Samples the keys of commands to find the most used ones ([`KeyUse`]).
 
 use super::key_positions::key_positions;
 use super::{CommandSpec, Context, maintenance};
@@ -6,25 +6,25 @@ use crate::clock;
 use crate::telemetry::{KeyUse, Stats};
 use larder_protocol::Args;
 
-/// Of a command with more keys, only the first ones are looked at.
+/// Maximum number of keys sampled per command.
 const KEYS_MAX: usize = 64;
 
-/// A command that was chosen.
+/// A sampled command.
 #[derive(Clone, Copy)]
 pub struct Sample<'a> {
     key_use: &'a KeyUse,
-    /// So many commands that were not chosen are like this one.
+    /// The weight of the sample: the number of commands that it represents.
     commands: u32,
 }
 
 impl<'a> Sample<'a> {
-    /// A command that stands for so many; `None` if it was not chosen.
+    /// A sample that represents `commands` commands; `None` if that is 0.
     #[inline]
     pub fn of(commands: u32, stats: Option<&'a Stats>) -> Option<Self> {
         if commands == 0 { None } else { stats.map(|stats| Self { key_use: &stats.key_use, commands }) }
     }
 
-    /// Counts the keys of the command, which has just been carried out.
+    /// Counts the keys of the command, which has just been executed.
     #[cold]
     pub(super) fn take(self, spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>) {
         if spec.id < maintenance::FIRST_ID {
@@ -33,7 +33,7 @@ impl<'a> Sample<'a> {
         }
     }
 
-    /// Counts keys. If the command has looked for any, whether they are there tells what it has found.
+    /// Counts keys. If the command made lookups, a key's presence decides between hit and miss.
     pub fn take_keys<'k>(self, context: &mut Context<'_>, keys: impl Iterator<Item = &'k [u8]>) {
         let (database, now_ns) = (context.keyspace.database().0, clock::boot_ns());
         let looks = context.hits + context.misses > 0;

@@ -19,7 +19,7 @@ pub struct Entry {
     pub index: usize,
     /// The position of its key, if it has exactly one at a fixed position; else 0.
     pub single_key: usize,
-    /// Whether the values at its keys may make it take long.
+    /// Whether its cost depends on the values at its keys.
     depends_on_keys: bool,
     /// How it waits, if it is a blocking command.
     pub blocking: Option<&'static Blocking>,
@@ -35,10 +35,11 @@ enum Forms {
     One,
     /// The subcommands of a container.
     Subcommands(Vec<Entry>),
-    /// The read-only form of a command that may write, for arguments with which it only reads. It counts under the command's own
-    /// name and number.
+    /// The read-only form of a command that may write, for arguments with which it only reads. It counts under the
+    /// command's own name and number.
     Reading(&'static Reading, Box<Entry>),
-    /// The read-only form of a command that runs a script, for replicas. It counts under the command's own name and number, too.
+    /// The read-only form of a command that runs a script, for replicas. It counts under the command's own name and
+    /// number, too.
     Script(Box<Entry>),
 }
 
@@ -69,7 +70,7 @@ impl Entry {
         matches!(self.spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_))
     }
 
-    /// Those of a container; none of other commands.
+    /// The subcommands of a container; empty for other commands.
     pub fn subcommands(&self) -> &[Self] {
         if let Forms::Subcommands(subcommands) = &self.forms { subcommands } else { &[] }
     }
@@ -192,12 +193,12 @@ impl Lookup {
         entry.spec.name.as_bytes().eq_ignore_ascii_case(name).then_some(entry)
     }
 
-    /// The row that runs `args`: the command's own, that of the subcommand in its first argument, or its read-only form if the
-    /// command only reads with these arguments.
+    /// The row that runs `args`: the command's own, that of the subcommand in its first argument, or its read-only form
+    /// if the command only reads with these arguments.
     ///
     /// # Errors
-    /// [`Unknown`] says which of the two names is unknown. A container without a subcommand finds its own row and then fails the
-    /// arity gate, unless it has a subcommand with an empty name.
+    /// [`Unknown`] says which of the two names is unknown. A container without a subcommand finds its own row and then
+    /// fails the arity gate, unless it has a subcommand with an empty name.
     pub fn find(&self, args: Args<'_>) -> Result<&Entry, Unknown> {
         let entry = args.get(0).and_then(|name| self.command(name)).ok_or(Unknown::Command)?;
         let subcommands = match &entry.forms {

@@ -1,9 +1,10 @@
-//! The commands, one file each and grouped by family, and the table of all of them, from which COMMAND, HELP, routing and metrics
-//! are derived.
+//! The commands, one file each and grouped by family, and the table of all of them, from which COMMAND, HELP, routing
+//! and metrics are derived.
 //!
-//! A data handler works on one partition's [`Keyspace`](crate::keyspace::Keyspace) through a [`Context`]. Its result depends on
-//! keyspace, arguments and context alone: it reads no clock, draws no random numbers of its own and does no I/O. So the same
-//! function runs under the lock of a solo partition, in Raft apply on every copy, and inside a transaction.
+//! A data handler works on one partition's [`Keyspace`](crate::keyspace::Keyspace) through a [`Context`]. Its result
+//! depends on keyspace, arguments and context alone: it reads no clock, draws no random numbers of its own and does no
+//! I/O. So the same function runs under the lock of a solo partition, in Raft apply on every replica, and inside a
+//! transaction.
 
 pub mod access;
 mod agreement;

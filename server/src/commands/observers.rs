@@ -1,23 +1,23 @@
-//! What a partition records about the commands that it carries out: key events, and what each key costs.
+//! What a partition records about the commands that it executes: keyspace notifications and per-key costs.
 
 use super::event_stream::EventStream;
 use super::key_costs::HotKeys;
 use super::port::NodePort;
 use std::sync::Arc;
 
-/// What is wanted of a partition.
+/// The observers that are enabled on a partition.
 #[derive(Debug, Clone, Default)]
 pub struct Observers {
-    /// Whether it notes key events.
+    /// Whether keyspace notifications are recorded.
     pub events: bool,
-    /// The stream in which it stores them.
+    /// The stream that stores them.
     pub stream: Option<Arc<EventStream>>,
-    /// What counts how much each key costs.
+    /// The HOTKEYS collector, while it is active.
     pub hot_keys: Option<Arc<HotKeys>>,
 }
 
 impl Observers {
-    /// What the settings of a node, its clients and other nodes ask for.
+    /// The observers that the node's settings, its clients and its peers require.
     pub fn wanted(node: &dyn NodePort) -> Self {
         let (clients, live) = (node.clients(), node.settings().live());
         let stream = EventStream::of(node.settings()).map(Arc::new);

@@ -1,8 +1,9 @@
 //! Sorts the part of a slice that an answer shows (SORT with LIMIT, GEORADIUS with COUNT).
 //!
-//! This is the quicksort of J. L. Bentley and M. D. McIlroy, "Engineering a Sort Function" (1993): three-way partitioning around
-//! a median of three or of three medians, insertion for short parts. It is not stable, and where elements are equal clients see
-//! their order. Redis sorts with the same algorithm, so its thresholds and its choice of the median are kept here, too.
+//! This is the quicksort of J. L. Bentley and M. D. McIlroy, "Engineering a Sort Function" (1993): three-way
+//! partitioning around a median of three or of three medians, insertion for short parts. It is not stable, and where
+//! elements are equal clients see their order. Redis sorts with the same algorithm, so its thresholds and its choice of
+//! the median are kept here, too.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -13,8 +14,8 @@ type Compare<'a, T> = dyn Fn(&T, &T) -> Ordering + 'a;
 const INSERTION_BELOW: usize = 7;
 /// In longer parts the pivot is the median of three medians.
 const MEDIANS_ABOVE: usize = 40;
-/// After so many splits a part is sorted by merging. Whoever chooses the elements can make every split a bad one, which would
-/// take quadratic time.
+/// Depth at which a part falls back to merge sort. Crafted input can make every split unbalanced, which would take
+/// quadratic time.
 const SPLITS_MAX: u32 = 128;
 
 /// Sorts `items` as far as needed for the elements in `wanted` to be at their places.

@@ -1,8 +1,8 @@
 //! CLIENT PAUSE: which commands are held until when, on this node and in the whole cluster.
 //!
-//! Nodes send each other the state of the cluster's pause and merge what they receive. CLIENT UNPAUSE starts a new epoch. The state
-//! of the later epoch wins; within an epoch the later deadline does, so a pause never weakens another one. Deadlines are wall-clock
-//! times, as those of keys are.
+//! Nodes send each other the state of the cluster's pause and merge what they receive. CLIENT UNPAUSE starts a new
+//! epoch. The state of the later epoch wins; within an epoch the later deadline does, so a pause never weakens another
+//! one. Deadlines are wall-clock times, as those of keys are.
 //!
 //! ```text
 //! request: 60, epoch: u64, three deadlines: u64
@@ -39,14 +39,14 @@ pub enum PauseKind {
     Writes,
 }
 
-/// Until when commands are held.
+/// The end times of a pause.
 #[derive(Debug, Clone, Copy, Default)]
 struct Deadlines {
     all: UnixMs,
     /// Never before `all`.
     writes: UnixMs,
-    /// Until when leaders refuse forwarded writes. It is set once no write is in flight, so it only affects nodes that have missed
-    /// the pause.
+    /// End of the period in which leaders refuse forwarded writes. It is set once no write is in flight, so it only
+    /// affects nodes that missed the pause.
     forwarded: UnixMs,
 }
 
@@ -68,7 +68,7 @@ pub struct Pause {
     in_flight: AtomicU64,
 }
 
-/// Writes that were admitted and are not answered yet.
+/// Guard that counts admitted writes as in flight until they are acknowledged.
 pub struct InFlight<'a>(&'a Pause);
 
 impl Drop for InFlight<'_> {
@@ -84,7 +84,8 @@ impl Pause {
         self.is_set.load(Ordering::SeqCst)
     }
 
-    /// Whether a command that writes, or one that does not, is held. While writes are, no key is expired or evicted either.
+    /// Whether writes (`is_write`) or other commands are paused. While writes are paused, no key is expired or evicted
+    /// either.
     #[inline]
     pub fn holds(&self, is_write: bool) -> bool {
         self.is_set() && self.left_ms(is_write) > 0
@@ -105,7 +106,7 @@ impl Pause {
         self.is_set() && self.state.lock().cluster.forwarded > clock::unix_ms()
     }
 
-    /// Waits until a command that writes, or one that does not, may run.
+    /// Waits until writes (`is_write`) or other commands may run.
     pub async fn until_over(&self, is_write: bool) {
         loop {
             // Registered before the check, so that an UNPAUSE in between is not missed.
@@ -118,8 +119,8 @@ impl Pause {
         }
     }
 
-    /// Counts writes as in flight until the result is dropped. If a pause has begun since they passed the gates, it may not have
-    /// waited for them: then they wait here, provided that `is_held` says so. Also returns whether they have waited.
+    /// Counts writes as in flight until the guard is dropped. A pause that began after they passed the admission checks
+    /// may not have waited for them, so they wait here if `is_held` returns true. Also returns whether they waited.
     pub async fn admit(&self, is_held: impl Fn() -> bool) -> (InFlight<'_>, bool) {
         let mut has_waited = false;
         loop {
@@ -200,7 +201,7 @@ pub async fn synchronize(node: &dyn NodePort) -> u64 {
     replies.await.into_iter().filter_map(in_flight).fold(0, u64::saturating_add)
 }
 
-/// Answers a request of another node; `None` if it is about something else.
+/// Handles a peer request; `None` if its opcode belongs to another module.
 pub(super) fn answer(node: &dyn NodePort, request: &Bytes) -> Option<Bytes> {
     if request.first() != Some(&REQUEST) {
         return None;
@@ -228,7 +229,8 @@ pub(super) async fn begin(node: &dyn NodePort, port: PortKind, kind: PauseKind, 
     }
 }
 
-/// CLIENT PAUSE, second part: waits for the writes that were admitted before. Returns false if some are still in flight.
+/// CLIENT PAUSE, second part: waits for the writes that were admitted before. Returns false if some are still in
+/// flight.
 pub async fn drain(node: &dyn NodePort, port: PortKind) -> bool {
     let (pause, everywhere, begun) = (&node.clients().pause, is_everywhere(node, port), Instant::now());
     while pause.holds(true) {
@@ -255,7 +257,7 @@ pub(super) async fn end(node: &dyn NodePort) {
     synchronize(node).await;
 }
 
-/// Exchanges the state whenever a link was made, until the node is gone.
+/// Exchanges the state whenever a peer link is established, until the node shuts down.
 pub async fn follow(node: Weak<dyn NodePort>) {
     let Some((world, pause)) = node.upgrade().map(|node| (node.world(), Arc::clone(&node.clients().pause))) else {
         return;
@@ -264,7 +266,7 @@ pub async fn follow(node: Weak<dyn NodePort>) {
     loop {
         world.beat(LINK_PERIOD).await;
         let Some(node) = node.upgrade() else { return };
-        // Without a pause there is nothing to tell, and a node that has one asks.
+        // Only a node with an active pause starts the exchange.
         let now = node.link_changes();
         if std::mem::replace(&mut links, now) != now && pause.holds(true) {
             synchronize(&*node).await;

@@ -1,5 +1,5 @@
-//! What commands need from the node they run on. It is a trait that `app` implements, so that INFO, CONFIG and CLUSTER can use
-//! the layers above `commands` without a circular dependency.
+//! The interface between commands and their node. `app` implements it, so that INFO, CONFIG and CLUSTER can use the
+//! layers above `commands` without a circular dependency.
 
 use super::cluster::larder::{Change, Plan, SettingsStatus};
 use super::session::{Client, Clients, PortKind, Session};
@@ -21,15 +21,13 @@ use futures::future::{BoxFuture, ready};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What a connection handler works on.
+/// The context of a connection handler.
 pub struct ConnectionContext<'a> {
-    /// The connection.
     pub session: &'a mut Session,
-    /// Its node.
     pub node: &'a Arc<dyn NodePort>,
 }
 
-/// How a connection goes on after a handler.
+/// How a connection continues after a handler.
 pub enum Flow {
     /// The reply is written.
     Done,
@@ -39,7 +37,7 @@ pub enum Flow {
     Close,
 }
 
-/// What does not change while a node runs.
+/// Node properties that are fixed at startup.
 #[derive(Debug, Clone)]
 pub struct NodeFacts {
     /// 40 random hex digits of this run (INFO `run_id`).
@@ -56,23 +54,23 @@ pub struct NodeFacts {
     pub cluster_port: u16,
 }
 
-/// A server whose writes the cluster repeats, by way of this node (REPLICAOF).
+/// The external server that the cluster replicates from through this node (REPLICAOF).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Followed {
     pub host: String,
     pub port: u16,
     pub state: FollowState,
-    /// How many percent of its items are stored, while they are being copied.
+    /// Progress of the initial sync, in percent of the source's items.
     pub copied_percent: u64,
-    /// What went wrong last, unless it has been overcome.
+    /// The last error, until it is resolved.
     pub trouble: Option<String>,
-    /// Up to which offset of that server's history writes were received, and repeated.
+    /// Replication offsets up to which writes were received and applied.
     pub received: u64,
     pub repeated: u64,
 }
 
 impl Followed {
-    /// Bytes of writes that have arrived and are not repeated yet.
+    /// Replication lag: bytes that were received but not applied yet.
     pub fn behind_bytes(&self) -> u64 {
         self.received.saturating_sub(self.repeated)
     }
@@ -81,14 +79,14 @@ impl Followed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FollowState {
-    /// It cannot be reached, or is not ready.
+    /// The source is unreachable or not ready.
     Connecting,
-    /// Its items are being copied.
+    /// The initial sync is in progress.
     Copying,
     Connected,
 }
 
-/// Items, as INFO counts them.
+/// Keyspace stats for INFO.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyspaceFigures {
     /// The databases that have items.
@@ -107,7 +105,7 @@ impl KeyspaceFigures {
     }
 }
 
-/// Memory, in bytes.
+/// Memory stats, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemoryFigures {
     /// What counts against `maxmemory`: items and buffers.
@@ -118,7 +116,7 @@ pub struct MemoryFigures {
     pub dataset: u64,
     /// What was used at start, before any item.
     pub startup: u64,
-    /// The logs by which partitions are copied to other nodes.
+    /// The Raft logs of the partitions.
     pub logs: u64,
     /// Buffers of client connections.
     pub clients: u64,
@@ -134,7 +132,8 @@ impl MemoryFigures {
         self.used.saturating_sub(self.dataset).max(self.startup).min(self.used)
     }
 
-    /// Used memory without the overhead. Less than `dataset` if items have taken pages that the process had from its start.
+    /// Used memory without the overhead. Less than `dataset` if items have taken pages that the process had from its
+    /// start.
     pub fn net_dataset(&self) -> u64 {
         self.used - self.overhead()
     }
@@ -145,7 +144,7 @@ impl MemoryFigures {
     }
 }
 
-/// What a database may use of this node's memory, and what it uses (`maxmemory-databases`).
+/// A database's memory quota and usage on this node (`maxmemory-databases`).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DatabaseMemory {
     pub database: u16,
@@ -168,25 +167,25 @@ pub struct Link {
     pub waiting_bytes: Option<u64>,
 }
 
-/// How SHUTDOWN was asked for.
+/// The options of SHUTDOWN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ShutdownMode {
     /// Do not wait for a stop permit, nor for leaderships to move.
     pub now: bool,
     /// Stop even where partitions lose their majority.
     pub force: bool,
-    /// Whether to save the items. If nobody has said so, the setting `save` decides.
+    /// Whether to write a checkpoint. With `None`, the setting `save` decides.
     pub save: Option<bool>,
 }
 
-/// When items are to be saved.
+/// When to write a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SaveOrder {
-    /// Now, and somebody waits for the end.
+    /// Now; the caller waits for completion.
     Wait,
-    /// Now.
+    /// Now, in the background.
     Begin,
-    /// Now, or right after a save that is under way.
+    /// Now, or right after the checkpoint in progress.
     Queue,
 }
 
@@ -195,42 +194,42 @@ pub enum SaveOrder {
 pub enum SentKeys {
     All,
     None,
-    /// Those of these ranges of slots, each with its first and its last.
+    /// The keys of these inclusive slot ranges.
     OfSlots(Vec<(u16, u16)>),
 }
 
-/// How a node saves its items.
+/// Persistence stats of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SaveFigures {
-    /// When the save began that is under way.
+    /// Start of the checkpoint in progress.
     pub since_ms: Option<UnixMs>,
-    /// When items were last saved, or the node started.
+    /// Time of the last checkpoint, or of the node's start.
     pub last_ms: UnixMs,
     /// Whether the last attempt has failed.
     pub has_failed: bool,
     /// How long the last attempt took.
     pub last_seconds: Option<u64>,
-    /// The length of the file.
+    /// Size of the checkpoint file.
     pub bytes: u64,
-    /// How often items were saved.
+    /// Number of checkpoints written.
     pub count: u64,
-    /// Changes since the last save began.
+    /// Changes since the last checkpoint began.
     pub changes: u64,
-    /// How far the node has come with loading what it had saved.
+    /// Progress of loading the checkpoint.
     pub loading: Option<Loading>,
-    /// The log of changes, if the node keeps one.
+    /// The write-ahead log, if it is enabled.
     pub log: Option<LogFigures>,
 }
 
-/// A node's log of changes.
+/// Stats of a node's write-ahead log (WAL).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogFigures {
     pub bytes: u64,
-    /// Whether writing waits for room on the disk.
+    /// Whether writes wait for free disk space.
     pub is_full: bool,
-    /// Whether the node has items that are neither in the log nor saved yet.
+    /// Whether the node has items that are in neither the WAL nor a checkpoint.
     pub has_gaps: bool,
-    /// Whether each change is on the disk before it is answered.
+    /// Whether each write is synced to disk before it is acknowledged.
     pub is_synced: bool,
 }
 
@@ -239,56 +238,56 @@ pub struct LogFigures {
 pub struct ClusterStatus {
     /// Why this node is not ready; `None` where it is.
     pub unready: Option<String>,
-    /// What an operator should see to, although the node is ready.
+    /// A problem that needs an operator's attention although the node is ready.
     pub trouble: Option<String>,
-    /// Copies that are being moved.
+    /// Replicas that are being moved.
     pub moves: Vec<Move>,
     pub moving: Option<Moving>,
-    /// What becomes of the copies of nodes that are out of reach, by their numbers.
+    /// Repair state of the replicas of each unreachable node, by node number.
     pub repairs: BTreeMap<u32, Repair>,
-    /// `None` while nothing can be said: nodes are out of reach, or copies are being moved.
+    /// Scaling advice; `None` while nodes are unreachable or replicas are being moved.
     pub scaling: Option<Scaling>,
     /// The feature level of the cluster, once this node knows it.
     pub level: Option<Level>,
-    /// Whether the keys of all partitions are together.
+    /// Whether all partitions are merged.
     pub together: bool,
-    /// Whether keys stay spread until an operator says otherwise.
+    /// Whether automatic merging is disabled until an operator enables it.
     pub stay_spread: bool,
-    /// Whether all partitions are being moved to the same nodes, so that their keys can be joined.
+    /// Whether all partitions are being co-located on the same nodes, so that they can be merged.
     pub gathering: bool,
     /// The databases with a limit or a policy of their own.
     pub databases: Vec<DatabaseMemory>,
-    /// What the nodes that answer have said of themselves lately, by their numbers.
+    /// The latest load report of each responsive node, by node number.
     pub loads: BTreeMap<u32, Load>,
     /// The memory of each partition, as far as it is known.
     pub partition_bytes: Vec<u64>,
-    /// Partitions most of whose copies are dead or out of reach, and the nodes of their copies.
+    /// Partitions with a majority of dead or unreachable replicas, and the nodes of their replicas.
     pub stalled: BTreeMap<u16, Vec<u32>>,
     pub settings: SettingsStatus,
 }
 
-/// What a node uses of its machine, and what else it is busy with.
+/// A node's resource usage and status report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Load {
     pub used_bytes: u64,
-    /// Its limit, or the memory of its machine if it has none. 0 if that is not known.
+    /// Its memory limit or, without one, the memory of its machine. 0 if unknown.
     pub room_bytes: u64,
-    /// The part of its processors that it has used in the last half minute.
+    /// Its CPU utilization over the last 30 seconds.
     pub busy_percent: u64,
     #[serde(flatten)]
     pub news: News,
 }
 
-/// What a node lets all others show to operators.
+/// Status details that a node shares with its peers, for display to operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct News {
-    /// The server that the cluster follows by way of this node.
+    /// The external server that the cluster replicates from through this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<Followed>,
-    /// What is wrong with its disk.
+    /// A problem with its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// Data that it has and does not serve, each with the way to load it.
+    /// Data on its disk that is not loaded, each with instructions for loading it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unloaded: Vec<String>,
     /// The highest database beyond its setting `databases` that has keys.
@@ -299,7 +298,7 @@ pub struct News {
     pub maxmemory: Option<u64>,
 }
 
-/// What becomes of the copies of a node that is out of reach.
+/// The repair state of an unreachable node's replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "state", rename_all = "kebab-case")]
 pub enum Repair {
@@ -315,22 +314,22 @@ pub enum Repair {
     Begun,
 }
 
-/// Whether the cluster should have more nodes, or could do with less.
+/// Advice on whether to add or remove nodes.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Scaling {
     pub nodes: usize,
-    /// How many there should be.
+    /// The recommended number of nodes.
     pub wanted: usize,
-    /// The id of the node that should go, if one should.
+    /// The id of the node to remove, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remove: Option<String>,
     pub reason: String,
 }
 
-/// Why keys are neither joined nor spread.
+/// Why partitions were not merged or split again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysUnmoved {
-    /// Whether that was decided; otherwise nobody could decide in time.
+    /// Whether the request was refused; otherwise the metadata group did not decide in time.
     pub refused: bool,
     pub reason: String,
 }
@@ -341,14 +340,14 @@ impl From<String> for KeysUnmoved {
     }
 }
 
-/// Why the cluster has not taken new libraries or users.
+/// Why the metadata group did not confirm an update of libraries, users or settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unset {
-    /// Others are in force than the change was made from.
+    /// The update was based on an outdated version.
     Outdated,
-    /// They were refused.
+    /// The update was refused.
     Refused(String),
-    /// Nobody could decide in time. They may be in force later.
+    /// The metadata group did not decide in time. The update may still take effect.
     Undecided(String),
 }
 
@@ -358,44 +357,42 @@ impl From<String> for Unset {
     }
 }
 
-/// A copy that is being moved.
+/// A replica that is being moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Move {
-    /// Its partition.
     pub partition: u16,
-    /// The node that gives it up, if one does.
+    /// The source node, if any.
     pub from: Option<u32>,
-    /// The node that gets it, if one does.
+    /// The target node, if any.
     pub to: Option<u32>,
-    /// Its size in memory, and how much of it has come.
+    /// Its size in memory, and the bytes transferred.
     #[serde(default)]
     pub bytes: u64,
     #[serde(default)]
     pub arrived: u64,
 }
 
-/// How far all moves together are.
+/// Overall progress of rebalancing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Moving {
-    /// Copies that are still to come.
+    /// Replicas that remain to be moved.
     pub copies: usize,
     pub bytes_left: u64,
-    /// About how long that takes; `None` while a copy waits for a node that is out of reach.
+    /// Estimated time left; `None` while a replica waits for an unreachable node.
     pub seconds_left: Option<u64>,
 }
 
 /// Keys of a slot on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotKeys {
-    /// How many.
     pub count: u64,
-    /// Some of them, if they were asked for.
+    /// Some of the keys, if requested.
     pub keys: Vec<Vec<u8>>,
     /// Whether the result rests on changes that are not known to be committed, and must not be shown.
     pub is_uncommitted: bool,
 }
 
-/// How much a slot has.
+/// The size of a slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SlotSize {
     pub keys: u64,
@@ -403,7 +400,7 @@ pub struct SlotSize {
     pub bytes: u64,
 }
 
-/// The node, as commands see it.
+/// The node's services for command handlers.
 pub trait NodePort: Send + Sync + 'static {
     fn clients(&self) -> &Clients;
 
@@ -412,13 +409,13 @@ pub trait NodePort: Send + Sync + 'static {
 
     fn settings(&self) -> &Settings;
 
-    /// Carries out what CONFIG SET has just changed (log level, eviction policy and the like).
+    /// Applies the settings that CONFIG SET has just changed (log level, eviction policy and the like).
     fn settings_changed(&self);
 
-    /// Uses the certificates that CONFIG SET has just named.
+    /// Loads the TLS certificates that CONFIG SET has just named.
     ///
     /// # Errors
-    /// If they make no sense: the earlier ones stay in use.
+    /// If they are invalid. The previous ones stay in use.
     fn take_certificates(&self) -> Result<(), String> {
         Ok(())
     }
@@ -432,7 +429,7 @@ pub trait NodePort: Send + Sync + 'static {
         World::default()
     }
 
-    /// Items that are held here, copies included. Takes each partition's lock for a moment.
+    /// Stats of all replicas on this node. Briefly takes each partition's lock.
     fn keyspace(&self) -> KeyspaceFigures;
 
     /// Items that clients of a port see: all items of the cluster, or those of the partitions that this node leads.
@@ -440,8 +437,8 @@ pub trait NodePort: Send + Sync + 'static {
         ready(self.keyspace()).boxed()
     }
 
-    /// Number of keys that blocked commands wait for in the partitions led here, and how many of them are also watched for their
-    /// deletion (XREADGROUP).
+    /// Number of keys that blocked commands wait for in the partitions led here, and how many of them are also watched
+    /// for their deletion (XREADGROUP).
     fn blocking_keys(&self) -> (usize, usize) {
         (0, 0)
     }
@@ -451,17 +448,17 @@ pub trait NodePort: Send + Sync + 'static {
         (0, 0)
     }
 
-    /// The positions of the partitions' logs that this node has applied, added up.
+    /// Sum of the applied log indexes of this node's replicas.
     fn log_position(&self) -> u64 {
         0
     }
 
-    /// Number of items that are due and not removed yet, up to a limit.
+    /// Number of expired items that are not removed yet, up to a limit.
     fn overdue_items(&self) -> usize {
         0
     }
 
-    /// Memory. Takes each partition's lock for a moment.
+    /// Memory stats. Briefly takes each partition's lock.
     fn memory(&self) -> MemoryFigures;
 
     /// The databases with a limit or a policy of their own.
@@ -479,13 +476,15 @@ pub trait NodePort: Send + Sync + 'static {
         false
     }
 
-    /// Whether all of its copies are caught-up voters, or why not (`/readyz`).
+    /// Whether all of its replicas are caught-up voters, or why not (`/readyz`).
     fn readiness(&self) -> Result<(), String>;
 
-    /// Stops the node. Resolves once the node is about to close its connections, or with the reason why it does not stop.
+    /// Stops the node. Resolves once the node is about to close its connections, or with the reason why it does not
+    /// stop.
     fn shutdown(&self, mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Saves the items of this node, or of all. Resolves to whether that has begun; if not, it follows the save that is under way.
+    /// Writes a checkpoint on this node, or on all. Resolves to true if it has started, and to false if it is queued
+    /// behind one in progress.
     fn save(&self, order: SaveOrder, everywhere: bool) -> BoxFuture<'static, Result<bool, String>>;
 
     /// Resolves when a crash can no longer undo the FLUSHALL that has just run on this node's partitions, or on all.
@@ -493,30 +492,31 @@ pub trait NodePort: Send + Sync + 'static {
         ready(()).boxed()
     }
 
-    /// How saving goes on this node.
+    /// Persistence stats of this node.
     fn saves(&self) -> SaveFigures;
 
     /// Cancels a shutdown that is waiting; false if there is none.
     fn abort_shutdown(&self) -> bool;
 
-    /// Has the cluster follow the server at this host and port, with the rights of `user`; or nobody any more.
+    /// Starts replicating from the server at this host and port, with the permissions of `user`. `None` stops
+    /// replicating.
     ///
     /// # Errors
-    /// If that cannot be begun.
+    /// If replication cannot be started.
     fn follow(&self, source: Option<(String, u16)>, _user: &[u8]) -> Result<(), String> {
         if source.is_none() { Ok(()) } else { Err("ERR this node is no member of a cluster yet".into()) }
     }
 
-    /// The server that it follows.
+    /// The external server that this node replicates from.
     fn followed(&self) -> Option<Followed> {
         None
     }
 
-    /// Counts the keys of `slot` in a database on this node and gathers at most `limit` of them, or only counts them. In
-    /// bounded slices, each under the partition's lock.
+    /// Counts the keys of `slot` in a database on this node and collects at most `limit` of them, or only counts them.
+    /// In bounded slices, each under the partition's lock.
     fn slot_keys(&self, database: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys>;
 
-    /// How much each of these slots has in a database on this node. Goes through the partitions in bounded slices.
+    /// The size of each of these slots in a database on this node. Scans the partitions in bounded slices.
     fn slot_sizes(&self, _database: DatabaseNo, slots: Vec<u16>) -> BoxFuture<'static, Vec<(u16, SlotSize)>> {
         ready(slots.into_iter().map(|slot| (slot, SlotSize::default())).collect()).boxed()
     }
@@ -527,29 +527,29 @@ pub trait NodePort: Send + Sync + 'static {
     /// What LARDER STATUS shows beside the topology.
     fn status(&self) -> BoxFuture<'static, ClusterStatus>;
 
-    /// Says what a change of the nodes would move.
+    /// Computes the replica moves that a membership change would cause.
     fn plan(&self, _change: Change) -> Result<Plan, String> {
         Ok(Plan::default())
     }
 
-    /// Starts to drain a node, which is given by its number, by a unique prefix of its name or by its client address. LARDER STATUS shows the
-    /// progress. With `cancel`, the node stays after all, if it has not left yet.
+    /// Starts to drain a node, which is given by its number, by a unique prefix of its name or by its client address.
+    /// LARDER STATUS shows the progress. With `cancel`, the node stays after all, if it has not left yet.
     fn drain(&self, node: String, cancel: bool) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Removes a dead node; with `force_quorum`, even if the directory has lost its majority.
+    /// Removes a dead node; with `force_quorum`, even if the metadata group has lost its majority.
     fn remove(&self, node: String, force_quorum: bool) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Ends an upgrade: from now on the cluster uses everything that all its nodes understand, and refuses nodes that run an
-    /// older version.
+    /// Ends an upgrade: from now on the cluster uses everything that all its nodes understand, and refuses nodes that
+    /// run an older version.
     fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Sends a request about messages to clients (`pubsub::exchange`) to all other nodes, and returns their replies. `None` if
+    /// Broadcasts a cluster bus request (`pubsub::exchange`) to all other nodes and returns their replies. `None` if
     /// there is no other node.
     fn ask_other_nodes(&self, _request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         None
     }
 
-    /// A number that is another one after a partition got another leader.
+    /// A value that changes whenever a partition gets a new leader.
     fn leadership(&self) -> u64 {
         0
     }
@@ -559,7 +559,7 @@ pub trait NodePort: Send + Sync + 'static {
         0
     }
 
-    /// Sends keys and functions of the cluster to a client as an RDB file, with the rights of `user`.
+    /// Sends keys and functions of the cluster to a client as an RDB file, with the permissions of `user`.
     fn send_items(&self, _client: &Arc<Client>, _user: &[u8], _keys: SentKeys) -> Result<(), String> {
         Err("ERR this node has no items yet".into())
     }
@@ -569,33 +569,34 @@ pub trait NodePort: Send + Sync + 'static {
         Level::NEWEST
     }
 
-    /// Where the cluster has its keys, as far as this node knows.
+    /// Whether the partitions are merged or split, as far as this node knows.
     fn key_plan(&self) -> KeyPlan {
         KeyPlan::default()
     }
 
-    /// Has the cluster decide where its keys are. Returns the layout that the partitions are to be brought to, or have.
+    /// Asks the metadata group to merge or split the partitions. Returns the target partition map epoch, which may be
+    /// the current one.
     fn order_keys(&self, _order: KeyOrder) -> BoxFuture<'static, Result<Layout, KeysUnmoved>> {
         ready(Ok(self.key_plan().layout)).boxed()
     }
 
-    /// Has all partitions move to the same nodes, so that their keys can be joined. Returns once that is decided.
+    /// Asks the metadata group to co-locate all partitions, so that they can be merged. Resolves once that is decided.
     fn gather_keys(&self) -> BoxFuture<'static, Result<(), KeysUnmoved>> {
         let reason = "this node cannot have partitions moved".to_owned();
         ready(Err(KeysUnmoved { refused: true, reason })).boxed()
     }
 
-    /// The libraries of functions, as far as this node has heard.
+    /// This node's view of the function libraries.
     fn libraries(&self) -> Libraries {
         Libraries::default()
     }
 
-    /// Has the cluster take these libraries, if those of the version before are in force.
+    /// Stores these libraries in the metadata group, if they directly succeed the current version.
     fn set_libraries(&self, _libraries: Libraries) -> BoxFuture<'static, Result<(), Unset>> {
         ready(Ok(())).boxed()
     }
 
-    /// The cluster's users, as far as this node has heard.
+    /// This node's view of the ACL users.
     fn users(&self) -> Users {
         Users::default()
     }
@@ -605,12 +606,12 @@ pub trait NodePort: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Has the cluster take these users, if those of the version before are in force.
+    /// Stores these users in the metadata group, if they directly succeed the current version.
     fn set_users(&self, _users: Users) -> BoxFuture<'static, Result<(), Unset>> {
         ready(Ok(())).boxed()
     }
 
-    /// Puts these values of cluster-wide settings in force at all nodes. Without a metadata group, that is this node alone.
+    /// Applies cluster-wide settings on all nodes; without a metadata group, on this node only.
     fn share_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
         let set = self.settings().set(&settings.into_iter().collect::<Vec<_>>());
         ready(set.map_err(|error| Unset::Refused(error.to_string()))).boxed()

@@ -1,4 +1,4 @@
-//! What is known before a script runs about whether it writes.
+//! Determines before a script runs whether it is read-only.
 
 use super::scripting::scripts::Scripts;
 use super::{CommandSpec, table};
@@ -10,7 +10,7 @@ pub fn form(spec: &CommandSpec) -> Option<&'static CommandSpec> {
     table::all().find(|form| form.runs_scripts && form.name.strip_suffix("_ro") == Some(spec.name))
 }
 
-/// The flags of what EVAL, EVALSHA or FCALL would run. `None` for other commands, and for what this node does not know.
+/// The flags of the script that EVAL, EVALSHA or FCALL would run. `None` for other commands and for unknown scripts.
 pub fn flags(scripts: &Scripts, spec: &CommandSpec, args: Args<'_>) -> Option<ScriptFlags> {
     let name = args.get(1)?;
     match spec.name {

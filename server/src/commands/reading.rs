@@ -1,12 +1,13 @@
-//! Commands that count as writes, but only read with the arguments that they are usually given.
+//! Read-only forms of write commands that are mostly used to read.
 //!
-//! Redis flags GEORADIUS and SORT as writes, since they have an option that stores the result. Applications mostly use them to
-//! read. Without that option they run as their `_RO` forms here, so that a single node answers them, without a log entry.
+//! Redis flags GEORADIUS and SORT as writes, since they have an option that stores the result. Applications mostly use
+//! them to read. Without that option they run as their `_RO` forms here, so that a single node answers them, without a
+//! log entry.
 
 use super::CommandSpec;
 use larder_protocol::Args;
 
-/// When a command only reads, and which command runs instead then.
+/// The read-only form of a command, and the condition for using it.
 pub struct Reading {
     /// The read-only command that does the same with the same arguments.
     pub by: &'static CommandSpec,
@@ -16,14 +17,14 @@ pub struct Reading {
     pub writes: &'static [&'static str],
 }
 
-/// How `command` can be replaced by a read; `None` if it never can.
+/// The read-only form of `command`, if it has one.
 pub fn of(command: &CommandSpec) -> Option<&'static Reading> {
     command.reads
 }
 
 impl Reading {
-    /// Whether the command certainly only reads. A word from `writes` counts wherever it stands, even as the argument of another
-    /// option.
+    /// Whether the command certainly only reads. A word from `writes` counts wherever it stands, even as the argument
+    /// of another option.
     pub fn is_certain(&self, args: Args<'_>) -> bool {
         let mut options = args.iter().skip(self.options);
         if self.writes.is_empty() {

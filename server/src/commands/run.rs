@@ -1,4 +1,5 @@
-//! Runs a command on a partition's items. Connections, log entries and the retries of blocked commands all do it through here.
+//! Runs a command on a partition's items. Connections, log entries and the retries of blocked commands all do it
+//! through here.
 
 use super::spec::{DataFn, Handler};
 use super::{CommandError, CommandSpec, Context, change_count, events};
@@ -23,14 +24,14 @@ impl Handler {
     }
 }
 
-/// The outcome of commands that ran.
+/// The outcome of one or more executed commands.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Ran {
     /// Whether the last command was answered with an error.
     pub failed: bool,
-    /// Whether that error was caused by a reply longer than its room.
+    /// Whether that error was caused by a reply that exceeded its limit.
     pub cut: bool,
-    /// Whether nothing was done, since the command has to begin again on another thread.
+    /// Whether the command was aborted without effect and must be restarted on an offload thread.
     pub again: bool,
     /// Lookups of read commands that found a key.
     pub hits: u64,
@@ -82,10 +83,10 @@ pub fn run_one(
     let mark = out.len();
     out.bound(room);
     if let Some(effects) = context.effects.as_deref().filter(|_| writes) {
-        // What it chooses will be chosen again when it is repeated. Reads choose freely.
+        // A write must make the same random choices when it is replayed. Reads need not.
         context.seed = effects.seed();
     }
-    // What a script does is noted command by command.
+    // A script's changes are recorded by the commands that it calls.
     let recording = (context.events.is_some() && !spec.runs_scripts).then(changes::record);
     let counting = context.hot_keys.filter(|_| !spec.runs_scripts).map(|hot_keys| (hot_keys, Instant::now()));
     let sample = context.sample.filter(|_| !spec.runs_scripts);
@@ -105,7 +106,7 @@ pub fn run_one(
     }
     let failed = result.is_err();
     let again = result == Err(CommandError::BeginAgain);
-    // Scripts note what they call.
+    // A script records its own calls.
     if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts) {
         effects.note_prepared(spec, args);
     }

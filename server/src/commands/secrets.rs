@@ -1,11 +1,11 @@
-//! What others may see of a command's arguments.
+//! Redaction of secret arguments for MONITOR and the command logs.
 
 use super::lookup::Entry;
 use larder_protocol::Args;
 
 const HIDDEN: &[u8] = b"(redacted)";
 
-/// The arguments, with secrets blotted out.
+/// The arguments, with secrets redacted.
 pub fn shown<'a>(entry: &Entry, args: Args<'a>) -> Vec<&'a [u8]> {
     let is_secret = |at| entry.spec.secrets.is_some_and(|is_secret| is_secret(args, at));
     args.iter().enumerate().map(|(at, arg)| if is_secret(at) { HIDDEN } else { arg }).collect()

@@ -33,13 +33,14 @@ pub struct Session {
     pub version: ProtocolVersion,
     /// The database chosen by SELECT.
     pub database: DatabaseNo,
-    /// The setting `databases` when the current batch began. SELECT and the transaction around it must go by the same value.
+    /// The setting `databases` when the current batch began. SELECT and the transaction around it must go by the same
+    /// value.
     pub databases: u16,
     /// Whether AUTH has succeeded, or is not required.
     pub authenticated: bool,
-    /// Its user, unless that is `default` as it is before anybody changes it.
+    /// The ACL user; `None` for the unmodified `default` user.
     user: Option<Arc<User>>,
-    /// Whether its user may not do everything.
+    /// Whether the user's permissions are restricted.
     pub is_limited: bool,
     /// The version of the users that `user` is from ([`Access::version`]).
     pub users_version: u64,
@@ -53,23 +54,23 @@ pub struct Session {
     pub no_touch: bool,
     /// CLIENT REPLY.
     pub reply_mode: ReplyMode,
-    /// Whether it has subscribed to messages.
+    /// Whether the client has a pub/sub subscription.
     pub subscribed: bool,
-    /// Set if what it reads is remembered (CLIENT TRACKING).
+    /// Set if the client's reads are tracked (CLIENT TRACKING).
     pub tracked: Option<Mode>,
     /// CLIENT CACHING, for the next command.
     pub caching: Option<bool>,
-    /// Whether EXEC carries out its command, so that its reply is an element of an array.
+    /// Whether the command runs inside EXEC, so that its reply is an array element.
     pub in_exec: bool,
     /// Set by CLIENT PAUSE in a transaction: EXEC then waits for the writes of other clients that are in flight.
     pub paused_in_exec: bool,
-    /// There if it is no connection, but stands for a script that calls a command.
+    /// Cached node stats. Set if this is the pseudo-session of a script that calls a command.
     pub in_script: Option<Box<Figures>>,
     /// Whether the reply of the last command is sent whatever CLIENT REPLY says.
     pub pushes: bool,
-    /// What it wants of SYNC.
+    /// The options that the client has set for SYNC.
     pub wanted_file: WantedFile,
-    /// Set by RESET: `conversation` then drops the transaction and the watched keys.
+    /// Set by RESET: the client executor then drops the transaction and the watched keys.
     pub reset: bool,
 }
 
@@ -110,7 +111,7 @@ impl Session {
         }
     }
 
-    /// Its user, unless that is `default` as it is before anybody changes it.
+    /// The ACL user; `None` for the unmodified `default` user.
     pub fn user(&self) -> Option<&Arc<User>> {
         self.user.as_ref()
     }
@@ -120,7 +121,7 @@ impl Session {
         self.user.as_ref().map_or(DEFAULT, |user| &user.name)
     }
 
-    /// From now on it acts for this user.
+    /// Authenticates the session as `user`.
     pub fn log_in(&mut self, user: Option<Arc<User>>) {
         self.authenticated = true;
         self.is_limited = user.as_ref().is_some_and(|user| !user.is_unlimited());
@@ -128,7 +129,7 @@ impl Session {
         self.user = user;
     }
 
-    /// Whether its client takes everything that comes for a message: it speaks RESP2 and has subscribed.
+    /// Whether the client is a RESP2 subscriber, which reads all output as pub/sub messages.
     pub fn only_messages(&self) -> bool {
         self.subscribed && self.version == ProtocolVersion::Resp2
     }

@@ -1,4 +1,4 @@
-//! How a command is described.
+//! The description of a command: its row in the command table.
 
 use super::blocking::Blocking;
 use super::effort::Work;
@@ -12,15 +12,15 @@ use crate::ids::DatabaseNo;
 use crate::level::Level;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// One command, or one subcommand of a container. COMMAND, HELP, routing, metric labels and `docs/reference/commands.md` derive from these
-/// rows.
+/// One command, or one subcommand of a container. COMMAND, HELP, routing, metric labels and
+/// `docs/reference/commands.md` derive from these rows.
 pub struct CommandSpec {
     /// In lower case; only its own part of a subcommand's name (`list` of `client|list`).
     pub name: &'static str,
-    /// Number in Raft entries and forwarded requests. Once assigned it is never changed or reused. 0 for commands that are never
-    /// sent.
+    /// Number in Raft entries and forwarded requests. Once assigned it is never changed or reused. 0 for commands that
+    /// are never sent.
     pub id: u16,
-    /// From which level on all nodes know it. Before that it is unknown to clients, too.
+    /// The feature level that introduced it. Below that level, clients get an unknown command error.
     pub level: Level,
     /// Includes the name, and that of the container.
     pub arity: Arity,
@@ -49,17 +49,17 @@ pub struct CommandSpec {
     pub tips: Option<&'static [&'static str]>,
     /// What its cost depends on.
     pub work: Work,
-    /// Whether it runs scripts. Such a command never enters a log, only what its script has changed does.
+    /// Whether it runs scripts. Only the script's effects enter the log, never the command.
     pub runs_scripts: bool,
-    /// How the changes that it makes are called in key events.
+    /// How its changes are named in keyspace notifications.
     pub event: Event,
     /// How it waits, if it is a blocking command.
     pub waits: Option<&'static Blocking>,
     /// Set if it only reads with some arguments, and can then run as another command.
     pub reads: Option<&'static Reading>,
-    /// Whether it may use keys of other slots than that of its first key, with these arguments, without naming them.
+    /// Whether these arguments make it access unnamed keys outside the slot of its first key.
     pub reaches: Option<fn(Args<'_>) -> bool>,
-    /// Whether it reads keys that its arguments only have a pattern for.
+    /// Whether these arguments make it read keys that are given only by a pattern.
     pub reads_by_pattern: Option<fn(Args<'_>) -> bool>,
     /// Whether it runs at once between MULTI and EXEC, instead of being queued.
     pub runs_in_multi: bool,
@@ -67,27 +67,30 @@ pub struct CommandSpec {
     pub paused_as_write: bool,
     /// Whether a RESP2 client may send it while it receives messages.
     pub for_subscribers: bool,
-    /// Whether the connection's next command of the same name may begin before its reply is there.
+    /// Whether the connection's next command of the same name may start before this one's reply is ready.
     pub answers_late: bool,
     /// Whether CLIENT PAUSE never holds it.
     pub passes_pause: bool,
     /// Whether a connection beyond `maxclients` may send it: what `larder status` and similar tools need.
     pub beyond_maxclients: bool,
-    /// Whether it works on all nodes, by the cluster port, too, and is never repeated: done by half or twice, it would be worth nothing.
+    /// Whether it runs on all nodes, also from the cluster port, and is never retried: a partial or repeated run would
+    /// be useless.
     pub once_everywhere: bool,
     /// Whether it only stores strings at its keys, so that `conversation::mset` may do that in its place.
     pub stores_pairs: bool,
-    /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take long.
+    /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take
+    /// long.
     pub lists_keys: bool,
-    /// Whether its reply is one stored value, which may be longer than other replies ([`ReplyBudget`](super::budget::ReplyBudget)).
+    /// Whether its reply is one stored value, which may be longer than other replies
+    /// ([`ReplyBudget`](super::budget::ReplyBudget)).
     pub returns_value: bool,
     /// The length that it pads a string to, if its arguments name one. Wrong arguments give `None`.
     pub pads_to: Option<fn(Args<'_>) -> Option<usize>>,
-    /// Which of its arguments are secrets, by position. MONITOR, SLOWLOG and their kin do not show them.
+    /// Which of its arguments are secrets, by position. MONITOR, SLOWLOG and the other command logs do not show them.
     pub secrets: Option<fn(Args<'_>, usize) -> bool>,
     /// The position of the first member or field, if it works on a collection that has some.
     pub member: usize,
-    /// What it changes for the commands behind it, also in a transaction.
+    /// Its effect on the following commands, also in a transaction.
     pub prepares: Prepares,
     /// How scripts call it, if it works on no data.
     pub in_scripts: InScripts,
@@ -95,11 +98,10 @@ pub struct CommandSpec {
     pub databases: Databases,
     /// The channels among its arguments that it publishes or subscribes to.
     pub channels: Channels,
-    /// How it is carried out.
     pub handler: Handler,
 }
 
-/// The first option of COPY, behind its keys.
+/// Position of COPY's first option, after its keys.
 const OPTIONS: usize = 3;
 
 /// Which databases a command works on.
@@ -109,13 +111,13 @@ pub enum Databases {
     Selected,
     /// Those at these positions of its arguments as well, unless it works on no keys.
     At(&'static [usize]),
-    /// The one behind this word among its options as well.
+    /// Also the one that follows this word among its options.
     Behind(&'static str),
     All,
 }
 
 impl Databases {
-    /// The database to which a command adds something, if it does, where this one is selected.
+    /// The database that the command may add data to, given the selected one.
     pub fn grown(self, args: Args<'_>, selected: DatabaseNo) -> DatabaseNo {
         if let Self::Selected | Self::All = self {
             return selected;
@@ -147,13 +149,13 @@ pub enum Channels {
     Patterns,
 }
 
-/// What a command of a connection changes for those behind it.
+/// The effect of a connection command on the commands that follow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prepares {
     Nothing,
     /// The selected database, to the one that its argument names.
     Database,
-    /// Whether the client keeps what they read.
+    /// Whether their reads are tracked for client-side caching.
     Caching,
     /// Whether the next one may use a slot that is being moved here.
     Asking,
@@ -164,11 +166,12 @@ pub enum Prepares {
 pub enum InScripts {
     /// Not at all.
     Refused,
-    /// By this function. The time is that of the script, for which it stands still.
+    /// Through this function. The clock is frozen at the script's time.
     Answered(fn(Args<'_>, &mut ReplyBuffer) -> Result<(), CommandError>),
-    /// As on a connection. It must not wait, nor look into partitions other than by [`figures`](super::figures).
+    /// Through its connection handler, which must not wait, and may read partition stats only from the cached
+    /// `Figures`.
     AsOnConnection,
-    /// It chooses the database of what the script calls next.
+    /// It selects the database for the script's next calls.
     Select,
     Publish(Topic),
 }
@@ -256,7 +259,7 @@ pub type DataFn = fn(&mut Context<'_>, Args<'_>, &mut ReplyBuffer) -> Result<(),
 /// A handler that works on the connection and its node.
 pub type ConnectionFn = fn(&mut ConnectionContext<'_>, Args<'_>, &mut ReplyBuffer) -> Result<Flow, CommandError>;
 
-/// How a command is carried out.
+/// How a command is executed.
 pub enum Handler {
     /// Reads the partition of its keys.
     Read(DataFn),
@@ -274,13 +277,13 @@ pub enum Handler {
     Scan(DataFn),
     /// Has subcommands; the first argument chooses one.
     Container(&'static [&'static CommandSpec]),
-    /// Carried out by the connection's node: session, settings, figures, cluster.
+    /// Runs on the connection's node: session, settings, stats, cluster.
     Connection(ConnectionFn),
-    /// Part of the connection's control flow; `conversation` carries it out.
+    /// Part of the connection's control flow; the client executor runs it.
     Control(Control),
 }
 
-/// The commands that control how a connection's others run.
+/// The commands that the client executor implements itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
     Multi,

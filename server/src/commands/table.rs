@@ -60,8 +60,9 @@ pub fn by_id(id: u16) -> Option<&'static CommandSpec> {
     }
 }
 
-/// Every command and subcommand with its full name (`client|list`), in the order of the table. Call counters are indexed by the
-/// position in this list. A subcommand without a name stands for the container called without one, and has its name.
+/// Every command and subcommand with its full name (`client|list`), in the order of the table. Call counters are
+/// indexed by the position in this list. A subcommand without a name stands for the container called without one, and
+/// has its name.
 pub fn named() -> &'static [(String, &'static CommandSpec)] {
     static NAMED: LazyLock<Vec<(String, &'static CommandSpec)>> = LazyLock::new(|| {
         let mut named = Vec::new();
@@ -151,7 +152,7 @@ mod tests {
         assert!(by_id(0).is_none() && by_id(u16::MAX).is_none());
     }
 
-    /// COMMAND tells cluster clients the same as a redis-server does. Flags that Larder has no use for are left out.
+    /// COMMAND reports the same to cluster clients as redis-server. Flags that Larder has no use for are left out.
     #[test]
     fn rows_say_what_redis_says() {
         let known: HashSet<&str> = Flags::NAMED.iter().map(|(_, name)| *name).collect();

@@ -87,7 +87,7 @@ impl Bench {
         self.call(spec, line)
     }
 
-    /// The key events of a line: `set k, expire k`.
+    /// The keyspace notifications of a line: `set k, expire k`.
     pub fn events(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
         let spec = super::table::all().find(|spec| spec.name.eq_ignore_ascii_case(words[0])).expect("a known command");

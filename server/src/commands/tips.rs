@@ -3,7 +3,7 @@
 
 use super::{CommandSpec, Fanout, Handler};
 
-/// The reply may differ between calls, and between copies.
+/// The reply may differ between calls, and between replicas.
 pub const VARIES: &str = "nondeterministic_output";
 /// The reply is the same except for the order of its elements.
 pub const UNORDERED: &str = "nondeterministic_output_order";

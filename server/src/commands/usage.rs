@@ -1,5 +1,5 @@
-//! Parses the argument syntax that the rows of the command table use. COMMAND DOCS reports the result, and redis-cli builds its
-//! hints from it.
+//! Parses the argument syntax that the rows of the command table use. COMMAND DOCS reports the result, and redis-cli
+//! builds its hints from it.
 //!
 //! ```text
 //! key value [NX | XX] [EX seconds | KEEPTTL]      lower case: an argument    upper case: a word to type

@@ -78,7 +78,7 @@ impl<'l> Stack<'l> {
     }
 }
 
-/// What Lua calls the type of a value; mlua tells more types apart.
+/// Lua's name for the type of a value; mlua distinguishes more types.
 fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",

@@ -15,7 +15,7 @@ use std::rc::Rc;
 pub struct Shared(Rc<State>);
 
 impl Shared {
-    /// Those of an interpreter that has the library.
+    /// The settings of an interpreter that has the library.
     pub fn of(lua: &Lua) -> Option<Self> {
         lua.app_data_ref::<Self>().map(|shared| shared.clone())
     }

@@ -40,7 +40,7 @@ pub fn table(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// Redis needs a second place on the stack for each argument.
+/// Redis needs a second stack slot for each argument.
 const ARGUMENTS_MAX: usize = 4000;
 
 /// More results do not fit on Lua's stack.
@@ -53,7 +53,7 @@ const MANY: &str = "stack overflow (too many return values at once; use unpack_o
 fn unpack(stack: &mut Stack<'_>, limit: i64, offset: i64) -> Result<(), Fault> {
     let input = stack.string(1)?;
     let length = input.len();
-    // The messages have the lower half of the numbers.
+    // Error messages show the lower 32 bits of the numbers.
     let shown = offset as i32;
     let Some(limit) = usize::try_from(limit).ok().filter(|_| offset >= 0) else {
         return Err(Fault::text(format!("Invalid request to unpack with offset of {shown} and limit of {length}.")));
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(values(r"unpack_limit('\1\2\3', 2)"), "2 1 2");
     }
 
-    /// Neither memory nor the stack are needed for what is only announced.
+    /// An announced length alone allocates neither memory nor stack.
     #[test]
     fn lengths_are_not_trusted() {
         let bench = Bench::new(super::table);

@@ -1,4 +1,4 @@
-//! What may go wrong in a library, and how a script reads it.
+//! Errors of library functions, and their wording for scripts.
 
 use mlua::Lua;
 use std::borrow::Cow;
@@ -16,7 +16,7 @@ enum Reason {
     /// Anything else.
     #[error("{0}")]
     Text(Cow<'static, str>),
-    /// An error of Lua's own, which has no place in the script.
+    /// An error of Lua's own, which has no source location.
     #[error("{0}")]
     Lua(mlua::Error),
 }

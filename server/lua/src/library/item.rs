@@ -4,11 +4,12 @@ use super::fault::Fault;
 use crate::stack::Stack;
 use smallvec::SmallVec;
 
-/// A text that holds values within each other. `Nest` is what it has to know of an array or map that it is in.
+/// An input with nested values. `Nest` is the parser's state for one open array or map.
 pub(super) trait Source {
     type Nest;
 
-    /// Pushes the next value. Of an array or map that is an empty table; then it says whether it is a map.
+    /// Pushes the next value. For an array or map, pushes an empty table and returns whether it is a map, with its
+    /// state.
     fn start(&mut self, stack: &mut Stack<'_>) -> Result<Option<(bool, Self::Nest)>, Fault>;
 
     /// Goes to the next item of an array; false at its end.
@@ -17,7 +18,7 @@ pub(super) trait Source {
     /// Goes to the next value of a map, and pushes its key; false at its end.
     fn next_key(&mut self, nest: &mut Self::Nest, stack: &mut Stack<'_>) -> Result<bool, Fault>;
 
-    /// What is wrong if Lua has no room for the content of the table that was started last.
+    /// The error if Lua's stack has no space for the content of the innermost table.
     fn too_deep(&self, is_map: bool) -> Fault;
 }
 
@@ -28,7 +29,7 @@ struct Open<N> {
     length: usize,
 }
 
-/// Pushes a whole value, for which there is room. However deep it is, this does not call itself.
+/// Pushes a complete value, without recursion. The caller has reserved a stack slot for it.
 pub(super) fn read<S: Source>(stack: &mut Stack<'_>, source: &mut S) -> Result<(), Fault> {
     let mut open = SmallVec::<[Open<S::Nest>; 8]>::new();
     loop {
@@ -40,7 +41,7 @@ pub(super) fn read<S: Source>(stack: &mut Stack<'_>, source: &mut S) -> Result<(
             }
             None => true,
         };
-        // Puts what is whole into its table, until one has more to come.
+        // Stores completed values in their tables, until a table has more items.
         loop {
             let Some(Open { is_map, nest, length }) = open.last_mut() else { return Ok(()) };
             if is_whole {

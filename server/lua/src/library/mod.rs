@@ -26,8 +26,8 @@ fn function<R: IntoLuaMulti>(
     body: impl Fn(&Lua, Arguments) -> Result<R, Fault> + 'static,
 ) -> mlua::Result<Function> {
     lua.create_function(move |lua, arguments| {
-        // While memory is limited, each value that is made costs several times as much. What a library makes is in proportion to
-        // what it is given, so it is enough that the limit holds again afterwards.
+        // While memory is limited, each value that is made costs several times as much. What a library makes is in
+        // proportion to what it is given, so it is enough that the limit holds again afterwards.
         let limit = lua.set_memory_limit(0)?;
         let result = body(lua, Arguments(arguments)).map_err(|fault| fault.raise(lua));
         lua.set_memory_limit(limit)?;

@@ -69,8 +69,8 @@ fn write_digits(out: &mut Vec<u8>, first: u8, more: &[u8], exponent: i32, precis
     }
 }
 
-/// Reads the number that a text begins with as `strtod` does, and tells its length. That includes hexadecimal numbers,
-/// `inf` and `nan`, but no space before it.
+/// Reads the number that a text begins with as `strtod` does, and returns its length. That includes hexadecimal
+/// numbers, `inf` and `nan`, but no space before it.
 pub(super) fn read(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let unsigned = &text[sign..];
@@ -151,7 +151,8 @@ fn scale(mantissa: u64, exponent: i64) -> f64 {
     if mantissa == 0 {
         return 0.0;
     }
-    // A number below the normal ones has fewer bits: they are rounded here, as the product would be rounded a second time.
+    // A number below the normal ones has fewer bits: they are rounded here, as the product would be rounded a second
+    // time.
     let top = exponent.saturating_add(63 - i64::from(mantissa.leading_zeros()));
     let (mut mantissa, mut exponent) = (mantissa, exponent);
     if top < -1022 {

@@ -81,7 +81,7 @@ impl<'a> Format<'a> {
         }
     }
 
-    /// Carries out a letter that stands for no value.
+    /// Applies a format option that has no value.
     fn control(&mut self, letter: u8) -> Result<(), Fault> {
         match letter {
             b' ' => {}
@@ -209,7 +209,7 @@ fn unpack(lua: &Lua, arguments: Arguments) -> Result<MultiValue, Fault> {
     Ok(values)
 }
 
-/// The value before a string tells its length, and is no result.
+/// Pops the preceding value, which is the length of the string and not a result.
 fn previous_size(lua: &Lua, values: &mut MultiValue) -> Result<usize, Fault> {
     let size = values.pop_back().map(|value| lua.coerce_number(value)).transpose()?.flatten();
     size.map(|size| to_unsigned(size) as usize).ok_or_else(|| Fault::text("format 'c0' needs a previous size"))

@@ -1,18 +1,18 @@
 //! Checks in front of functions of Lua 5.1 that trust their arguments too much.
 //!
-//! A guard calls its function in its own place on Lua's stack of calls, so errors are worded and placed as without it. They jump over
-//! the guard's frame, which therefore holds nothing that has to be dropped.
+//! A guard calls its function in its own place on Lua's stack of calls, so errors are worded and placed as without it.
+//! They jump over the guard's frame, which therefore holds nothing that has to be dropped.
 
 use mlua::{Function, Lua, Table, ffi};
 use std::ffi::{CStr, c_int};
 
-/// Lua's matcher calls itself for each repetition in a pattern. So many fit into half of a thread's stack.
+/// Lua's matcher recurses for each repetition in a pattern. This many frames fit into half of a thread's stack.
 const PATTERN_DEPTH_MAX: usize = 4_000;
 /// `unpack` returns no more values than Lua's stack takes, but its own check of that can overflow.
 const UNPACKED_MAX: i64 = 1 << 30;
 
-/// Puts the guard of this name in front of one of Lua's own functions that has no upvalues. `read_only` has the tables as keys that
-/// must not change.
+/// Puts the guard of this name in front of one of Lua's own functions that has no upvalues. `read_only` has the tables
+/// as keys that must not change.
 pub fn guard(lua: &Lua, (name, function, read_only): (String, Function, Table)) -> mlua::Result<Function> {
     let guard: ffi::lua_CFunction = match &*name {
         "unpack" => unpack,
@@ -39,7 +39,8 @@ unsafe fn go_on(state: *mut ffi::lua_State, refusal: Option<&'static CStr>) -> c
 }
 
 unsafe extern "C-unwind" fn unpack(state: *mut ffi::lua_State) -> c_int {
-    // SAFETY: Lua allows to look at arguments that are missing. They are converted as the function does it, and stay as they are.
+    // SAFETY: Lua allows to look at arguments that are missing. They are converted as the function does it, and stay as
+    // they are.
     unsafe {
         let bound = |index| (ffi::lua_isnumber(state, index) != 0).then(|| ffi::lua_tointeger_(state, index) as c_int);
         let is_table = ffi::lua_type(state, 1) == ffi::LUA_TTABLE;
@@ -50,7 +51,7 @@ unsafe extern "C-unwind" fn unpack(state: *mut ffi::lua_State) -> c_int {
     }
 }
 
-/// `table.insert` asks no metatable.
+/// `table.insert` ignores metatables.
 unsafe extern "C-unwind" fn insert(state: *mut ffi::lua_State) -> c_int {
     // SAFETY: there is room for one value, which is popped again. The second upvalue is a table.
     unsafe {
@@ -81,7 +82,7 @@ unsafe extern "C-unwind" fn with_pattern(state: *mut ffi::lua_State) -> c_int {
     }
 }
 
-/// Signs that stand for themselves count, too. Lua limits captures by itself.
+/// Literal repetition characters count, too. Lua limits captures by itself.
 fn is_too_deep(pattern: &[u8]) -> bool {
     pattern.len() > PATTERN_DEPTH_MAX
         && pattern.iter().filter(|byte| b"?*+-".contains(byte)).count() > PATTERN_DEPTH_MAX

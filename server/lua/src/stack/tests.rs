@@ -39,7 +39,7 @@ fn the_limit_of_memory_holds_for_lua_alone() {
     assert_eq!(lua.set_memory_limit(0).unwrap(), 0);
 }
 
-/// One thing that is done to a stack, rightly or not.
+/// Applies one operation to the stack, valid or not.
 fn step(stack: &mut Stack<'_>, walks: &mut Vec<Walk>, (what, at): (u8, usize)) {
     let values = [Slot::Nil, Slot::Number(f64::NAN), Slot::Number(1.0), Slot::Text(b"a"), Slot::Null, Slot::Table];
     match what {

@@ -1,4 +1,4 @@
-//! Which commands a user may run.
+//! The command permissions of an ACL selector.
 
 use super::RuleError;
 use crate::commands::categories::{self, categories};
@@ -7,11 +7,12 @@ use crate::commands::table;
 use larder_protocol::{Args, Flags};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What stock clients send on every new connection. Like HELLO, these concern only that connection and need no permission.
+/// What stock clients send on every new connection. Like HELLO, these concern only that connection and need no
+/// permission.
 const GREETINGS: [&str; 2] = ["client|setinfo", "client|maint_notifications"];
 
-/// Commands and categories of Redis and Valkey that do not exist here. Rules may name them, as their ACL files do, and also commands
-/// of modules, which have a dot in their names.
+/// Commands and categories of Redis and Valkey that do not exist here. Rules may name them, as their ACL files do, and
+/// also commands of modules, which have a dot in their names.
 const ABSENT: &[&str] = &[
     "@array",
     "@bloom",
@@ -93,16 +94,16 @@ const ABSENT: &[&str] = &[
     "xnack",
 ];
 
-/// The rules for commands, and what follows from them.
+/// The command rules of a selector, and the permissions that result from them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CommandRules {
-    /// Whether it began with all commands, those of later versions included.
+    /// Whether the rules start from `+@all`, which includes the commands of later versions.
     all: bool,
-    /// What was allowed or denied since: commands, subcommands and categories, the latest last.
+    /// The later rules, oldest first. Each allows or denies a command, subcommand or category.
     since: Vec<(bool, String)>,
-    /// What that comes to, by [`Entry::index`].
+    /// The resulting permission for each command, by [`Entry::index`].
     allowed: Vec<bool>,
-    /// First arguments with which a command may run that is denied otherwise.
+    /// First arguments that allow a command which is otherwise denied.
     first_args: BTreeMap<usize, BTreeSet<String>>,
 }
 
@@ -112,7 +113,7 @@ impl CommandRules {
         Self { all, since: Vec::new(), allowed, first_args: BTreeMap::new() }
     }
 
-    /// Whether any command may run.
+    /// Whether all commands are allowed.
     pub fn is_everything(&self) -> bool {
         self.all && self.since.is_empty()
     }
@@ -127,7 +128,7 @@ impl CommandRules {
             || GREETINGS.contains(&entry.name)
     }
 
-    /// Allows or denies what stands behind the sign of a rule: `get`, `config|get`, `select|0` or `@read`.
+    /// Allows or denies the part of a rule after its sign: `get`, `config|get`, `select|0` or `@read`.
     pub fn apply(&mut self, allow: bool, what: &[u8]) -> Result<(), RuleError> {
         let what = std::str::from_utf8(what).map_err(|_| RuleError::Unknown)?.to_ascii_lowercase();
         let lookup = Lookup::global();
@@ -137,7 +138,7 @@ impl CommandRules {
         }
         if what.starts_with('@') && !is_absent(&what) {
             let category = categories::NAMES.iter().find(|name| **name == what).ok_or(RuleError::Unknown)?;
-            // What is said of a container holds for its subcommands, unless these have the category themselves.
+            // A rule that matches a container also applies to its subcommands.
             for entry in lookup.entries() {
                 for entry in [entry].into_iter().chain(entry.subcommands()) {
                     if categories(entry.spec).contains(category) {
@@ -150,7 +151,7 @@ impl CommandRules {
         } else if !is_absent(&what) {
             self.allow_first_arg(lookup, allow, &what)?;
         }
-        // It replaces what was said of the same command before, or of a part of it.
+        // The rule replaces earlier rules for the same command or its subcommands.
         let is_part = |rest: &str| rest.is_empty() || rest.starts_with('|');
         self.since.retain(|(_, before)| !before.strip_prefix(&what).is_some_and(is_part));
         self.since.push((allow, what));

@@ -1,4 +1,4 @@
-//! What users were refused: the entries of ACL LOG, and INFO's counters.
+//! ACL denials: the entries of ACL LOG, and INFO's counters.
 
 use super::selector::{Call, Refused};
 use parking_lot::Mutex;
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Equal refusals within so many milliseconds share an entry, as in Redis.
+/// Equal denials within this time share an entry, as in Redis.
 const SAME_MS: u64 = 60_000;
 
-/// Why something was refused.
+/// The reason for a denial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
@@ -55,7 +55,7 @@ impl Origin {
     }
 }
 
-/// What was refused to whom.
+/// A denied access and its user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Denial {
     pub reason: Reason,
@@ -71,7 +71,7 @@ pub struct Logged {
     pub id: u64,
     pub count: u64,
     pub denial: Denial,
-    /// The client's line of CLIENT LIST, at the last time.
+    /// The CLIENT LIST line of the client that caused the latest denial.
     pub client: String,
     pub created_ms: u64,
     pub updated_ms: u64,
@@ -85,7 +85,7 @@ pub struct Denials {
 }
 
 impl Denials {
-    /// Notes a refusal.
+    /// Records a denial.
     #[cold]
     pub fn add(&self, denial: Denial, client: String, now_ms: u64, length_max: usize) {
         self.counters[denial.reason as usize].fetch_add(1, Relaxed);
@@ -111,7 +111,7 @@ impl Denials {
         self.log.lock().1.clear();
     }
 
-    /// How often something was refused for a reason.
+    /// Number of denials for a reason.
     pub fn count(&self, reason: Reason) -> u64 {
         self.counters[reason as usize].load(Relaxed)
     }

@@ -1,11 +1,11 @@
-//! Who may do what: the users that ACL SETUSER makes, and what they are refused.
+//! Access control lists (ACL): users, their permissions, and denials.
 //!
 //! ```text
-//! ACL SETUSER --> the directory (`crate::users`) --> every node's `Access` --> the gates of its connections
-//!                                                                          --> the scripts that it runs
+//! ACL SETUSER --> metadata group (`crate::users`) --> every node's `Access` --> admission checks of its connections
+//!                                                                           --> the scripts that it runs
 //! ```
-//! A command is decided on where the client is, before it travels. Scripts are decided on where they run: they carry the number of
-//! their user, since only there it is known what they call.
+//! A command's permissions are checked on the client's node, before it is forwarded. A script carries its user's number
+//! and is checked where it runs, because only that node sees its calls.
 
 mod command_rules;
 pub mod denials;

@@ -1,4 +1,4 @@
-//! The users that are in force on a node.
+//! A node's registry of ACL users, and authentication.
 
 use super::Call;
 use super::denials::{Denial, Denials, Origin, Reason};
@@ -19,41 +19,41 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// In a client's number, its own id takes so many bits.
+/// Bits of the local id in a client's number.
 const CLIENT_BITS: u32 = 40;
 
-/// The users of the cluster. It may lack `default`, which then is as it was from the start.
+/// The parsed users of the cluster. If `default` is missing, it has its initial state.
 #[derive(Debug, Default)]
 struct Table {
-    /// What the others were made of.
+    /// The replicated records that the maps were built from.
     source: Users,
     names: BTreeMap<Vec<u8>, Arc<User>>,
     numbers: HashMap<UserNo, Arc<User>>,
 }
 
-/// The users that are in force on a node, and what they were refused.
+/// The ACL users of a node, and their denials.
 #[derive(Debug, Default)]
 pub struct Access {
     users: RwLock<Table>,
-    /// The version of the directory's users that `users` is made from.
+    /// The version of the metadata state's users that `users` was built from.
     version: AtomicU64,
     pub denials: Denials,
-    /// Changes of the users that begin on this node wait for each other here.
+    /// Serializes the user changes that start on this node.
     pub changes: tokio::sync::Mutex<()>,
     /// The last value of `requirepass` that was put into force. `None` while the node starts.
     pub accepted_setting: Mutex<Option<String>>,
-    /// The digests of passwords with which the node itself acts for its users, while it follows another server or makes a file of all
-    /// items.
+    /// Digests of internal passwords, with which the node logs in to itself as any user during REPLICAOF or an RDB
+    /// export.
     own_passwords: RwLock<Vec<[u8; 32]>>,
 }
 
 impl Access {
-    /// Has the node accept a password for every user, which nobody but itself may know.
+    /// Adds an internal password, which is valid for every user and must never leave the node.
     pub fn add_own_password(&self, password: &str) {
         self.own_passwords.write().push(Sha256::digest(password).into());
     }
 
-    /// Ends that.
+    /// Removes an internal password.
     pub fn remove_own_password(&self, password: &str) {
         let digest: [u8; 32] = Sha256::digest(password).into();
         self.own_passwords.write().retain(|other| *other != digest);
@@ -64,7 +64,7 @@ impl Access {
         !passwords.is_empty() && passwords.contains(&Sha256::digest(password).into())
     }
 
-    /// Another number after each change.
+    /// The version of the users; it increases with each change.
     #[inline]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
@@ -75,7 +75,7 @@ impl Access {
         self.users.read().names.get(name).cloned()
     }
 
-    /// The one with this number.
+    /// The user with this number.
     pub fn numbered(&self, no: UserNo) -> Option<Arc<User>> {
         self.users.read().numbers.get(&no).cloned()
     }
@@ -85,7 +85,7 @@ impl Access {
         self.users.read().source.clone()
     }
 
-    /// Takes over the cluster's users if they are newer, and returns the names of those that have changed.
+    /// Installs the cluster's users if they are newer, and returns the names of those that have changed.
     fn replace(&self, users: &Users) -> BTreeSet<Vec<u8>> {
         let mut changed = BTreeSet::new();
         let mut table = self.users.write();
@@ -111,7 +111,7 @@ impl Access {
     }
 }
 
-/// Makes a user of its rules. A later version may have rules that this one does not know; they are left out.
+/// Parses a user from its rules. Unknown rules, which a later version may have written, are skipped.
 pub fn read(name: &[u8], no: UserNo, rules: &[u8]) -> User {
     let mut user = User::new(name.to_vec(), no);
     for rule in super::user::join_selectors(rules.split(|byte| *byte == b' ')).unwrap_or_default() {
@@ -132,13 +132,13 @@ pub fn all(node: &dyn NodePort) -> Vec<Arc<User>> {
     all.into_values().collect()
 }
 
-/// One of [`all`].
+/// The user with this name, including an unmodified `default`.
 pub fn named(node: &dyn NodePort, name: &[u8]) -> Option<Arc<User>> {
     let table = node.clients().access.users.read();
     table.names.get(name).cloned().or_else(|| (name == DEFAULT).then(|| Arc::new(first(node, &table.source))))
 }
 
-/// Whether one of [`all`] is like that.
+/// Whether any of [`all`] satisfies `is_wanted`.
 pub fn any(node: &dyn NodePort, is_wanted: impl Fn(&User) -> bool) -> bool {
     named(node, DEFAULT).is_some_and(|user| is_wanted(&user))
         || node.clients().access.users.read().names.values().any(|user| is_wanted(user))
@@ -149,7 +149,7 @@ pub fn own_password(node: &dyn NodePort) -> Option<String> {
     node.settings().text(crate::setting!("requirepass")).map(|password| digest(password.as_bytes()))
 }
 
-/// `default` at this node, as long as `users` have no record of it.
+/// The initial `default` user of this node, which applies while `users` has no record of it.
 pub fn first(node: &dyn NodePort, users: &Users) -> User {
     User::first(users.password.in_force(own_password(node).as_deref()))
 }
@@ -169,22 +169,22 @@ pub fn needs_password(node: &dyn NodePort) -> bool {
     default_flags(node).0
 }
 
-/// Whether clients have to say who they are: `default` has a password, or is off.
+/// Whether clients must authenticate: `default` has a password, or is off.
 pub fn wants_login(node: &dyn NodePort) -> bool {
     default_flags(node) != (false, true)
 }
 
-/// Checks a name and a password; `None` if they are wrong or the user is off. A user that is `None` is `default` as it is before
-/// anybody changes it.
+/// Checks a name and a password; `None` if they are wrong or the user is off. `Some(None)` is the unmodified `default`
+/// user.
 pub fn authenticate(node: &dyn NodePort, name: &[u8], password: &[u8]) -> Option<Option<Arc<User>>> {
     let user = named(node, name)?;
-    // With a password of its own, the node itself acts for a user.
+    // An internal password lets the node act as any user.
     let is_accepted = node.clients().access.is_own_password(password) || user.accepts(password);
     is_accepted.then(|| (user.no != UserNo::default()).then_some(user))
 }
 
-/// The user that a client's certificate names (`tls-auth-clients-user`). If there is none, or it is off, the client remains `default`,
-/// as in Redis, and ACL LOG has the name. The result is that of [`authenticate`].
+/// The user that a client's certificate names (`tls-auth-clients-user`). If there is none, or it is off, the client
+/// remains `default`, as in Redis, and ACL LOG has the name. The result is that of [`authenticate`].
 pub fn certified(node: &dyn NodePort, name: Vec<u8>, client: &Client) -> Option<Option<Arc<User>>> {
     if node.settings().get(crate::setting!("tls-auth-clients-user")) == "off" {
         return None;
@@ -200,8 +200,8 @@ pub fn certified(node: &dyn NodePort, name: Vec<u8>, client: &Client) -> Option<
     }
 }
 
-/// Puts the cluster's users into force. Clients whose user is gone are disconnected, and so are those that have subscribed to
-/// channels which are not theirs any more. A blocking command ends if its user may not run it any more.
+/// Applies the cluster's users. Disconnects clients whose user was deleted, or that subscribe to channels which they
+/// may no longer access. Ends blocking commands that are no longer permitted.
 pub fn hear(node: &dyn NodePort, users: &Users) {
     let clients = node.clients();
     let changed = clients.access.replace(users);
@@ -226,7 +226,7 @@ pub fn hear(node: &dyn NodePort, users: &Users) {
     }
 }
 
-/// Tells operators if the password that they have given this node is not the one that counts.
+/// Logs a warning if this node's `requirepass` is not the effective password.
 pub fn compare_password(node: &dyn NodePort) {
     let Some((password, default)) = own_password(node).zip(named(node, DEFAULT)) else { return };
     if default.needs_no_password {
@@ -248,7 +248,7 @@ pub fn client_of(node: &dyn NodePort, by: u64) -> Option<Arc<Client>> {
     (of == u64::from(node.topology().me.0)).then(|| node.clients().find(id)).flatten()
 }
 
-/// Enters a refusal into ACL LOG.
+/// Adds a denial to ACL LOG.
 #[cold]
 pub fn note(node: &dyn NodePort, denial: Denial, client: Option<&Client>) {
     let line = client.map(|client| describe(node.clients(), client)).unwrap_or_default();
@@ -275,7 +275,8 @@ fn settle(clients: &Clients, client: &Client, user: &User) {
     }
 }
 
-/// Whether a client may go on seeing what others do: their commands (MONITOR), and keys that change (CLIENT TRACKING with prefixes).
+/// Whether a client may still observe other clients' commands (MONITOR) and key changes (CLIENT TRACKING with
+/// prefixes).
 fn may_watch(clients: &Clients, client: &Client, user: &User) -> bool {
     let may_monitor = || {
         let args = Args::new(b"monitor", &[(0, 7)]);

@@ -1,4 +1,4 @@
-//! What a user may do: commands, keys, channels and databases that go together.
+//! ACL selectors: sets of permissions for commands, keys, channels and databases.
 
 use super::RuleError;
 use super::command_rules::CommandRules;
@@ -12,7 +12,7 @@ use crate::ids::DatabaseNo;
 use larder_protocol::{Args, KeySpec};
 use std::collections::BTreeSet;
 
-/// A command that somebody wants to run.
+/// A command invocation to check.
 #[derive(Clone, Copy)]
 pub struct Call<'a> {
     pub entry: &'a Entry,
@@ -21,14 +21,15 @@ pub struct Call<'a> {
     pub database: DatabaseNo,
 }
 
-/// What a user may not do. Where several selectors refuse a command, the one counts that came farthest.
+/// The permission that is missing. If several selectors refuse a command, the one that passed the most checks is
+/// reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refused {
     Command,
     Database,
     /// The key at this position of the arguments.
     Key(usize),
-    /// To use keys that the arguments only have a pattern for.
+    /// Access to all keys, which a command needs if it names keys by a pattern.
     AnyKey,
     /// The channel at this position.
     Channel(usize),
@@ -42,7 +43,7 @@ struct KeyPattern {
     writes: bool,
 }
 
-/// Rules that have to allow a command together.
+/// A set of rules that must all allow a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selector {
     commands: CommandRules,
@@ -53,13 +54,13 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// One that allows nothing.
+    /// A selector that allows nothing.
     pub fn nothing() -> Self {
         let commands = CommandRules::new(false);
         Self { commands, keys: Some(Vec::new()), channels: Some(Vec::new()), databases: None }
     }
 
-    /// One that allows everything.
+    /// A selector that allows everything.
     pub fn everything() -> Self {
         Self { commands: CommandRules::new(true), keys: None, channels: None, databases: None }
     }
@@ -68,10 +69,10 @@ impl Selector {
         self.commands.is_everything() && self.keys.is_none() && self.channels.is_none() && self.databases.is_none()
     }
 
-    /// Takes a rule of ACL SETUSER.
+    /// Applies a rule of ACL SETUSER.
     ///
     /// # Errors
-    /// If it makes no sense; nothing has changed then.
+    /// If the rule is invalid. The selector is then unchanged.
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         let lower = rule.to_ascii_lowercase();
         match &lower[..] {
@@ -121,10 +122,10 @@ impl Selector {
         Ok(())
     }
 
-    /// Decides on a command.
+    /// Checks the permissions for a command.
     ///
     /// # Errors
-    /// What it lacks.
+    /// The permission that is missing.
     pub fn check(&self, call: &Call<'_>) -> Result<(), Refused> {
         let Call { entry, args, .. } = *call;
         if !self.commands.allow(entry, args) {
@@ -170,7 +171,7 @@ impl Selector {
             && self.allows_key(Some(key), true, false)
     }
 
-    /// Whether all keys that begin so may be read.
+    /// Whether all keys with this prefix may be read.
     pub fn reads_prefix(&self, prefix: &[u8]) -> bool {
         self.keys.as_ref().is_none_or(|patterns| {
             patterns.iter().filter(|known| known.reads).any(|known| {
@@ -189,7 +190,7 @@ impl Selector {
             Channels::Names | Channels::Patterns => 1..args.len(),
         };
         let may = |at: &usize| match entry.spec.channels {
-            // A pattern may be subscribed to only if just this one is allowed.
+            // Subscribing to a pattern requires that exact pattern to be allowed.
             Channels::Patterns => allowed.iter().any(|known| *known == args[*at]),
             _ => self.allows_channel(&args[*at]),
         };
@@ -220,7 +221,7 @@ impl Selector {
             _ => has_keys || entry.is_everywhere(),
         };
         let may = |number: u16| allowed.contains(&number);
-        // The handler answers what is wrong with a text that is no number.
+        // The handler reports an argument that is not a number.
         let named = |text: &[u8]| number::integer(text).ok().is_none_or(|number| u16::try_from(number).is_ok_and(may));
         let is_allowed = (!uses_selected || may(database.0)) && entry.spec.databases.named(args).all(named);
         if is_allowed { Ok(()) } else { Err(Refused::Database) }
@@ -271,7 +272,7 @@ impl Selector {
     }
 }
 
-/// A pattern without what separates rules from each other.
+/// Validates that a pattern contains no rule separator.
 fn checked(pattern: &[u8]) -> Result<Vec<u8>, RuleError> {
     let is_wrong = |byte: &u8| *byte == 0 || byte.is_ascii_whitespace() || *byte == 0x0b;
     if pattern.iter().any(is_wrong) { Err(RuleError::Syntax) } else { Ok(pattern.to_vec()) }

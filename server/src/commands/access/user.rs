@@ -1,4 +1,4 @@
-//! One user: its passwords, and what it may do.
+//! An ACL user: its passwords and permissions.
 
 use super::RuleError;
 use super::selector::{Call, Refused, Selector};
@@ -19,7 +19,7 @@ pub struct User {
     sanitizes: bool,
     /// SHA-256 of each password in hexadecimal digits.
     passwords: Vec<String>,
-    /// The first one is the user's own. Each of the others allows more.
+    /// The root selector, followed by those that grant additional permissions.
     selectors: Vec<Selector>,
 }
 
@@ -31,13 +31,13 @@ pub fn digest(password: &[u8]) -> String {
     })
 }
 
-/// Whether two texts are equal. Takes the same time wherever they differ.
+/// Compares two strings in constant time for a given length.
 fn is_same(one: &str, other: &str) -> bool {
     one.len() == other.len() && one.bytes().zip(other.bytes()).fold(0, |all, (one, other)| all | (one ^ other)) == 0
 }
 
 impl User {
-    /// One that may do nothing.
+    /// A disabled user without permissions.
     pub fn new(name: Vec<u8>, no: UserNo) -> Self {
         Self {
             name,
@@ -50,7 +50,7 @@ impl User {
         }
     }
 
-    /// `default` as it is before any change: it may do everything. `password` is a digest.
+    /// The initial `default` user, which has all permissions. `password` is a digest.
     pub fn first(password: Option<&str>) -> Self {
         Self {
             is_on: true,
@@ -73,10 +73,10 @@ impl User {
         self.is_on && (self.needs_no_password || is_known)
     }
 
-    /// Decides on a command.
+    /// Checks the permissions for a command.
     ///
     /// # Errors
-    /// What no selector allows.
+    /// The missing permission, if no selector allows the command.
     pub fn check(&self, call: &Call<'_>) -> Result<(), Refused> {
         let mut refused = Refused::Command;
         for selector in &self.selectors {
@@ -88,7 +88,7 @@ impl User {
         Err(refused)
     }
 
-    /// Whether some of its rights depend on the database.
+    /// Whether some of its permissions depend on the database.
     pub fn is_bound_to_databases(&self) -> bool {
         self.selectors.iter().any(|selector| selector.databases().is_some())
     }
@@ -108,10 +108,10 @@ impl User {
         self.selectors.iter().any(|selector| selector.allows_subscriptions(channels, patterns))
     }
 
-    /// Takes a rule of ACL SETUSER. `channels`: whether a user that is reset may use all channels.
+    /// Applies a rule of ACL SETUSER. `channels`: whether a user that is reset may use all channels.
     ///
     /// # Errors
-    /// If it makes no sense; nothing has changed then.
+    /// If the rule is invalid. The user is then unchanged.
     pub fn apply(&mut self, rule: &[u8], channels: bool) -> Result<(), RuleError> {
         match &rule.to_ascii_lowercase()[..] {
             b"on" => self.is_on = true,
@@ -151,7 +151,7 @@ impl User {
         Ok(())
     }
 
-    /// Replaces its passwords by the one with this digest, or has it need none.
+    /// Replaces its passwords by the one with this digest; `None` sets `nopass`.
     pub fn set_password(&mut self, digest: Option<&str>) {
         self.needs_no_password = digest.is_none();
         self.passwords = digest.into_iter().map(str::to_owned).collect();
@@ -199,7 +199,7 @@ impl User {
 /// Joins the words of a selector, which stand between brackets.
 ///
 /// # Errors
-/// What it begins with, if it does not end.
+/// The start of a selector whose bracket is not closed.
 pub fn join_selectors<'a>(words: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Vec<u8>>, Vec<u8>> {
     let (mut rules, mut open): (Vec<Vec<u8>>, Option<Vec<u8>>) = (Vec::new(), None);
     for word in words {

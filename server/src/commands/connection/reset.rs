@@ -33,7 +33,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     context.node.clients().tracking.unset(&session.client);
     (session.tracked, session.caching) = (None, None);
     session.subscribed = false;
-    // Messages from before come before the reply.
+    // Queued messages precede the reply.
     session.client.inbox().into_iter().for_each(|inbox| inbox.take(reply, usize::MAX));
     session.version = ProtocolVersion::Resp2;
     session.client.set_version(ProtocolVersion::Resp2);

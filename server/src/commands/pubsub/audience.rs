@@ -1,27 +1,27 @@
-//! Who listens at another node, as that node has told.
+//! The subscriptions that another node has reported.
 
 use super::subscriptions::Topic;
 use crate::commands::glob;
 use std::collections::HashMap;
 
-/// What a name takes beside its bytes.
+/// Memory overhead per name.
 const NAME_BYTES: usize = 48;
 
-/// The numbers of a node's subscribers by name, and of its clients in MONITOR.
+/// A peer's subscriber count for each name, and its number of clients in MONITOR.
 #[derive(Debug, Default)]
 pub(super) struct Audience {
     /// By [`Topic`].
     names: [HashMap<Box<[u8]>, u32>; 3],
-    /// How many of the names may get key events.
+    /// Number of names that can match keyspace notifications.
     for_key_events: usize,
     pub monitors: u32,
-    /// Whether all was told. Until then, anybody may be there.
+    /// Whether the full table has arrived. Until then, any name may have subscribers.
     pub is_complete: bool,
     pub bytes: usize,
 }
 
 impl Audience {
-    /// Notes how many have subscribed to a name.
+    /// Sets the subscriber count of a name.
     pub fn set(&mut self, topic: Topic, name: &[u8], number: u32) {
         let names = &mut self.names[topic as usize];
         let (bytes, events) = (name.len() + NAME_BYTES, usize::from(topic.may_get_key_events(name)));
@@ -44,7 +44,7 @@ impl Audience {
         self.names[topic as usize].get(name).map_or(0, |number| u64::from(*number))
     }
 
-    /// How many get a message. A client counts once for each of its subscriptions that matches.
+    /// Number of receivers of a message. A client counts once for each of its subscriptions that matches.
     pub fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
         let patterns = self.names[Topic::Pattern as usize].iter();
         let matching = patterns.filter(|(pattern, _)| topic == Topic::Channel && glob::matches(pattern, channel));
@@ -56,7 +56,7 @@ impl Audience {
         self.names[topic as usize].keys().map(|name| &**name)
     }
 
-    /// Whether anybody may get key events.
+    /// Whether the peer may have subscribers for keyspace notifications.
     pub fn wants_key_events(&self) -> bool {
         self.for_key_events > 0 || !self.is_complete
     }

@@ -1,15 +1,24 @@
-//! What nodes ask each other about their clients.
+//! The request side of the cluster bus: broadcasts requests to peers, and dispatches theirs by opcode.
 //!
-//! A request is a byte that says what it is, and its arguments. An older node answers nothing.
+//! A request is an opcode byte followed by its arguments. A node that does not know the opcode sends an empty reply.
 //!
 //! ```text
-//! key events 5, events as `key_events` encodes them, below feature level 3     -> nothing
-//! choice     6                                                                 -> the settings for key events made on this node
-//! choose     7, settings                                                       -> nothing
-//! vigil      10                                                                -> a token, see `tracking::vigil`
-//! 8 and 9 are about the logs of commands, 11 about hot keys, 12 is a batch of `news`, 13 to 15 about users, 16 to 21 about scripts, 32 about the keys that
-//! matter (`larder::top`), 33 about commands on several slots (`larder::several_slots`), 34 about clients (`client::elsewhere`),
-//! 35 about redirected invalidations (`tracking::redirect`), 60 about CLIENT PAUSE, 61 about busy scripts, 100 about REPLICAOF
+//! 5       keyspace notifications, below feature level 3 (`key_events`)   -> nothing
+//! 6       get this node's keyspace notification settings                 -> the settings
+//! 7       set them                                                       -> nothing
+//! 8, 9    command logs
+//! 10      poll of the invalidation watchdog (`tracking::vigil`)          -> a token
+//! 11      HOTKEYS
+//! 12      a batch of bus messages (`pubsub::news`)
+//! 13-15   ACL
+//! 16-21   scripts
+//! 32      top keys (`larder::top`)
+//! 33      commands on several slots (`larder::several_slots`)
+//! 34      CLIENT LIST, KILL and UNBLOCK (`client::elsewhere`)
+//! 35      redirected invalidations (`tracking::redirect`)
+//! 60      CLIENT PAUSE
+//! 61      busy scripts
+//! 100     REPLICAOF
 //! ```
 
 use super::key_events;
@@ -32,10 +41,10 @@ pub(super) const KEY_EVENTS: u8 = 5;
 const CHOICE: u8 = 6;
 const CHOOSE: u8 = 7;
 
-/// Asks for the settings for key events.
+/// Request for a peer's keyspace notification settings.
 pub(crate) const ASK_CHOICE: &[u8] = &[CHOICE];
 
-/// Has the other nodes take over settings for key events, as [`key_events::shared`] gives them.
+/// Builds the request that makes peers adopt keyspace notification settings, as encoded by [`key_events::shared`].
 pub(crate) fn choose(settings: &[u8]) -> Bytes {
     [&[CHOOSE], settings].concat().into()
 }
@@ -60,11 +69,11 @@ fn take_name(from: &mut Bytes) -> Option<Bytes> {
     (length <= from.len()).then(|| from.split_to(length))
 }
 
-/// Asks this node and, on the client port, the others. Their replies, this node's first.
+/// Sends a request to this node and, on the client port, to all peers. Returns the replies, this node's first.
 pub(in crate::commands) fn ask(context: &ConnectionContext<'_>, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
     let here = answer(&**context.node, request.clone());
     let others = match context.session.port {
-        // A script cannot wait for what the others say, but they do what it asks.
+        // A script cannot wait for replies, but the peers still execute the request.
         PortKind::Client if context.session.in_script.is_some() => {
             context.node.clients().scripts.outbox.push(request);
             None
@@ -78,7 +87,7 @@ pub(in crate::commands) fn ask(context: &ConnectionContext<'_>, request: Bytes) 
     }
 }
 
-/// Answers with what `write` makes of the replies.
+/// Defers the client's reply until `replies` resolves, and builds it with `write`.
 pub(in crate::commands) fn answer_with(
     replies: BoxFuture<'static, Vec<Bytes>>,
     out: &ReplyBuffer,
@@ -93,7 +102,7 @@ pub(in crate::commands) fn answer_with(
     }))
 }
 
-/// Carries out the request of another node.
+/// Handles a peer request.
 pub fn answer(node: &dyn NodePort, request: Bytes) -> Bytes {
     match request.first() {
         Some(&KEY_EVENTS) => key_events::hear(node, &request[1..]),
@@ -117,7 +126,7 @@ pub fn answer(node: &dyn NodePort, request: Bytes) -> Bytes {
     Bytes::new()
 }
 
-/// Gives a message to this node's subscribers and returns how many there are.
+/// Delivers a message to this node's subscribers and returns their number.
 pub(in crate::commands) fn deliver(node: &dyn NodePort, message: Message<'_>) -> u64 {
     let limit = node.settings().live().output_limit(true).hard_bytes;
     let delivered = node.clients().subscriptions.deliver(message, limit);

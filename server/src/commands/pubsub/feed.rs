@@ -1,7 +1,7 @@
-//! The news that wait for one other node.
+//! The send queue of bus messages for one peer.
 //!
-//! One batch is under way at a time, and the next one gathers meanwhile. So news arrive in order, whatever their length, and a busy
-//! node sends few requests. `cluster::messages` carries the batches.
+//! One batch is in flight at a time while the next one fills. Messages therefore arrive in order regardless of their
+//! length, and a busy node sends few requests. `cluster::messages` transmits the batches.
 
 use super::news::News;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -12,46 +12,46 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use tokio::sync::Notify;
 
-/// A batch of this size takes no more news.
+/// A batch is full at this size.
 const BATCH_BYTES: usize = 256 * 1024;
-/// While more bytes than this wait for a node that does not answer, it misses news.
+/// Backlog above which messages for an unresponsive peer are dropped.
 const BACKLOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// A batch that has not arrived after this time counts as lost for client-side caching.
 const LAG_NS_MAX: u64 = 400_000_000;
 
-/// Resolves when the other node has carried out a batch, or with an error when nobody is to wait for that any longer.
+/// Resolves when the peer has processed a batch, or with an error when senders should stop waiting for it.
 pub type Receipt = Shared<oneshot::Receiver<()>>;
 
-/// News that travel together.
+/// Bus messages that are sent in one request.
 #[derive(Debug)]
 struct Batch {
     bytes: BytesMut,
-    /// How many of these are keyspace notifications.
+    /// The part of `bytes` that is keyspace notifications.
     event_bytes: usize,
-    /// There if somebody waits for it.
+    /// Set if a sender waits for the acknowledgement.
     awaited: Option<(oneshot::Sender<()>, Receipt)>,
 }
 
-/// What has become of news that were added.
+/// The result of enqueuing a bus message.
 #[derive(Debug)]
 pub enum Added {
-    /// They will be sent, and this says when they have arrived.
+    /// Queued, with a future for the acknowledgement.
     Awaited(Receipt),
-    /// They will be sent.
+    /// Queued; the sender does not wait.
     Queued,
-    /// They will not.
+    /// Dropped, because the queue is full or closed.
     Dropped,
 }
 
-/// Whether whoever adds news waits for them, which keeps them from piling up while the node answers.
+/// How a sender is subject to backpressure, which bounds the queue while the peer responds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sender {
     Waits,
-    /// It does not wait, but what it sends is in proportion to what others wait for.
+    /// Does not wait, but its volume is proportional to that of senders that do.
     GoesOn,
     /// A transaction or script that commits under a partition's lock. Its reply waits instead: [`Feed::of_commits`].
     Commit,
-    /// It may be faster than the link for good.
+    /// Does not wait and may outpace the link indefinitely, so its messages may be dropped.
     Floods,
 }
 
@@ -59,23 +59,23 @@ pub enum Sender {
 struct State {
     batches: VecDeque<Batch>,
     bytes: usize,
-    /// How many of these are keyspace notifications.
+    /// The part of `bytes` that is keyspace notifications.
     event_bytes: usize,
-    /// Whether the batch that is under way has taken too long. Nobody waits for the node until it has answered.
+    /// Whether the batch in flight has timed out. No sender waits for the peer until it responds again.
     is_silent: bool,
     is_closed: bool,
-    /// Whether news about subscribers were dropped.
+    /// Whether subscription updates were dropped, so that the peer needs the full table.
     lacks_table: bool,
     of_commits: Option<Receipt>,
-    /// Number of batches that were begun, and of those that the node has answered.
+    /// Number of batches created, and number acknowledged.
     begun: u64,
     answered: u64,
-    /// The last batch that was begun at a recent boot time, and that time.
+    /// The newest batch number at a recent boot time, and that time. Used to detect lag.
     lag_mark: (u64, u64),
     losses: u64,
 }
 
-/// See the [module](self).
+/// The send queue for one peer: see the [module](self).
 #[derive(Debug, Default)]
 pub struct Feed {
     state: Mutex<State>,
@@ -83,7 +83,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Adds news behind all others.
+    /// Enqueues a bus message.
     pub fn add(&self, news: News<'_>, sender: Sender) -> Added {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -134,14 +134,14 @@ impl Feed {
         Added::Awaited(receipt.clone())
     }
 
-    /// The receipt for the messages of all transactions and scripts that have committed, unless these have arrived.
+    /// The pending acknowledgement that covers the messages of all committed transactions and scripts, if any.
     pub fn of_commits(&self) -> Option<Receipt> {
         let mut state = self.state.lock();
         state.of_commits.take_if(|receipt| receipt.peek().is_some());
         state.of_commits.clone()
     }
 
-    /// Waits until there are news. False if the feed is closed.
+    /// Waits until a batch is queued. False if the queue is closed.
     pub async fn has_news(&self) -> bool {
         loop {
             {
@@ -154,7 +154,7 @@ impl Feed {
         }
     }
 
-    /// Takes the first batch, and what tells those who wait that it has arrived.
+    /// Dequeues the first batch, with the channel that acknowledges it to waiting senders.
     pub fn take(&self) -> Option<(Bytes, Option<oneshot::Sender<()>>)> {
         let mut state = self.state.lock();
         let Batch { bytes, event_bytes, awaited } = state.batches.pop_front()?;
@@ -163,24 +163,25 @@ impl Feed {
         Some((bytes.freeze(), awaited.map(|(done, _)| done)))
     }
 
-    /// Notes that the node does not answer in time, and lets all go on who wait for it.
+    /// Marks the peer as unresponsive and releases all waiting senders.
     pub fn falls_silent(&self) {
         let mut state = self.state.lock();
         state.is_silent = true;
         state.batches.iter_mut().for_each(|batch| batch.awaited = None);
     }
 
-    /// Whether the node has stopped answering. Its subscribers are not counted meanwhile.
+    /// Whether the peer is unresponsive. Its subscribers are not counted meanwhile.
     pub fn is_silent(&self) -> bool {
         self.state.lock().is_silent
     }
 
-    /// Notes that a batch may not have arrived.
+    /// Records that a batch may have been lost.
     pub fn count_loss(&self) {
         self.state.lock().losses += 1;
     }
 
-    /// A counter that rises when the node has missed news, and with each call while they are late. Call it periodically.
+    /// A counter that increases when the peer misses messages, and on each call while batches are late. Call it
+    /// periodically.
     pub fn losses(&self, now_ns: u64) -> u64 {
         let mut state = self.state.lock();
         let (batch, since_ns) = state.lag_mark;
@@ -192,7 +193,7 @@ impl Feed {
         state.losses
     }
 
-    /// Notes that the node has answered. Returns whether it has missed news about subscribers.
+    /// Records an acknowledgement. Returns whether the peer has missed subscription updates.
     pub fn answers(&self) -> bool {
         let mut state = self.state.lock();
         state.is_silent = false;
@@ -200,13 +201,13 @@ impl Feed {
         std::mem::take(&mut state.lacks_table)
     }
 
-    /// Drops what waits, and takes nothing any more.
+    /// Drops the queued batches and rejects further messages.
     pub fn close(&self) {
         *self.state.lock() = State { is_closed: true, ..State::default() };
         self.wake.notify_one();
     }
 
-    /// Bytes of the news that wait.
+    /// Size of the queued batches.
     pub fn bytes(&self) -> usize {
         self.state.lock().bytes
     }

@@ -1,4 +1,4 @@
-//! What a node does when a link to another one is made or lost, and with the news that come on it.
+//! The bus receiver: processes incoming bus messages, and resets a peer's state when its link is established or lost.
 
 use super::audience::Audience;
 use super::exchange::deliver;
@@ -14,12 +14,12 @@ use crate::planted::{Bug, planted};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// A shorter message is copied out of its batch, which would otherwise be kept as long as the message waits.
+/// Shorter payloads are copied out of their batch, so that a queued message does not pin the whole batch in memory.
 const OWN_BUFFER_BYTES: usize = 128 * 1024;
-/// After so many receivers, other tasks of the core have their turn: some milliseconds.
+/// Deliveries after which the task yields to others on its core: a few milliseconds of work.
 const RECEIVERS_AT_ONCE: u64 = 200_000;
 
-/// Begins anew with a node to which a link was made. The caller carries the feed there.
+/// Creates fresh state for a newly linked peer. The caller transmits its send queue.
 pub fn link_made(clients: &Clients, node: NodeNo) -> Arc<OtherNode> {
     let peer = Arc::<OtherNode>::default();
     clients.other_nodes.replace(node, Some(Arc::clone(&peer)));
@@ -30,20 +30,20 @@ pub fn link_made(clients: &Clients, node: NodeNo) -> Arc<OtherNode> {
     peer
 }
 
-/// Forgets a node to which the link was lost.
+/// Drops the state of a peer whose link was lost.
 pub fn link_lost(clients: &Clients, node: NodeNo) {
     clients.other_nodes.replace(node, None);
     sum_up(clients);
 }
 
-/// Tells a node all about the clients of this one.
+/// Sends a peer this node's full table of subscriptions and monitors.
 pub fn send_table(clients: &Clients, peer: &OtherNode) {
     let tell = |news: News<'_>| drop(peer.feed.add(news, Sender::GoesOn));
     clients.subscriptions.tell_all(tell);
     clients.monitors.tell(tell);
 }
 
-/// Asks a node for the same.
+/// Requests a peer's full table.
 pub fn ask_for_table(peer: &OtherNode) {
     peer.feed.add(News::SendTable, Sender::GoesOn);
 }
@@ -52,12 +52,12 @@ fn sum_up(clients: &Clients) {
     clients.monitors.set_elsewhere(clients.other_nodes.sum_up());
 }
 
-/// Whether a request of another node is a batch of news.
+/// Whether a peer request is a batch of bus messages.
 pub fn is_batch(request: &[u8]) -> bool {
     request.first() == Some(&BATCH)
 }
 
-/// Carries out a batch from `peer`, which is node `from`. Its messages are with all subscribers when this returns.
+/// Processes a batch from `peer`, which is node `from`. On return, its messages are in the inboxes of all subscribers.
 pub async fn hear(node: &dyn NodePort, (from, peer): (NodeNo, &OtherNode), batch: &Bytes) {
     let clients = node.clients();
     let mut rest = batch.get(1..).unwrap_or_default();

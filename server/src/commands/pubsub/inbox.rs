@@ -1,4 +1,4 @@
-//! What one subscriber has subscribed to, and the messages that wait for it.
+//! A subscriber's subscriptions and its queue of outgoing messages.
 
 use super::subscriptions::{Message, Topic, Waiting};
 use crate::ids::PartitionId;
@@ -13,26 +13,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
-/// What a shared message takes beside its own bytes.
+/// Memory overhead of a queued shared message.
 const DELIVERY_BYTES: u64 = 64;
-/// Messages whose channel and payload are longer than this together are shared by their subscribers, shorter ones are copied.
+/// Messages whose channel and payload are longer than this together are shared by their subscribers, shorter ones are
+/// copied.
 pub(super) const COPIED_BYTES_MAX: usize = 512;
-/// So many bytes of short messages lie together.
+/// Capacity of a run, a buffer of consecutive short messages.
 const RUN_BYTES: usize = 16 * 1024;
 const RUN_BYTES_MIN: usize = 256;
 
-/// Something for one client.
+/// An element of a client's queue.
 #[derive(Debug)]
 enum Delivery {
-    /// Short messages as they are sent, and their number.
+    /// Encoded short messages, and their number.
     Run(BytesMut, usize),
     /// A message, and the pattern that its channel matches, if the client subscribed to that.
     Shared(Arc<Waiting>, Option<Bytes>),
-    /// What is sent as it is.
+    /// Pre-encoded output: a MONITOR line or a push notification.
     Line(Bytes),
 }
 
-/// A message as it is sent.
+/// Encodes a message.
 fn write(message: Message<'_>, pattern: Option<&[u8]>, out: &mut ReplyBuffer) {
     match pattern {
         Some(pattern) => {
@@ -54,7 +55,7 @@ thread_local! {
     static BUFFER: Cell<ReplyBuffer> = Cell::default();
 }
 
-/// A short message as RESP2 has it. RESP3 differs in the first byte.
+/// A short message encoded in RESP2. RESP3 differs only in the first byte.
 #[derive(Default)]
 pub(super) struct Frame(ReplyBuffer);
 
@@ -85,7 +86,7 @@ fn first_byte(version: ProtocolVersion) -> u8 {
     if version == ProtocolVersion::Resp3 { b'>' } else { b'*' }
 }
 
-/// Gives the messages of a run the first byte of another version.
+/// Converts the messages of a run to another protocol version by rewriting their first bytes.
 fn convert(run: &mut [u8], version: ProtocolVersion) {
     let mut at = 0;
     let number = |run: &[u8], at: &mut usize| {
@@ -126,7 +127,7 @@ impl Delivery {
     }
 }
 
-/// What waits for a client.
+/// A client's queued messages.
 #[derive(Debug, Default)]
 struct Queue {
     version: ProtocolVersion,
@@ -155,9 +156,9 @@ pub struct Inbox {
     count: AtomicUsize,
     waiting: Mutex<Queue>,
     bytes: AtomicU64,
-    /// The bytes of the messages that were copied for subscribers of this node, once there are any.
+    /// The node-wide counter that copied messages are charged to. Set at the first subscription.
     copied: OnceLock<Arc<AtomicUsize>>,
-    /// Whether it has got a message that went to many, since this was last asked.
+    /// Whether a message with a large fan-out has arrived since the last check.
     is_among_many: AtomicBool,
     /// On the cluster port: the partitions that this node led when the client subscribed to keyspace notifications.
     followed: Mutex<BTreeSet<PartitionId>>,
@@ -167,14 +168,14 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Notes a subscription; false if there was one already.
+    /// Adds a subscription; false if it already existed.
     pub(super) fn add(&self, topic: Topic, name: &Bytes) -> bool {
         let is_new = self.names.lock()[topic as usize].insert(name.clone());
         self.count.fetch_add(usize::from(is_new), Ordering::Relaxed);
         is_new
     }
 
-    /// Forgets a subscription; false if there was none.
+    /// Removes a subscription; false if there was none.
     pub(super) fn remove(&self, topic: Topic, name: &[u8]) -> bool {
         let was_there = self.names.lock()[topic as usize].remove(name);
         self.count.fetch_sub(usize::from(was_there), Ordering::Relaxed);
@@ -189,7 +190,8 @@ impl Inbox {
         self.names.lock()[topic as usize].contains(name)
     }
 
-    /// Has the client get the keyspace notifications of the partitions that this node leads now, also when others lead them later.
+    /// Makes the client receive the keyspace notifications of the partitions that this node leads now, even after their
+    /// leaders change.
     pub(super) fn follow_led_partitions(&self, topology: &Topology) {
         let led = (0..).zip(&topology.owners).filter(|(_, owners)| owners.leader == Some(topology.me));
         self.followed.lock().extend(led.map(|(id, _)| PartitionId(id)));
@@ -200,7 +202,7 @@ impl Inbox {
         self.followed.lock().contains(&partition)
     }
 
-    /// Notes that the client takes nothing any more, although its connection may linger.
+    /// Records that the client has quit and reads no more messages, although its connection may linger.
     pub fn note_quit(&self) {
         self.has_quit.store(true, Ordering::Release);
     }
@@ -210,7 +212,7 @@ impl Inbox {
         self.has_quit.load(Ordering::Acquire)
     }
 
-    /// Drops the published messages that wait.
+    /// Drops the queued pub/sub messages.
     pub(super) fn discard_messages(&self) {
         self.waiting.lock().deliveries.retain(|delivery| {
             let stays = matches!(delivery, Delivery::Line(_));
@@ -221,7 +223,7 @@ impl Inbox {
         });
     }
 
-    /// What it has subscribed to, in order.
+    /// The subscribed names of a topic, sorted.
     pub fn names(&self, topic: Topic) -> Vec<Bytes> {
         self.names.lock()[topic as usize].iter().cloned().collect()
     }
@@ -236,32 +238,34 @@ impl Inbox {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Has the bytes of copied messages counted in `sum` until they are taken.
+    /// Charges copied messages to `sum` until they are dequeued.
     pub(super) fn count_copies_in(&self, sum: &Arc<AtomicUsize>) {
         self.copied.get_or_init(|| Arc::clone(sum));
     }
 
-    /// Copies a short message, as [`Frame`] has it, whose bytes are counted already. Returns how many bytes wait now.
+    /// Enqueues a copy of a short message's [`Frame`], which the caller has already charged. Returns the queue size in
+    /// bytes.
     pub(super) fn copy(&self, frame: &[u8]) -> u64 {
         self.add_to(frame.len() as u64, |waiting| waiting.copy(frame))
     }
 
-    /// Adds a message. Returns how many bytes wait now. They count in full for each subscriber, though they are held only once.
+    /// Enqueues a shared message and returns the queue size in bytes. The message counts in full for each subscriber,
+    /// although it is stored once.
     pub(super) fn share(&self, waiting: &Arc<Waiting>, pattern: Option<&Bytes>) -> u64 {
         self.deliver(Delivery::Shared(Arc::clone(waiting), pattern.cloned()))
     }
 
-    /// Notes that its next message goes to many subscribers of this node.
+    /// Records that the next message has a large fan-out on this node.
     pub(super) fn note_many(&self) {
         self.is_among_many.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it has got such a message since this was last asked.
+    /// Returns and clears the flag that [`Inbox::note_many`] sets.
     pub fn was_among_many(&self) -> bool {
         self.is_among_many.swap(false, Ordering::Relaxed)
     }
 
-    /// Adds what is sent as it is. Returns how many bytes wait now.
+    /// Enqueues pre-encoded output. Returns the queue size in bytes.
     pub fn push_line(&self, line: &Bytes) -> u64 {
         self.deliver(Delivery::Line(line.clone()))
     }
@@ -281,7 +285,7 @@ impl Inbox {
         before + length
     }
 
-    /// Has messages sent as this version of the protocol has them. Only for the client's own task.
+    /// Sets the protocol version, also for queued messages. Only for the client's own task.
     pub fn set_version(&self, version: ProtocolVersion) {
         let mut waiting = self.waiting.lock();
         if std::mem::replace(&mut waiting.version, version) != version {
@@ -293,29 +297,28 @@ impl Inbox {
         }
     }
 
-    /// Bytes of the messages that wait.
+    /// Size of the queued messages.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Number of messages that wait.
+    /// Number of queued messages.
     pub fn len(&self) -> usize {
         self.waiting.lock().deliveries.iter().map(Delivery::count).sum()
     }
 
-    /// Whether no message waits.
     pub fn is_empty(&self) -> bool {
         self.bytes() == 0
     }
 
-    /// Returns when a message waits. Only for the client's own task.
+    /// Waits until a message is queued. Only for the client's own task.
     pub async fn arrives(&self) {
         while self.is_empty() {
             self.arrived.notified().await;
         }
     }
 
-    /// Takes messages and writes them to `out`, until none is left or `out` has this length.
+    /// Moves messages to `out` until the queue is empty or `out` reaches `length`.
     pub fn take(&self, out: &mut ReplyBuffer, length: usize) {
         while out.len() < length {
             let Some(next) = self.waiting.lock().deliveries.pop_front() else { return };
@@ -350,7 +353,8 @@ mod tests {
     }
 
     proptest! {
-        /// However long messages are, and whatever the protocol changes to while they wait, they are sent in order and as it has them.
+        /// Messages of any length are sent in order and in the current protocol version, even if it changes while they
+        /// are queued.
         #[test]
         fn messages_are_sent_as_the_protocol_has_them(
             messages in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..40), any::<bool>(), any::<bool>()), 1..20),

@@ -80,8 +80,8 @@ static SHARDNUMSUB: CommandSpec = CommandSpec {
 
 static HELP: CommandSpec = CommandSpec::help(Family::PubSub, "6.2.0");
 
-/// Whether this node reports a name. A subscription stays at its node when the slot moves, so on the cluster port each shard channel
-/// is reported by the present master of its slot alone.
+/// Whether this node reports a name. A subscription stays at its node when the slot moves, so on the cluster port each
+/// shard channel is reported by the present master of its slot alone.
 fn is_reported(context: &ConnectionContext<'_>, topic: Topic, name: &[u8]) -> bool {
     if topic != Topic::ShardChannel || context.session.port == PortKind::Client {
         return true;

@@ -1,14 +1,14 @@
-//! Publishes key events to the subscribers of all nodes.
+//! Publishes keyspace notifications to the subscribers of all nodes.
 //!
 //! ```text
 //! __keyspace@0__:KEY   <- the event's name
 //! __keyevent@0__:EVENT <- the key
 //! ```
-//! The replica that answers a command tells this node's subscribers at the commit, and the other nodes through their feeds, in order
-//! with published messages. An event is `database: u16, by: u64, length: u8, name, length: u32, key`, without a name if it is not to
-//! be published.
+//! At the commit, the replica that answers a command notifies this node's subscribers, and the other nodes through
+//! their send queues, in order with published messages. An event is encoded as `database: u16, by: u64, length: u8,
+//! name, length: u32, key`. The name is empty if the event is not to be published.
 //!
-//! The same events tell those who keep values that they are out of date (`commands::tracking`).
+//! The same events drive the invalidations of client-side caching (`commands::tracking`).
 
 use super::exchange;
 use super::subscriptions::{Message, Topic};
@@ -68,7 +68,7 @@ pub fn tell(node: &dyn NodePort, level: Level, events: &[KeyEvent]) {
 /// Changed keys, each with the client of this node that has changed it, or 0.
 type Changes<'a> = SmallVec<[(&'a [u8], u64); 4]>;
 
-/// Adds an event to the changes that tracking clients are to hear of.
+/// Adds an event to the changes that invalidate client-side caches.
 fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], (key, by): (&'a [u8], u64)) {
     if name == CLEARED.as_bytes() {
         node.clients().tracking.forget_all(node.clients());
@@ -98,7 +98,7 @@ fn decode(mut events: &[u8]) -> impl Iterator<Item = (u16, u64, &[u8], &[u8])> {
     })
 }
 
-/// The number of the client if it is one of this node's, else 0.
+/// The local id of client `by` if it is connected to this node, else 0.
 fn own(node: &dyn NodePort, by: u64) -> u64 {
     if by >> 40 == u64::from(node.topology().me.0) { by & ((1 << 40) - 1) } else { 0 }
 }
@@ -147,7 +147,7 @@ pub(super) fn hear(node: &dyn NodePort, events: &[u8]) {
     }
 }
 
-/// The settings that all nodes share, since clients hear of events at any node, whichever carries a command out.
+/// The settings that are cluster-wide, because a subscriber on any node receives the events of all nodes.
 const SHARED: [SettingName; 3] = [
     setting!("notify-keyspace-events"),
     setting!("notify-keyspace-stream"),
@@ -159,14 +159,14 @@ pub(crate) fn is_shared(name: &str) -> bool {
     SHARED.iter().any(|setting| setting.to_string().eq_ignore_ascii_case(name))
 }
 
-/// Those that were made on this node; empty if none were.
+/// Encodes those of the cluster-wide settings that were set explicitly on this node; empty if there are none.
 pub(crate) fn shared(settings: &Settings) -> Bytes {
     let given = SHARED.into_iter().filter(|setting| settings.is_given(*setting));
     let pairs: Vec<(String, String)> = given.map(|setting| (setting.to_string(), settings.get(setting))).collect();
     if pairs.is_empty() { Bytes::new() } else { serde_json::to_vec(&pairs).unwrap_or_default().into() }
 }
 
-/// Takes over what another node tells of.
+/// Adopts the settings that another node has sent.
 pub(crate) fn choose(node: &dyn NodePort, pairs: &[u8]) {
     let pairs: Vec<(String, String)> = serde_json::from_slice(pairs).unwrap_or_default();
     let pairs: Vec<_> = pairs.into_iter().filter(|(name, _)| is_shared(name)).collect();

@@ -1,12 +1,12 @@
-//! Messages to clients: <https://redis.io/docs/latest/commands/?group=pubsub>
+//! Pub/sub: <https://redis.io/docs/latest/commands/?group=pubsub>
 //!
 //! ```text
-//! PUBLISH --> Subscriptions of this node --> Inbox of each subscriber --> its connection, when the socket has room
-//!         --> the feed of each other node where somebody gets it (`other_nodes`) --> `hearing` --> the same there
-//! PUBLISH in a transaction or script --> `transactional`: held by the partition until the commit --> the same
+//! PUBLISH --> local Subscriptions --> each subscriber's Inbox --> its connection, when the socket is writable
+//!         --> the send queue of each peer with subscribers --> the peer's bus receiver --> its local Subscriptions
+//! PUBLISH in a transaction or script --> `transactional`: held by the partition until the commit --> as above
 //! ```
-//! A message reaches the subscribers of every node, whichever node each is connected to. A node holds it once, however many
-//! subscribers it has. Nothing is kept for clients that are not connected.
+//! A message reaches the subscribers of every node, whichever node each is connected to. A node holds it once, however
+//! many subscribers it has. Nothing is kept for clients that are not connected.
 
 mod audience;
 pub mod exchange;

@@ -1,9 +1,9 @@
-//! What one node tells another about its clients, as bytes.
+//! Bus messages and their encoding: the one-way traffic between nodes for pub/sub, MONITOR and client-side caching.
 //!
-//! A *batch* is a request between nodes with any number of [`News`]. A name or payload is `length: u32, bytes`.
+//! A *batch* is a peer request with any number of bus messages ([`News`]). A name or payload is `length: u32, bytes`.
 //!
 //! ```text
-//! batch          12, news ...                           -> 1
+//! batch          12, bus message ...                    -> 1
 //! message         0, topic, channel, payload
 //! subscribers     1, topic, name, number: u32
 //! monitors        2, number: u32
@@ -14,7 +14,7 @@
 //! invalidate      7, client: u64, key
 //! invalidate all  8, client: u64
 //! gone            9, client: u64
-//! key events     10, events as `key_events` encodes them
+//! notifications  10, events as `key_events` encodes them
 //! ```
 
 use super::exchange::KEY_EVENTS;
@@ -24,32 +24,32 @@ use bytes::{Buf, BufMut, BytesMut};
 /// The first byte of a batch.
 pub const BATCH: u8 = 12;
 
-/// One thing that a node tells.
+/// A bus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum News<'a> {
-    /// Something was published.
+    /// A published message.
     Message { topic: Topic, channel: &'a [u8], payload: &'a [u8] },
-    /// So many of the node's clients have subscribed to a name now.
+    /// The sender's current subscriber count for a name.
     Subscribers { topic: Topic, name: &'a [u8], number: u32 },
-    /// So many of them are in MONITOR now.
+    /// The sender's current number of clients in MONITOR.
     Monitors(u32),
-    /// What it has said about its clients is void. All of it follows.
+    /// Discards all counts received from the sender. Its full table follows.
     TableBegins,
-    /// That was all.
+    /// Ends the full table.
     TableEnds,
-    /// It wants to be told all of it.
+    /// Requests the receiver's full table.
     SendTable,
-    /// A line for those in MONITOR.
+    /// A line for clients in MONITOR.
     Command(&'a [u8]),
-    /// A key has changed, or all have. That is for the client of this number, to which another one redirects (CLIENT TRACKING).
+    /// Invalidates a key, or all keys, for `client`, which is the target of CLIENT TRACKING REDIRECT.
     Invalidate { client: u64, key: Option<&'a [u8]> },
-    /// The answer to that if the client has disconnected.
+    /// The response to an invalidation whose client has disconnected.
     Gone { client: u64 },
-    /// Keys have changed.
+    /// Encoded keyspace notifications.
     KeyEvents(&'a [u8]),
     /// The same for a cluster below feature level 3, where keyspace notifications are a request of their own.
     LegacyKeyEvents(&'a [u8]),
-    /// Nothing: the batch only shows whether the node answers.
+    /// Encodes to nothing: the batch only checks whether the peer responds.
     Probe,
 }
 
@@ -106,7 +106,7 @@ impl<'a> News<'a> {
         }
     }
 
-    /// Takes the next one from `from`; `None` at the end, or if the bytes make no sense.
+    /// Decodes the next message of `from`; `None` at the end, or if the bytes are malformed.
     pub fn read(from: &mut &'a [u8]) -> Option<Self> {
         let take = |from: &mut &'a [u8]| {
             let length = from.try_get_u32_le().ok()? as usize;

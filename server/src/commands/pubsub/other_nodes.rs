@@ -1,8 +1,8 @@
-//! The other nodes, as far as messages to clients are concerned: who listens at each, and what waits for it.
+//! The pub/sub state for each peer: its remote subscriptions and its send queue.
 //!
-//! A node tells each node that it has a link to how many subscribers each name has: all of it when the link is made, and then each
-//! change, before SUBSCRIBE or UNSUBSCRIBE is answered. So a publisher's node knows by itself where a message has to go and how many
-//! get it, also in a script, which cannot wait for an answer (decision 0035).
+//! A node sends its subscriber counts to every linked peer: the full table when the link is established, then each
+//! change before SUBSCRIBE or UNSUBSCRIBE is answered. The publisher's node can therefore route a message and count its
+//! receivers locally, even in a script, which cannot wait for a reply (decision 0035).
 
 use super::audience::Audience;
 use super::feed::{Added, Feed, Receipt, Sender};
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Another node, for as long as one link to it lasts.
+/// The state for one peer, for the lifetime of one link.
 #[derive(Debug, Default)]
 pub struct OtherNode {
     pub feed: Feed,
@@ -28,13 +28,13 @@ pub struct OtherNode {
 }
 
 impl OtherNode {
-    /// Whether any client there has subscribed to anything, as far as is known.
+    /// Whether the peer has reported any subscription.
     pub fn has_subscribers(&self) -> bool {
         self.audience.read().bytes > 0
     }
 }
 
-/// All nodes that there is a link to.
+/// The state for all linked peers.
 #[derive(Debug, Default)]
 pub struct OtherNodes {
     all: RwLock<BTreeMap<NodeNo, Arc<OtherNode>>>,
@@ -43,7 +43,7 @@ pub struct OtherNodes {
     dropped: AtomicU64,
 }
 
-/// News that are on their way to other nodes, each with the number of clients there that get them.
+/// Pending acknowledgements of bus messages, each with the number of receivers on its peer.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Told {
@@ -56,7 +56,7 @@ impl Told {
         !self.receipts.is_empty()
     }
 
-    /// Waits for the nodes that answer in time, and returns the number of their receivers.
+    /// Waits for the peers that respond in time, and returns the number of their receivers.
     pub async fn arrived(self) -> u64 {
         let mut sum = 0;
         for (receipt, receivers) in self.receipts {
@@ -65,7 +65,7 @@ impl Told {
         sum
     }
 
-    /// Answers a command with what `write` writes, once the news have arrived.
+    /// Builds the command's reply with `write`, and holds it back until the peers have acknowledged.
     pub(in crate::commands) fn confirm(self, reply: &mut ReplyBuffer, write: impl FnOnce(&mut ReplyBuffer)) -> Flow {
         if !self.is_awaited() {
             write(reply);
@@ -84,7 +84,7 @@ impl Told {
 }
 
 impl OtherNodes {
-    /// Whether there are any.
+    /// Whether any peer is linked.
     #[inline]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Acquire)
@@ -95,7 +95,7 @@ impl OtherNodes {
         self.all.read().get(&node).cloned()
     }
 
-    /// Forgets all about a node, and begins anew with `peer` if there is one.
+    /// Drops a node's state and replaces it with `peer`, if given.
     pub(super) fn replace(&self, node: NodeNo, peer: Option<Arc<OtherNode>>) {
         let mut all = self.all.write();
         let before = match peer {
@@ -106,7 +106,7 @@ impl OtherNodes {
         before.into_iter().for_each(|before| before.feed.close());
     }
 
-    /// Adds news for one node, and counts those that it will miss.
+    /// Enqueues a bus message for one peer, and counts it if it is dropped.
     fn add(&self, (node, peer): (NodeNo, &OtherNode), news: News<'_>, sender: Sender) -> Added {
         let added = peer.feed.add(news, sender);
         if matches!(added, Added::Dropped) {
@@ -119,12 +119,12 @@ impl OtherNodes {
         added
     }
 
-    /// How many news were dropped since too many waited for a node.
+    /// Number of bus messages dropped because a send queue was full.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Passes a message on to the nodes where somebody gets it.
+    /// Forwards a message to the peers that may have receivers for it.
     pub fn publish(&self, Message { topic, channel, payload, .. }: Message<'_>, sender: Sender) -> Told {
         let mut told = Told::default();
         if self.any() {
@@ -139,7 +139,7 @@ impl OtherNodes {
         told
     }
 
-    /// How many clients of nodes that answer would get a message. `None` if it need not be sent to any node.
+    /// Number of receivers on responsive peers. `None` if the message need not be sent to any peer.
     pub(super) fn receivers(&self, topic: Topic, channel: &[u8]) -> Option<u64> {
         let mut sum = None;
         for peer in self.all.read().values() {
@@ -166,12 +166,13 @@ impl OtherNodes {
         }
     }
 
-    /// The messages of committed transactions and scripts that are still on their way.
+    /// The pending acknowledgements for the messages of committed transactions and scripts.
     pub fn committed_messages(&self) -> Told {
         Told { receipts: self.all.read().values().filter_map(|peer| Some((peer.feed.of_commits()?, 0))).collect() }
     }
 
-    /// Tells all nodes of a change among the clients of this one. Whoever waits for that waits for earlier news, too.
+    /// Broadcasts a change of this node's subscribers or monitors. Its acknowledgement also covers all earlier
+    /// messages.
     pub(in crate::commands) fn tell_all(&self, news: News<'_>) -> Told {
         let mut told = Told::default();
         for (node, peer) in &*self.all.read() {
@@ -180,7 +181,7 @@ impl OtherNodes {
         told
     }
 
-    /// Tells one node something that nobody waits for. False if there is no link to it.
+    /// Sends a bus message to one peer without waiting for it. False if there is no link.
     pub(in crate::commands) fn tell(&self, node: NodeNo, news: News<'_>) -> bool {
         self.get(node).map(|peer| self.add((node, &peer), news, Sender::GoesOn)).is_some()
     }
@@ -206,22 +207,23 @@ impl OtherNodes {
         answering.for_each(|peer| peer.audience.read().names(topic).for_each(&mut visit));
     }
 
-    /// Whether clients of any node may get key events.
+    /// Whether any peer may have subscribers for keyspace notifications.
     #[inline]
     pub fn want_key_events(&self) -> bool {
         self.wants_key_events.load(Ordering::Acquire)
     }
 
-    /// To be called when a node has come or gone, or has told of its clients. Returns whether any of these is in MONITOR.
+    /// Recomputes the summary flags after a peer or its subscriptions have changed. Returns whether any peer has a
+    /// client in MONITOR.
     pub(super) fn sum_up(&self) -> bool {
-        // Written under the lock, so that the latest sum stays.
+        // Stored under the write lock, so that the latest result wins.
         let all = self.all.write();
         let wants = all.values().any(|peer| peer.audience.read().wants_key_events());
         self.wants_key_events.store(wants, Ordering::Release);
         all.values().any(|peer| peer.audience.read().monitors > 0)
     }
 
-    /// Memory that all this takes.
+    /// Memory used by remote subscriptions and send queues.
     pub fn bytes(&self) -> usize {
         self.all.read().values().map(|peer| peer.audience.read().bytes + peer.feed.bytes()).sum()
     }

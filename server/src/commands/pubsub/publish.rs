@@ -59,13 +59,13 @@ fn publish(
     })))
 }
 
-/// Whether the reply counts the receivers of all nodes. For PUBLISH, clients of Redis Cluster expect those of one node. The subscribers
-/// of a shard channel count at its master, wherever they have subscribed.
+/// Whether the reply counts the receivers of all nodes. For PUBLISH, clients of Redis Cluster expect those of one node.
+/// The subscribers of a shard channel count at its master, wherever they have subscribed.
 pub(super) fn counts_all_nodes(topic: Topic, port: PortKind) -> bool {
     port == PortKind::Client || topic == Topic::ShardChannel
 }
 
-/// Gives a message to the subscribers of this node, whose number is returned, and sends it on its way to the others.
+/// Delivers a message to this node's subscribers, whose number is returned, and enqueues it for the peers.
 pub(super) fn send(
     node: &dyn NodePort,
     (topic, channel, payload): (Topic, &[u8], &[u8]),

@@ -1,8 +1,9 @@
 //! SUBSCRIBE in a transaction.
 //!
-//! The data commands of a transaction run at a partition's leader, and SUBSCRIBE at the client's node. So that no message is missed
-//! between the two, the client is attached to the channels before the data commands are sent. SUBSCRIBE itself runs in its place and
-//! makes the subscription permanent. The messages wait in the inbox until EXEC is answered.
+//! The data commands of a transaction run at a partition's leader, and SUBSCRIBE at the client's node. So that no
+//! message is missed between the two, the client is attached to the channels before the data commands are sent.
+//! SUBSCRIBE itself runs in its place and makes the subscription permanent. The messages wait in the inbox until EXEC
+//! is answered.
 
 use super::other_nodes::Told;
 use super::subscribe::topic_of;
@@ -16,7 +17,7 @@ use larder_protocol::Args;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The subscriptions that a transaction is about to make. Those that it has not made end when this is dropped.
+/// Provisional subscriptions of a transaction. Dropping this ends those that SUBSCRIBE has not made permanent.
 pub struct Reservation {
     node: Arc<dyn NodePort>,
     client: Arc<Client>,
@@ -24,7 +25,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Collects what the commands subscribe to. `None` if there is nothing.
+    /// Collects the names that the commands subscribe to. `None` if there are none.
     pub fn new<'a>(
         node: &Arc<dyn NodePort>,
         client: &Arc<Client>,
@@ -33,7 +34,7 @@ impl Reservation {
         Some(Self { names: names(commands)?, node: Arc::clone(node), client: Arc::clone(client) })
     }
 
-    /// Attaches the client to the names, and tells the other nodes.
+    /// Attaches the client to the names, and notifies the other nodes.
     pub fn attach(&self) -> Told {
         let (clients, mut told) = (self.node.clients(), Told::default());
         for name in &self.names {
@@ -56,7 +57,8 @@ impl Drop for Reservation {
     }
 }
 
-/// The names to attach early. A client must not get what it has published before subscribing, so such names are left out.
+/// The names to attach early. A client must not get what it has published before subscribing, so such names are left
+/// out.
 fn names<'a>(commands: impl Iterator<Item = (&'static CommandSpec, Args<'a>)>) -> Option<Vec<(Topic, Bytes)>> {
     let (mut names, mut published) = (Vec::new(), BTreeSet::<&[u8]>::new());
     for (spec, args) in commands {

@@ -81,8 +81,8 @@ pub(super) fn prefix(topic: Topic) -> &'static str {
     }
 }
 
-/// Confirms one subscription or its end. The number is that of the subscriptions left: channels and patterns count together, shard
-/// channels on their own.
+/// Confirms one subscription or its end. The number is that of the subscriptions left: channels and patterns count
+/// together, shard channels on their own.
 pub(super) fn confirm(out: &mut ReplyBuffer, word: &str, name: Option<&[u8]>, counts: [usize; 3], topic: Topic) {
     let [channels, patterns, shard_channels] = counts;
     let left = if topic == Topic::ShardChannel { shard_channels } else { channels + patterns };

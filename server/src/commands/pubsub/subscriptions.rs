@@ -1,4 +1,4 @@
-//! Who on this node has subscribed to what.
+//! The pub/sub subscriptions of this node's clients, and local delivery.
 
 use super::inbox::{COPIED_BYTES_MAX, Frame};
 use super::news::News;
@@ -13,19 +13,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What a subscription takes beside its name.
+/// Memory overhead per subscription.
 const SUBSCRIPTION_BYTES: usize = 256;
-/// From so many subscribers of a name on, the system calls that send a message to each cost more than all else.
+/// Fan-out from which the system calls for sending dominate the cost of a message.
 const MANY: usize = 16;
 
-/// What clients subscribe to.
+/// The kind of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
     /// SUBSCRIBE.
     Channel,
     /// PSUBSCRIBE.
     Pattern,
-    /// SSUBSCRIBE: a name apart from the channels of SUBSCRIBE.
+    /// SSUBSCRIBE, whose namespace is separate from that of SUBSCRIBE.
     ShardChannel,
 }
 
@@ -33,7 +33,7 @@ impl Topic {
     /// In the order of their numbers.
     pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
 
-    /// Whether the subscribers of a name may get key events.
+    /// Whether a name can match the channels of keyspace notifications.
     pub(super) fn may_get_key_events(self, name: &[u8]) -> bool {
         const BEGINNING: &[u8] = b"__key";
         match self {
@@ -54,10 +54,10 @@ pub struct Message<'a> {
     pub topic: Topic,
     pub channel: &'a [u8],
     pub payload: &'a [u8],
-    /// The partition of its key, if it is a keyspace notification from another node. Clients of the cluster port subscribe at each
-    /// master, so only those get it that follow the partition here.
+    /// The partition of its key, if it is a keyspace notification from another node. Clients of the cluster port
+    /// subscribe at every master, so they receive it only if they follow that partition on this node.
     pub remote_partition: Option<PartitionId>,
-    /// The buffer in which both lie, if a long message may keep it.
+    /// The buffer that contains channel and payload, if a long message may reference it instead of copying.
     pub buffer: Option<&'a Bytes>,
 }
 
@@ -72,7 +72,7 @@ impl Message<'_> {
     }
 }
 
-/// A message that waits for subscribers. Its bytes count until the last of them has taken it.
+/// A queued message that subscribers share. Its bytes are charged until the last of them has dequeued it.
 #[derive(Debug)]
 pub(super) struct Waiting {
     topic: Topic,
@@ -114,33 +114,33 @@ pub struct Subscriptions {
     /// By [`Topic`].
     names: RwLock<[HashMap<Bytes, Subscribers>; 3]>,
     bytes: Arc<AtomicUsize>,
-    /// How many subscriptions may get key events.
+    /// Number of subscriptions that can match keyspace notifications.
     for_key_events: AtomicUsize,
 }
 
-/// How a message was received.
+/// The result of a local delivery.
 #[derive(Debug, Default)]
 pub struct Delivered {
     /// Number of receivers. A client counts once for each of its subscriptions that matches.
     pub receivers: u64,
-    /// Clients for which too many bytes wait. They are being closed.
+    /// Clients that exceeded their output buffer limit and are being closed.
     pub too_slow: Vec<Arc<Client>>,
 }
 
 impl Subscriptions {
-    /// Subscribes a client, and tells the other nodes. `None` if it had subscribed before.
+    /// Subscribes a client, and notifies the other nodes. `None` if it had subscribed before.
     pub(super) fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &OtherNodes) -> Option<Told> {
         let own = Bytes::copy_from_slice(name);
         client.open_inbox().add(topic, &own).then(|| self.attach((topic, own), client, others))
     }
 
-    /// Ends a subscription, and tells the other nodes. `None` if there was none.
+    /// Ends a subscription, and notifies the other nodes. `None` if there was none.
     pub(super) fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
         client.inbox().filter(|inbox| inbox.remove(topic, name))?;
         self.detach((topic, name), client, others)
     }
 
-    /// Has the messages of a name delivered to a client, and tells the other nodes.
+    /// Starts delivering a name's messages to a client, and notifies the other nodes.
     pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &OtherNodes) -> Told {
         let inbox = client.open_inbox();
         inbox.count_copies_in(&self.bytes);
@@ -152,7 +152,7 @@ impl Subscriptions {
             self.bytes.fetch_add(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
             self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(&name)), Ordering::Release);
         }
-        // Under the lock, so that the latest number comes last.
+        // Enqueued under the lock, so that the latest count arrives last.
         others.tell_all(News::Subscribers { topic, name: &name, number: subscribers.len() as u32 })
     }
 
@@ -178,7 +178,7 @@ impl Subscriptions {
         }
     }
 
-    /// Tells a node of all subscriptions.
+    /// Passes the full subscription table to `tell`, as bus messages.
     pub(super) fn tell_all(&self, tell: impl Fn(News<'_>)) {
         let all = self.names.read();
         tell(News::TableBegins);
@@ -188,7 +188,7 @@ impl Subscriptions {
         tell(News::TableEnds);
     }
 
-    /// Whether anybody may get key events.
+    /// Whether any subscription can match keyspace notifications.
     #[inline]
     pub(super) fn want_key_events(&self) -> bool {
         self.for_key_events.load(Ordering::Acquire) > 0
@@ -199,7 +199,6 @@ impl Subscriptions {
         self.names.read().each_ref().map(HashMap::len)
     }
 
-    /// Whether nobody has subscribed to anything.
     pub fn is_empty(&self) -> bool {
         self.counts() == [0; 3]
     }
@@ -219,7 +218,7 @@ impl Subscriptions {
         self.names.read()[topic as usize].get(name).map_or(0, |subscribers| subscribers.len() as u64)
     }
 
-    /// How many would get a message. A client counts once for each of its subscriptions that matches.
+    /// Number of receivers of a message. A client counts once for each of its subscriptions that matches.
     pub(super) fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
         let names = self.names.read();
         let patterns = names[Topic::Pattern as usize].iter();
@@ -228,7 +227,7 @@ impl Subscriptions {
         all.map(|subscribers| subscribers.len() as u64).sum()
     }
 
-    /// Puts a message into the inbox of each subscriber. One for which more than `bytes_max` bytes wait is closed (0: no limit).
+    /// Puts a message into each subscriber's inbox. Closes subscribers whose queue exceeds `bytes_max` (0: no limit).
     pub(super) fn deliver(&self, message: Message<'_>, bytes_max: u64) -> Delivered {
         let names = self.names.read();
         let mut delivered = Delivered::default();
@@ -252,7 +251,7 @@ impl Subscriptions {
                 None => Frame::new(message, pattern.map(|pattern| &pattern[..])),
                 Some(_) => Frame::default(),
             };
-            // Counted before anybody can take it.
+            // Charged before any subscriber can dequeue it.
             self.bytes.fetch_add(subscribers.len() * frame.len(), Ordering::Relaxed);
             let mut copies = 0;
             for client in subscribers.values().filter(gets) {

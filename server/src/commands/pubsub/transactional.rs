@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! PUBLISH in MULTI --> an internal command in the sub-batch --+
-//! PUBLISH in a script ----------------------------------------+--> PendingMessage --commit--> feeds and inboxes
+//! PUBLISH in a script ----------------------------------------+--> PendingMessage --commit--> send queues, inboxes
 //! ```
-//! Like keyspace notifications, messages are recorded only by the replica that answers the command, and are sent under the partition's lock once
-//! the log entry is committed. So they leave in log order, at most once, and never for a transaction that is lost.
+//! Like keyspace notifications, messages are recorded only by the replica that answers the command, and are sent under
+//! the partition's lock once the log entry is committed. So they leave in log order, at most once, and never for a
+//! transaction that is lost.
 
 use super::feed::Sender;
 use super::key_events;
@@ -20,7 +21,8 @@ use crate::commands::{CommandError, CommandSpec, Context, Family, Handler};
 use crate::level::Level;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
-/// MESSAGE channel payload: PUBLISH in a sub-batch. It is a write so that it has a place in the log and is never sent twice.
+/// MESSAGE channel payload: PUBLISH in a sub-batch. It is a write so that it has a place in the log and is never sent
+/// twice.
 pub static MESSAGE: CommandSpec = CommandSpec {
     name: "message",
     id: 0xFF06,
@@ -93,7 +95,8 @@ fn message(
     Ok(())
 }
 
-/// Records a message for the commit. Returns the numbers of its receivers at this node and at the others; `None` if there can be none.
+/// Records a message for the commit. Returns the numbers of its receivers at this node and at the others; `None` if
+/// there can be none.
 pub(in crate::commands) fn record(
     context: &mut Context<'_>,
     (topic, channel, payload): (Topic, &[u8], &[u8]),

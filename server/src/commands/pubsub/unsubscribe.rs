@@ -53,8 +53,8 @@ fn unsubscribe(
         if let Some(later) = clients.subscriptions.remove((topic, name), client, &clients.other_nodes) {
             told = later;
         }
-        // Messages from before come before the confirmation. In EXEC's reply they would be taken for its elements, so there they
-        // come after it.
+        // Queued messages precede the confirmation. In EXEC's reply they would be taken for its elements, so there they
+        // follow it.
         client.inbox().filter(|_| !in_exec).into_iter().for_each(|inbox| inbox.take(confirmations, usize::MAX));
         let counts = client.inbox().map_or([0; 3], |inbox| inbox.counts());
         confirm(confirmations, &word, Some(name), counts, topic);

@@ -1,4 +1,4 @@
-//! What the commands of a log entry have changed, as commands that can be repeated: by other copies, and from the log on disk.
+//! Effects replication: records the writes of a log entry as commands that other replicas and WAL replay can apply.
 
 use crate::commands::CommandSpec;
 use crate::commands::block::{self, CommandOptions};
@@ -15,22 +15,22 @@ pub fn seed_of(entry_seed: u64, number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Writing commands that were carried out, in their order. Repeated with the same clock and seed on the same state, they have the
-/// same effect.
+/// The executed write commands, in order. Replayed on the same state with the same clock and seed, they have the same
+/// effect.
 #[derive(Debug)]
 pub struct Effects {
     entry_seed: u64,
     commands: u64,
     block: BytesMut,
-    /// What the next command carries besides its arguments.
+    /// The options of the next command.
     options: CommandOptions,
-    /// Whether a receipt will precede the sub-batch's commands, if there are any.
+    /// Whether a request id will precede the sub-batch's commands, if there are any.
     has_receipt: bool,
     /// Whether the sub-batch has recorded a message.
     has_published: bool,
 }
 
-/// Room that is kept for the next commands.
+/// Buffer capacity that is retained between entries.
 const KEPT_BYTES_MAX: usize = 16 * 1024;
 
 impl Effects {
@@ -45,7 +45,7 @@ impl Effects {
         }
     }
 
-    /// Says what the command that runs next carries besides its arguments. What a script calls needs the same keys.
+    /// Sets the options of the next command. A script's calls inherit its scope.
     #[inline]
     pub fn prepare(&mut self, options: CommandOptions) {
         self.options = options;
@@ -56,20 +56,21 @@ impl Effects {
         seed_of(self.entry_seed, self.commands)
     }
 
-    /// Notes a command that was carried out with [`Effects::seed`].
+    /// Records a command that was executed with [`Effects::seed`].
     pub fn note(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
         block::encode(&mut self.block, spec, CommandOptions { scope: self.options.scope, ..options }, args);
         self.commands += 1;
     }
 
-    /// Notes the command that was [prepared](Effects::prepare).
+    /// Records the command that was [prepared](Effects::prepare).
     pub fn note_prepared(&mut self, spec: &CommandSpec, args: Args<'_>) {
         if !is_message(spec) {
             self.note(spec, self.options, args);
         }
     }
 
-    /// Notes that the sub-batch begins with a receipt. It takes a position in the entry, and so counts for the seeds.
+    /// Records that the sub-batch begins with a request id, which takes a position in the entry and so counts for the
+    /// seeds.
     pub fn note_receipt(&mut self) {
         self.has_receipt = true;
         self.commands += 1;
@@ -80,9 +81,10 @@ impl Effects {
         self.has_published = true;
     }
 
-    /// Ends the share and returns its commands.
+    /// Ends the sub-batch and returns its commands.
     pub fn take(&mut self) -> Bytes {
-        // A sub-batch that leaves no trace in the log is sent again if its reply is lost, and would publish twice. Replicas skip SETTLE.
+        // A sub-batch that leaves no trace in the log is sent again if its reply is lost, and would publish twice.
+        // Replicas skip SETTLE.
         if std::mem::take(&mut self.has_published) && self.block.is_empty() {
             self.note(&SETTLE, CommandOptions::default(), Args::new(b"0", &[(0, 0), (0, 1)]));
         }
@@ -107,7 +109,7 @@ impl Effects {
         self.entry_seed
     }
 
-    /// Forgets all commands, and begins the next entry.
+    /// Clears the commands and starts the next entry.
     #[inline]
     pub fn begin_entry(&mut self, seed: u64) {
         (self.entry_seed, self.commands) = (seed, 0);

@@ -67,7 +67,8 @@ pub static EVALSHA_RO: CommandSpec = CommandSpec {
 };
 
 thread_local! {
-    /// The interpreter of this thread, and its size. A script leaves nothing in it, so it does not matter which thread runs it.
+    /// The interpreter of this thread, and its size. A script leaves nothing in it, so it does not matter which thread
+    /// runs it.
     static VM: RefCell<Option<(Vm, usize)>> = const { RefCell::new(None) };
 }
 
@@ -99,10 +100,10 @@ fn version() -> (u8, u8, u8) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Makes a script known, if it compiles.
+/// Compiles a script and adds it to the script cache.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If its shebang is invalid or it does not compile.
 pub(super) fn learn(scripts: &Scripts, text: &[u8], loaded: bool) -> Result<Arc<Script>, CommandError> {
     if let Some(script) = scripts.by_text(text).filter(|script| script.is_loaded() || !loaded) {
         return Ok(script);
@@ -143,24 +144,24 @@ fn evalsha(
     let keys = count_keys(args)?;
     let scripts = context.scripts.ok_or(NO_SCRIPTS)?;
     let script = scripts.by_digest(&args[1]).ok_or(match context.may_begin_again {
-        // Another node may know it.
+        // Another node may have the script.
         true => CommandError::BeginAgain,
         false => CommandError::text("NOSCRIPT No matching script. Please use EVAL."),
     })?;
     run(context, scripts, Code::Script(&script), (args, keys), writes, reply)
 }
 
-/// Only log entries are carried out without scripts, and none contains one.
+/// Only log entries are applied without a script cache, and they never contain scripts.
 pub(super) const NO_SCRIPTS: CommandError = CommandError::text("ERR scripts cannot run here");
 
 fn count_keys(args: Args<'_>) -> Result<usize, CommandError> {
     check_count(number::integer(&args[COUNT])?, args)
 }
 
-/// The number of keys, if there can be so many.
+/// Validates the number of keys against the arguments.
 ///
 /// # Errors
-/// Redis's, if not.
+/// Redis's error if it is negative or too large.
 pub(super) fn check_count(count: i64, args: Args<'_>) -> Result<usize, CommandError> {
     if count < 0 {
         return Err(CommandError::text("ERR Number of keys can't be negative"));
@@ -172,7 +173,7 @@ pub(super) fn check_count(count: i64, args: Args<'_>) -> Result<usize, CommandEr
     Ok(count)
 }
 
-/// What is to be run.
+/// The script or function to run.
 #[derive(Clone, Copy)]
 pub(super) enum Code<'a> {
     Script(&'a Script),
@@ -187,7 +188,7 @@ impl Code<'_> {
         }
     }
 
-    /// Runs it with the interpreter of this thread, which may have to learn it first.
+    /// Runs it with the interpreter of this thread, which may have to compile it first.
     fn run(
         &self,
         scripts: &Scripts,
@@ -215,7 +216,7 @@ impl Code<'_> {
     }
 }
 
-/// Runs a script or a function with the keys and arguments behind position [`COUNT`].
+/// Runs a script or a function with the keys and arguments after position [`COUNT`].
 pub(super) fn run(
     context: &mut Context<'_>,
     scripts: &Scripts,

@@ -1,4 +1,4 @@
-//! The functions that a node knows. The metadata group keeps their libraries; every node loads them when it hears of a change.
+//! A node's loaded functions. The metadata group stores the libraries, and every node reloads them when they change.
 
 use super::eval::with_vm;
 use super::repeats::Repeats;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// A library that takes longer than this to load is refused.
 const LOAD_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// A library.
+/// A loaded function library.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Library {
     /// Different for every library of this process, and for every version of it.
@@ -36,7 +36,7 @@ impl Library {
     /// Loads a library to see which functions it has.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If its metadata is invalid or it does not load.
     pub fn read(scripts: &Scripts, text: &[u8]) -> Result<Self, CommandError> {
         static NUMBERS: AtomicU64 = AtomicU64::new(1);
         let (name, code) = shebang::split_library(text).map_err(CommandError::Repeating)?;
@@ -46,7 +46,7 @@ impl Library {
     }
 }
 
-/// What a library can do while it is being loaded: write to the log.
+/// The host of a library that is being loaded, which may only write to the log.
 pub(super) struct Loader(Instant);
 
 impl Loader {
@@ -79,7 +79,7 @@ impl Footprint for Arc<Library> {
     }
 }
 
-/// A function: its library, and its place there.
+/// A function: its library, and its index there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Member(Arc<Library>, usize);
 
@@ -92,10 +92,10 @@ impl Footprint for Member {
 /// All libraries, and their functions by name.
 #[derive(Debug, Clone, Default)]
 pub struct Functions {
-    /// What they were loaded from.
+    /// The replicated source code that they were loaded from.
     pub(super) source: Libraries,
     pub libraries: SharedMap<Arc<Library>>,
-    /// In lower case, since their names have no case.
+    /// Keyed in lower case, since function names are case-insensitive.
     by_name: SharedMap<Member>,
     /// Shared by all versions.
     pub(super) repeats: Arc<Repeats>,
@@ -162,7 +162,7 @@ impl Scripts {
             next.remove(&name.0);
             next.repeats.changed(&name.0);
         }
-        // One that has run out of time here, as on a busy machine, gets another try.
+        // Retries libraries whose loading timed out here, as can happen on a busy machine.
         if current.libraries.len() < current.source.texts.len() {
             let is_missing = |name: &[u8], text| {
                 current.libraries.get(name).is_none() && current.source.texts.get(name) == Some(text)

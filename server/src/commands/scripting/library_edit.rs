@@ -19,7 +19,7 @@ pub(super) enum Edit {
     Add {
         libraries: Vec<Library>,
         replace: bool,
-        /// What surrounds the name in the error for such a library: Redis quotes it for LOAD, and not for RESTORE.
+        /// The quotes around the name in the "already exists" error: Redis quotes it for LOAD, but not for RESTORE.
         quote: &'static [u8],
     },
     /// Deletes all libraries and adds these.
@@ -66,7 +66,8 @@ impl Edit {
         Ok(())
     }
 
-    /// The code of all libraries after the edit. `is_repeat` says whether a library may already be as the edit leaves it.
+    /// The code of all libraries after the edit. `is_repeat` says whether a library may already be as the edit leaves
+    /// it.
     fn applied(&self, before: &Functions, is_repeat: impl Fn(&[u8]) -> bool) -> Result<SharedMap<Text>, CommandError> {
         match self {
             Self::Add { libraries, replace, quote } => {

@@ -1,4 +1,4 @@
-//! Scripts that run for long: who may stop them, and when.
+//! The registry of long-running scripts, for SCRIPT KILL, FUNCTION KILL and BUSY.
 
 use parking_lot::Mutex;
 use std::fmt;
@@ -29,7 +29,7 @@ impl Run {
     }
 }
 
-/// The scripts of this node that have been running for a while. Quick ones never come here.
+/// The scripts of this node that have been running for a while. Fast scripts are never registered.
 #[derive(Default)]
 pub struct Running {
     runs: Mutex<Vec<Arc<Run>>>,
@@ -46,21 +46,21 @@ impl fmt::Debug for Running {
     }
 }
 
-/// What became of SCRIPT KILL.
+/// The outcome of SCRIPT KILL or FUNCTION KILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Kill {
     /// No script runs.
     Nothing = 0,
-    /// A function runs, and a script was meant, or the other way round.
+    /// The command targets scripts but a function is running, or vice versa.
     OtherKind = 1,
-    /// One runs, but it has changed data.
+    /// The running script has written data.
     Unkillable = 2,
     Killed = 3,
 }
 
 impl Kill {
-    /// The one with this number.
+    /// Decodes the wire value.
     pub fn from_number(number: u8) -> Option<Self> {
         [Self::Nothing, Self::OtherKind, Self::Unkillable, Self::Killed].into_iter().find(|kill| *kill as u8 == number)
     }
@@ -87,14 +87,14 @@ impl Running {
         self.count.load(Ordering::Relaxed) > 0 || self.elsewhere.load(Ordering::Relaxed)
     }
 
-    /// Resolves when there is any. For one task.
+    /// Resolves when a script is registered. Supports only one waiting task.
     pub async fn until_any(&self) {
         while self.count.load(Ordering::Relaxed) == 0 {
             self.begun.notified().await;
         }
     }
 
-    /// Stops what may be stopped of the functions, or of the other scripts.
+    /// Kills the running functions (`functions`) or scripts that have not written yet.
     pub fn kill(&self, functions: bool) -> Kill {
         let mut result = Kill::Nothing;
         for run in &*self.runs.lock() {

@@ -1,4 +1,4 @@
-//! Scripts in Lua: <https://redis.io/docs/latest/develop/programmability/eval-intro/>
+//! Lua scripting: <https://redis.io/docs/latest/develop/programmability/eval-intro/>
 //!
 //! ```text
 //! EVAL, FCALL --> Scripts, Functions (texts, known to all nodes) --> Vm of this thread (crate `larder-lua`)
@@ -7,8 +7,8 @@
 //!                                                    | what writes
 //!                                                  Effects --> the log entry
 //! ```
-//! Only one copy of a partition runs a script: the leader, or the copy of a solo partition. The other copies repeat the writing
-//! commands that it called, so they need not agree on anything that Lua does (decision 0028).
+//! Only one replica of a partition runs a script: the leader, or the replica of a solo partition. The other replicas
+//! apply the write commands that it called, so Lua need not be deterministic (decision 0028).
 
 pub mod effects;
 pub mod eval;

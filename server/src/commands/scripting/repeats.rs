@@ -1,11 +1,12 @@
-//! Cluster clients send FUNCTION LOAD, DELETE and RESTORE to every primary, and expect the same reply from each. Here the first
-//! one changes all nodes. So a node notes which libraries other nodes have just changed, and accepts each such change once more.
+//! Cluster clients send FUNCTION LOAD, DELETE and RESTORE to every primary, and expect the same reply from each. Here
+//! the first one changes all nodes. So a node notes which libraries other nodes have just changed, and accepts each
+//! such change once more.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long a client may take to get around to this node.
+/// How long after a change its repetition is accepted.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// The libraries whose last change was not acknowledged by this node.

@@ -1,4 +1,4 @@
-//! Carries out the commands that a script calls.
+//! Executes the commands that a script calls.
 
 use super::limits::Run;
 use super::scripts::Scripts;
@@ -29,19 +29,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// What the Lua code between two calls of [`Host::interrupted`] costs.
+/// Estimated cost of the Lua code between two calls of [`Host::interrupted`].
 const LUA: Effort = 50_000;
-/// What ends it then.
+/// The error that aborts a script so that it can be restarted on an offload thread.
 const AGAIN: &str = "AGAIN";
 const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
 const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
-/// OOM tells a client that nothing was written, so a script that has written fails with these instead.
+/// OOM promises that nothing was written, so a script that has written fails with these instead.
 const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
 const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
 const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
-/// A script may publish no more once its messages take this much memory: they wait for its end.
+/// Limit for the memory of a script's messages, which are buffered until it ends.
 const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// What a message takes beside its channel and payload.
+/// Memory overhead per buffered message.
 const MESSAGE_BYTES: usize = 96;
 
 /// What a script may do.
@@ -56,7 +56,7 @@ pub struct Permits<'a> {
     pub any_slot: bool,
 }
 
-/// A script that runs.
+/// The host of a running script.
 pub struct Runner<'c, 'k> {
     context: &'c mut Context<'k>,
     scripts: &'c Scripts,
@@ -69,17 +69,17 @@ pub struct Runner<'c, 'k> {
     memory_before: usize,
     /// The length of its writes, if they are kept for other replicas or the write-ahead log.
     logged_bytes: usize,
-    /// Memory of the messages that it has recorded. If there are any, it must not begin again.
+    /// Memory of the messages that it has recorded. If there are any, it must not be restarted.
     published_bytes: usize,
-    /// What it has cost so far. Clocks would do, but a simulation has to repeat what has happened.
+    /// Estimated cost so far. A clock would also work, but simulations must be deterministic.
     spent: Effort,
-    /// The function that runs, with its command, if it is one.
+    /// The running function and its command; `None` for a script.
     function: Option<(&'c str, Args<'c>)>,
-    /// There once it has been running for a while.
+    /// Set once the script is registered as long-running.
     run: Option<Arc<Run>>,
-    /// Whose rights it has, unless these are all.
+    /// The user whose permissions apply; `None` if unrestricted.
     user: Option<Arc<User>>,
-    /// Whether it was ended to begin again where it holds up nobody.
+    /// Whether the script was aborted for a restart on an offload thread.
     pub again: bool,
     /// The first key of another slot that it has used.
     pub elsewhere: Option<Vec<u8>>,
@@ -103,7 +103,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         let database = context.keyspace.database();
         let user = (context.user != UserNo::default()).then(|| {
             let known = scripts.node().and_then(|node| node.clients().access.numbered(context.user));
-            // Its user is gone, or this node has not heard of it yet.
+            // The user was deleted, or has not reached this node yet.
             known.unwrap_or_else(|| Arc::new(User::new(Vec::new(), context.user)))
         });
         Self {
@@ -143,7 +143,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         if !self.permits.writes && (entry.is_write() || entry.spec.paused_as_write) {
             return Err("ERR Write commands are not allowed from read-only scripts.");
         }
-        // What has begun to change data goes on although memory is full, up to the limit of a request.
+        // A script that has already written continues although memory is full, up to the limit of a request.
         if !self.permits.growth && !self.wrote && entry.has(Flags::DENYOOM) {
             return Err(FULL);
         }
@@ -168,7 +168,8 @@ impl<'c, 'k> Runner<'c, 'k> {
         if bytes_max == REPLY_BYTES_MAX {
             return self.logged_bytes > bytes_max;
         }
-        // A leader holds logged writes twice as often as a reply: as items, in its log, and on their way to each follower.
+        // A leader holds logged writes twice as often as a reply: as items, in its log, and on their way to each
+        // follower.
         self.logged_bytes > bytes_max / 2
             || entry.has(Flags::DENYOOM) && self.context.keyspace.measure() > self.memory_before + bytes_max
     }
@@ -251,7 +252,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         true
     }
 
-    /// The commands that work on no data.
+    /// Executes a command that does not access data.
     fn other(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) {
         match entry.spec.in_scripts {
             InScripts::Answered(answer) => {
@@ -345,7 +346,7 @@ impl Host for Runner<'_, '_> {
         let run = match &self.run {
             Some(run) => run,
             None => {
-                // Commands travel without their names.
+                // Encoded commands omit their names.
                 let name = |word: &[u8]| if word.is_empty() { b"fcall".to_vec() } else { word.to_vec() };
                 let command = |args: Args<'_>| {
                     args.iter().take(1).map(name).chain(args.iter().skip(1).map(<[u8]>::to_vec)).collect()
@@ -363,7 +364,7 @@ impl Host for Runner<'_, '_> {
     }
 }
 
-/// Writes what a script says to the node's log.
+/// Writes the output of `redis.log` to the node's log.
 pub fn log(level: LogLevel, text: &[u8]) {
     let text = String::from_utf8_lossy(text);
     match level {
@@ -373,7 +374,7 @@ pub fn log(level: LogLevel, text: &[u8]) {
     }
 }
 
-/// Whether a partition holds all keys that there are.
+/// Whether the partition holds the whole keyspace.
 pub fn holds_all(context: &Context<'_>) -> bool {
     context.keyspace.extent() == Extent::All
 }

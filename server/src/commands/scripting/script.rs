@@ -127,7 +127,7 @@ fn kill(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -
 
 fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let script = eval::learn(&context.node.clients().scripts, &args[2], true)?;
-    // The others know it before the client hears of it.
+    // The other nodes have the script before the client gets its digest.
     let told = context.node.ask_other_nodes(sharing::tell(&script));
     Ok(Flow::Wait(Box::pin(async move {
         if let Some(told) = told {

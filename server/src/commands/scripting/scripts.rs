@@ -1,4 +1,4 @@
-//! The scripts that a node knows.
+//! The script cache of a node.
 
 use super::functions::Functions;
 use super::limits::Running;
@@ -20,18 +20,19 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
-/// Most memory of an interpreter if the node's has no limit; else, it is a quarter of that, within these bounds.
+/// Memory limit of an interpreter without `maxmemory`. With it, the limit is a quarter of `maxmemory`, within these
+/// bounds.
 const HEAP_BYTES_MAX: usize = 1024 * 1024 * 1024;
 const HEAP_BYTES_LEAST: usize = 16 * 1024 * 1024;
-/// So many texts that came with EVAL are kept. What SCRIPT LOAD brought stays until SCRIPT FLUSH.
+/// Maximum number of cached EVAL scripts. Scripts from SCRIPT LOAD stay until SCRIPT FLUSH.
 const PASSING_MAX: usize = 500;
-/// After so many quick runs in a row, a script runs on the cores again.
+/// Consecutive fast runs after which a slow script is no longer offloaded.
 const QUICK_RUNS: u32 = 100;
 
 /// The SHA-1 digest of a text, in lower-case hexadecimal digits.
 pub type Digest = [u8; 40];
 
-/// A script.
+/// A cached script.
 pub struct Script {
     /// Different for every script of this process.
     pub number: u64,
@@ -40,16 +41,16 @@ pub struct Script {
     text: Arc<[u8]>,
     /// Where its code begins in the text.
     code: usize,
-    /// Whether SCRIPT LOAD has named it.
+    /// Whether it was loaded by SCRIPT LOAD, which exempts it from eviction.
     loaded: AtomicBool,
     /// When it was last used, by [`Scripts::uses`].
     used: AtomicU64,
-    /// How many quick runs it takes until it may run on a core: at first one.
+    /// Fast runs still needed before it may run on a core; initially one.
     quick_runs_missing: AtomicU32,
 }
 
 impl Script {
-    /// The code, without the first line where that says how to run it.
+    /// The code without its shebang line.
     pub fn code(&self) -> &[u8] {
         &self.text[self.code..]
     }
@@ -58,7 +59,7 @@ impl Script {
         &self.text
     }
 
-    /// Whether SCRIPT LOAD has named it.
+    /// Whether it was loaded by SCRIPT LOAD.
     pub fn is_loaded(&self) -> bool {
         self.loaded.load(Ordering::Relaxed)
     }
@@ -68,7 +69,7 @@ impl Script {
         self.quick_runs_missing.load(Ordering::Relaxed) > 0
     }
 
-    /// Notes what a run has cost. A script that takes long runs on a thread of its own from then on.
+    /// Records the cost of a run. After a slow run, the script is offloaded.
     pub fn cost(&self, spent: Effort) {
         let missing = self.quick_runs_missing.load(Ordering::Relaxed);
         if spent > LONG {
@@ -100,7 +101,7 @@ impl Hasher for DigestHasher {
 struct Known {
     by_digest: HashMap<Digest, Arc<Script>, BuildHasherDefault<DigestHasher>>,
     by_text: HashMap<Arc<[u8]>, Arc<Script>>,
-    /// How many of them SCRIPT LOAD has not named.
+    /// Number of evictable scripts: those that came with EVAL only.
     passing: usize,
 }
 
@@ -115,7 +116,7 @@ impl Known {
         self.by_text.remove(&script.text);
     }
 
-    /// Forgets the script that was used least recently among those that came with EVAL.
+    /// Evicts the least recently used of the scripts that came with EVAL.
     fn evict(&mut self) {
         let passing = self.by_digest.values().filter(|script| !script.is_loaded());
         if let Some(oldest) = passing.min_by_key(|script| script.used.load(Ordering::Relaxed)).cloned() {
@@ -125,9 +126,9 @@ impl Known {
     }
 }
 
-/// Of so many calls of a command each is measured.
+/// Number of initial calls of a command that are all timed.
 const CALLS_MEASURED: u64 = 64;
-/// Of the calls that follow, one in so many.
+/// After those, one in this many calls is timed.
 const CALLS_PER_MEASUREMENT: u64 = 16;
 
 thread_local! {
@@ -135,10 +136,10 @@ thread_local! {
     static REST_NS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A command that a script calls, and that is being counted.
+/// The stats measurement of one command that a script calls.
 pub(super) struct Counted<'a> {
     counters: Option<&'a CommandCounters>,
-    /// For how many calls this one stands.
+    /// The number of calls that this sample represents.
     stands_for: u64,
     /// When it began, if it is measured.
     begun: Option<Instant>,
@@ -160,27 +161,27 @@ impl Counted<'_> {
     }
 }
 
-/// All scripts of a node, and the one that takes long.
+/// A node's scripting state: script cache, functions and long-running scripts.
 pub struct Scripts {
     known: RwLock<Known>,
     pub(super) functions: RwLock<Arc<Functions>>,
-    /// Changes of the functions that begin on this node wait for each other here.
+    /// Serializes the library changes that start on this node.
     pub(super) changes: tokio::sync::Mutex<()>,
-    /// How often all scripts were forgotten.
+    /// Number of flushes of the cache.
     pub(super) flushes: AtomicU64,
     uses: AtomicU64,
-    /// How many were forgotten for others.
+    /// Number of evicted scripts.
     pub evicted: AtomicU64,
     /// Memory of the interpreters.
     pub heap_bytes: AtomicUsize,
-    /// Most memory of one interpreter.
+    /// Memory limit of one interpreter.
     pub heap_bytes_max: AtomicUsize,
     request_bytes_max: AtomicUsize,
     pub running: Running,
     pub outbox: Outbox,
-    /// Whether anybody is in MONITOR.
+    /// Whether any client is in MONITOR.
     monitored: OnceLock<Arc<AtomicBool>>,
-    /// The figures of the node as they were noted last.
+    /// Cached node stats for the commands that scripts call.
     pub figures: RwLock<Figures>,
     node: OnceLock<Weak<dyn NodePort>>,
     stats: OnceLock<Arc<Stats>>,
@@ -215,7 +216,7 @@ impl fmt::Debug for Scripts {
 }
 
 impl Scripts {
-    /// Tells it of its node, which scripts publish messages through, and where to count the commands that they call.
+    /// Sets the node through which scripts publish messages, and the stats that count their calls.
     pub fn connect(&self, node: &Arc<dyn NodePort>, stats: &Arc<Stats>) {
         let _ = self.node.set(Arc::downgrade(node));
         self.limit_requests();
@@ -223,21 +224,21 @@ impl Scripts {
         let _ = self.monitored.set(node.clients().monitors.flag());
     }
 
-    /// Whether anybody is to see the commands that scripts call.
+    /// Whether the calls of scripts must be reported to MONITOR.
     pub(super) fn is_monitored(&self) -> bool {
         self.monitored.get().is_some_and(|any| any.load(Ordering::Relaxed))
     }
 
-    /// Begins to count a command that a script calls.
+    /// Starts measuring a command that a script calls.
     pub(super) fn count_call(&self, entry: &Entry) -> Counted<'_> {
         let counters = self.stats.get().map(|stats| stats.command(entry.index));
         let calls = counters.map_or(0, |counters| counters.calls.fetch_add(1, Ordering::Relaxed));
-        // The clock costs as much as a quick command, so of many calls only some are measured, and stand for those between them.
+        // Reading the clock costs as much as a fast command, so frequent calls are sampled.
         let stands_for = if calls < CALLS_MEASURED { 1 } else { CALLS_PER_MEASUREMENT };
         Counted { counters, stands_for, begun: calls.is_multiple_of(stands_for).then(Instant::now) }
     }
 
-    /// Takes over the memory limit of the node; 0 if it has none.
+    /// Derives the script limits from the node's memory limit (0: none).
     pub fn limit_memory(&self, bytes_max: usize) {
         let heap =
             if bytes_max == 0 { HEAP_BYTES_MAX } else { (bytes_max / 4).clamp(HEAP_BYTES_LEAST, HEAP_BYTES_MAX) };
@@ -271,7 +272,8 @@ impl Scripts {
         self.known.read().find(digest).is_some()
     }
 
-    /// Whether the script of a command may take long, as far as is known. The command names it by its digest or by its text.
+    /// Whether the script of a command may take long, as far as is known. The command names it by its digest or by its
+    /// text.
     pub fn is_slow(&self, name: &[u8]) -> bool {
         let known = self.known.read();
         known.find(name).or_else(|| known.by_text.get(name)).is_none_or(|script| script.is_slow())
@@ -283,14 +285,14 @@ impl Scripts {
     }
 
     fn used(&self, script: &Arc<Script>) -> Arc<Script> {
-        // Cores need not tell each other that the script which was used last is used again.
+        // Skips the contended write if the script is already the most recently used.
         if script.used.load(Ordering::Relaxed) + 1 != self.uses.load(Ordering::Relaxed) {
             script.used.store(self.uses.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
         }
         Arc::clone(script)
     }
 
-    /// Reads the text of a script, which [`Scripts::keep`] then makes known.
+    /// Parses a script, which [`Scripts::keep`] can then cache.
     ///
     /// # Errors
     /// The error line, if its first line is wrong.
@@ -311,7 +313,7 @@ impl Scripts {
         })
     }
 
-    /// Makes a script known, for good if it was loaded. Returns the one that counts, and whether it is new here.
+    /// Caches a script, permanently if `loaded`. Returns the cached script, and whether it is new.
     pub fn keep(&self, script: Script, loaded: bool) -> (Arc<Script>, bool) {
         let mut known = self.known.write();
         if let Some(before) = known.by_digest.get(&script.digest).cloned() {
@@ -334,7 +336,7 @@ impl Scripts {
         (script, true)
     }
 
-    /// Forgets all scripts.
+    /// Empties the script cache.
     pub fn flush(&self) {
         self.flushes.fetch_add(1, Ordering::Relaxed);
         *self.known.write() = Known::default();
@@ -344,7 +346,7 @@ impl Scripts {
         self.known.read().by_digest.len()
     }
 
-    /// Bytes of all texts, with what it takes to find them.
+    /// Memory of the cached scripts, including the index.
     pub fn text_bytes(&self) -> usize {
         const FLAT: usize = size_of::<Script>() + 2 * (size_of::<Digest>() + 32);
         self.known.read().by_digest.values().map(|script| script.text.len() + FLAT).sum()

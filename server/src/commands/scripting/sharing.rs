@@ -1,7 +1,6 @@
-//! How the nodes of a cluster know the same scripts: each tells the others of a text that is new to it, and asks for one that it
-//! does not know.
+//! Propagation of the script cache: a node broadcasts each new script, and asks its peers for unknown digests.
 //!
-//! A request is a byte that says what it is, and its arguments. An older node answers nothing.
+//! A request is an opcode byte followed by its arguments. A node that does not know the opcode sends an empty reply.
 //!
 //! ```text
 //! text   16, 1 if it was loaded, text       -> nothing
@@ -32,10 +31,10 @@ const FLUSH: u8 = 18;
 const KILL: u8 = 19;
 const LIBRARIES: u8 = 20;
 const TEXTS: u8 = 21;
-/// How often a node looks whether it is connected to more of the others.
+/// Interval at which a node checks for newly connected peers.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
 
-/// Requests for the other nodes that come up while a script runs, which cannot wait.
+/// Queues the peer requests of running scripts, which cannot wait for replies.
 #[derive(Default)]
 pub struct Outbox {
     requests: SegQueue<Bytes>,
@@ -49,7 +48,7 @@ impl Outbox {
     }
 }
 
-/// Passes on what scripts leave in the outbox, in its order, until the node is gone.
+/// Sends the outbox's requests in order, until the node shuts down.
 pub async fn relay(node: Weak<dyn NodePort>) {
     let Some((scripts, world)) = node.upgrade().map(|node| (Arc::clone(&node.clients().scripts), node.world())) else {
         return;
@@ -67,7 +66,7 @@ pub async fn relay(node: Weak<dyn NodePort>) {
     }
 }
 
-/// Learns the scripts of the others whenever this node is connected to more of them: after its start, or after a cut.
+/// Fetches the peers' scripts whenever more peers are connected: after startup, or after a network partition.
 pub async fn learn(node: Weak<dyn NodePort>) {
     let (mut connected, mut interest) = (0, false);
     let Some(world) = node.upgrade().map(|node| node.world()) else { return };
@@ -92,13 +91,14 @@ pub async fn learn(node: Weak<dyn NodePort>) {
         let clients = node.clients();
         let is_wanted = clients.interest.holds(world) || clients.tracking.any();
         if std::mem::replace(&mut interest, is_wanted) && !is_wanted {
-            // Nobody keeps values any more.
+            // No client uses client-side caching any more.
             node.settings_changed();
         }
     }
 }
 
-/// During an upgrade from 0.2: takes over the other nodes' settings for keyspace notifications, unless this node has its own.
+/// During an upgrade from 0.2: adopts the other nodes' settings for keyspace notifications, unless this node has its
+/// own.
 async fn learn_key_events(node: &Arc<dyn NodePort>) {
     if node.level() >= Level::CLUSTER_SETTINGS || !key_events::shared(node.settings()).is_empty() {
         return;
@@ -124,7 +124,7 @@ fn keep_all(scripts: &Scripts, mut texts: Bytes) {
     }
 }
 
-/// The request that makes a script known.
+/// Builds the request that adds a script to a peer's cache.
 pub(super) fn tell(script: &Script) -> Bytes {
     text(TEXT, script.text(), script.is_loaded())
 }
@@ -143,7 +143,7 @@ fn keep(scripts: &Scripts, bytes: &[u8]) -> Option<Arc<Script>> {
     Some(scripts.keep(script, *loaded == 1).0)
 }
 
-/// Finds a script that this node may not know yet.
+/// Looks a script up in the local cache, then on the peers.
 pub async fn find(node: &Arc<dyn NodePort>, digest: &[u8]) -> Option<Arc<Script>> {
     let scripts = &node.clients().scripts;
     if let Some(script) = scripts.by_digest(digest) {
@@ -157,14 +157,15 @@ pub async fn find(node: &Arc<dyn NodePort>, digest: &[u8]) -> Option<Arc<Script>
     replies.iter().find_map(|reply| keep(scripts, reply)).filter(|script| script.digest.eq_ignore_ascii_case(digest))
 }
 
-/// Asks all other nodes to forget their scripts.
+/// Flushes the script caches of all other nodes.
 pub(super) async fn flush(node: &Arc<dyn NodePort>) {
     if let Some(replies) = node.ask_other_nodes(Bytes::from_static(&[FLUSH])) {
         replies.await;
     }
 }
 
-/// Tells all other nodes of the libraries that the directory has now. They would hear of them anyway, a moment later.
+/// Pushes the committed libraries to all other nodes, which would otherwise get them from the metadata group slightly
+/// later.
 pub(super) async fn tell_libraries(node: &Arc<dyn NodePort>, libraries: &Libraries) {
     let mut request = vec![LIBRARIES];
     if serde_json::to_writer(&mut request, libraries).is_ok()
@@ -183,7 +184,7 @@ pub(super) async fn kill(node: &Arc<dyn NodePort>, functions: bool) -> Kill {
     there.fold(here, Kill::max)
 }
 
-/// Answers a request of another node; `None` if it is about something else.
+/// Handles a peer request; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let scripts = &node.clients().scripts;
     let (kind, rest) = request.split_first()?;

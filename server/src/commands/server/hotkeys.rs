@@ -55,7 +55,7 @@ static GET: CommandSpec = CommandSpec {
     ..ROW
 };
 
-/// Begins a request to other nodes. A byte says what is wanted, and START's plan follows.
+/// Opcode of the peer request. An action byte follows, and for START its options.
 const REQUEST: u8 = 11;
 const STARTS: u8 = 0;
 const STOPS: u8 = 1;
@@ -64,7 +64,7 @@ const REPORTS: u8 = 3;
 
 const SHOWN: usize = 10;
 
-/// Answers a request about this node's keys; `None` if it is about something else.
+/// Handles a peer request for HOTKEYS; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let (&[REQUEST, wanted], plan) = request.split_first_chunk()? else { return None };
     let hot_keys = &node.clients().hot_keys;
@@ -248,7 +248,7 @@ fn show_top(name: &str, top: &[(&[u8], u64)], out: &mut ReplyBuffer) {
     }
 }
 
-/// Runs of slots as pairs, single ones by themselves.
+/// Writes consecutive slots as ranges, and single slots alone.
 fn show_slots(slots: &[u16], out: &mut ReplyBuffer) {
     let everything: Vec<u16> = if slots.is_empty() { (0..SLOTS).collect() } else { Vec::new() };
     let slots = if slots.is_empty() { &everything } else { slots };

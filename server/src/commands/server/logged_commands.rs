@@ -1,8 +1,8 @@
-//! Commands that took long or moved much data, as SLOWLOG and COMMANDLOG show them.
+//! The logs of slow and large commands, for SLOWLOG and COMMANDLOG.
 //!
-//! A command enters the logs of the node that its client is connected to. On the client port the logs of all nodes are one.
-//! A single node numbers its entries from 0. In a cluster the id of an entry is its time in microseconds, so that ids rise over all
-//! nodes and are the same whichever node is asked.
+//! A command enters the logs of the node that its client is connected to. On the client port the logs of all nodes are
+//! one. A single node numbers its entries from 0. In a cluster the id of an entry is its time in microseconds, so that
+//! ids rise over all nodes and are the same whichever node is asked.
 
 use crate::commands::lookup::Entry;
 use crate::commands::port::{ConnectionContext, Flow, NodePort};
@@ -19,11 +19,11 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Requests to other nodes: for the entries of a log, to forget them. The log's number follows; without one it is the slow log.
+/// Opcodes of the peer requests that fetch and reset a log. The log's number follows; without one it is the slow log.
 const GET_REQUEST: u8 = 8;
 const RESET_REQUEST: u8 = 9;
 
-/// What a command is remembered for.
+/// The kind of a command log, which determines what its entries measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     /// The time that it took, in microseconds.
@@ -37,7 +37,7 @@ pub enum Reason {
 impl Reason {
     const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
 
-    /// The one that COMMANDLOG calls `word`.
+    /// Parses a log type of COMMANDLOG.
     pub(super) fn parse(word: &[u8]) -> Option<Self> {
         let names = ["slow", "large-request", "large-reply"].iter().zip(Self::ALL);
         names.into_iter().find(|(name, _)| name.as_bytes().eq_ignore_ascii_case(word)).map(|(_, reason)| reason)
@@ -53,12 +53,12 @@ impl Reason {
     }
 }
 
-/// A command that was remembered.
+/// An entry of a command log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Remembered {
     id: u64,
     pub unix_seconds: u64,
-    /// What it is remembered for: microseconds or bytes. It was called so when there was only the slow log.
+    /// The measured amount: microseconds or bytes. The serialized name dates from when only the slow log existed.
     #[serde(rename = "microseconds")]
     pub amount: u64,
     pub args: Vec<Vec<u8>>,
@@ -73,7 +73,7 @@ type Log = (u64, VecDeque<Remembered>);
 #[derive(Debug)]
 pub struct CommandLogs {
     logs: [Mutex<Log>; 3],
-    /// From how many bytes on a command and a reply are large.
+    /// Size thresholds for large requests and large replies.
     large_from: [AtomicUsize; 2],
 }
 
@@ -84,22 +84,22 @@ impl Default for CommandLogs {
 }
 
 impl CommandLogs {
-    /// Takes over the settings.
+    /// Reads the size thresholds from the settings.
     pub fn configure(&self, settings: &Settings) {
         let from = [setting!("commandlog-request-larger-than"), setting!("commandlog-reply-larger-than")];
         for (place, name) in self.large_from.iter().zip(from) {
-            // As in Valkey, a command of just this size is no larger than it.
+            // As in Valkey, the threshold is exclusive.
             let bytes = settings.get(name).parse::<i64>().ok().and_then(|bytes| usize::try_from(bytes).ok());
             place.store(bytes.map_or(usize::MAX, |bytes| bytes.saturating_add(1)), Relaxed);
         }
     }
 
-    /// From how many bytes on a command and a reply are large.
+    /// Size thresholds for large requests and large replies.
     pub fn large_from(&self) -> [usize; 2] {
         self.large_from.each_ref().map(|bytes| bytes.load(Relaxed))
     }
 
-    /// Remembers a command, and forgets the oldest ones if there are too many.
+    /// Logs a command, and drops the oldest entries beyond the length limit.
     #[cold]
     pub fn add(
         &self,
@@ -146,7 +146,7 @@ pub fn request_bytes(args: Args<'_>) -> usize {
     args.iter().fold(header(args.len()), |sum, arg| sum + header(arg.len()) + arg.len() + "\r\n".len())
 }
 
-/// Answers a request about this node's logs; `None` if it is about something else.
+/// Handles a peer request for the command logs; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let (kind, log) = (request.first()?, usize::from(request.get(1).copied().unwrap_or(0)));
     let log = node.clients().command_logs.logs.get(log);
@@ -223,7 +223,7 @@ pub(super) fn len(context: &ConnectionContext<'_>, reason: Reason, reply: &mut R
     answer_with(replies, reply, move |replies, out| out.integer(merge(&replies, length_max).len() as i64))
 }
 
-/// Forgets the entries of a log.
+/// Clears a log.
 pub(super) fn reset(context: &ConnectionContext<'_>, reason: Reason, reply: &mut ReplyBuffer) -> Flow {
     let replies = ask(context, request(RESET_REQUEST, reason));
     answer_with(replies, reply, |_, out| out.ok())

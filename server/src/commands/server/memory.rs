@@ -1,6 +1,7 @@
 //! MEMORY: <https://redis.io/docs/latest/commands/memory-stats/>
 //!
-//! MEMORY USAGE works on data, so its row is in `generic::memory_usage`. MEMORY MALLOC-STATS is not offered: it belongs to jemalloc.
+//! MEMORY USAGE works on data, so its row is in `generic::memory_usage`. MEMORY MALLOC-STATS is not offered: it belongs
+//! to jemalloc.
 
 use super::SERVER;
 use crate::commands::generic::memory_usage::MEMORY_USAGE;

@@ -1,4 +1,4 @@
-//! The server and its figures: <https://redis.io/docs/latest/commands/?group=server>
+//! Server administration and stats: <https://redis.io/docs/latest/commands/?group=server>
 
 use super::{CommandSpec, Family};
 

@@ -37,7 +37,7 @@ fn monitor(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBu
     Ok(told.confirm(reply, ReplyBuffer::ok))
 }
 
-/// The clients that see the commands of all others.
+/// The clients in MONITOR.
 #[derive(Debug, Default)]
 pub struct Monitors {
     clients: RwLock<BTreeMap<u64, Arc<Client>>>,
@@ -46,18 +46,18 @@ pub struct Monitors {
     any: Arc<AtomicBool>,
 }
 
-/// Tells other nodes how many of the clients want to see their commands, too.
+/// The bus message with the number of clients that also monitor other nodes.
 fn news(clients: &BTreeMap<u64, Arc<Client>>) -> News<'static> {
     News::Monitors(clients.values().filter(|client| !client.uses_cluster_port()).count() as u32)
 }
 
 impl Monitors {
-    /// What says [`Monitors::any`], for those that have no node at hand.
+    /// The flag behind [`Monitors::any`], for callers without access to the node.
     pub(in crate::commands) fn flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.any)
     }
 
-    /// Adds a client.
+    /// Adds a client and notifies the other nodes.
     pub(in crate::commands) fn add(&self, client: &Arc<Client>, others: &OtherNodes) -> Told {
         client.open_inbox();
         let mut clients = self.clients.write();
@@ -66,7 +66,7 @@ impl Monitors {
         others.tell_all(news(&clients))
     }
 
-    /// Forgets a client.
+    /// Removes a client and notifies the other nodes.
     pub(in crate::commands) fn remove(&self, client: &Client, others: &OtherNodes) {
         if self.has(client) {
             let mut clients = self.clients.write();
@@ -76,30 +76,30 @@ impl Monitors {
         }
     }
 
-    /// Notes whether other nodes have any.
+    /// Records whether other nodes have clients in MONITOR.
     pub(in crate::commands) fn set_elsewhere(&self, any: bool) {
         let clients = self.clients.write();
         self.elsewhere.store(any, Ordering::Relaxed);
         self.any.store(any || !clients.is_empty(), Ordering::Relaxed);
     }
 
-    /// Tells a node how many there are here.
+    /// Passes this node's monitor count to `tell`, as a bus message.
     pub(in crate::commands) fn tell(&self, tell: impl FnOnce(News<'_>)) {
         tell(news(&self.clients.read()));
     }
 
-    /// Whether a client is one of them.
+    /// Whether a client is in MONITOR.
     pub fn has(&self, client: &Client) -> bool {
         self.any() && self.clients.read().contains_key(&client.id)
     }
 
-    /// Whether there are any, on this node or another one.
+    /// Whether any client is in MONITOR, on this node or another one.
     #[inline]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }
 
-    /// Shows them a command that has run, as [`describe`] gave it.
+    /// Sends an executed command, as formatted by [`describe`], to all monitors.
     #[cold]
     pub fn show(&self, node: &dyn NodePort, command: &[u8]) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -111,7 +111,7 @@ impl Monitors {
         }
     }
 
-    /// Shows a line to those of this node. Clients of the cluster port see only what happens here.
+    /// Sends a line to this node's monitors. Clients of the cluster port see only local commands.
     pub(in crate::commands) fn show_here(&self, node: &dyn NodePort, line: &Bytes, is_from_elsewhere: bool) {
         let limit = node.settings().live().output_limit(true).hard_bytes;
         let sees = |client: &&Arc<Client>| !(client.is_killed() || is_from_elsewhere && client.uses_cluster_port());
@@ -124,20 +124,22 @@ impl Monitors {
     }
 }
 
-/// A command as MONITOR shows it, without the time; `None` for an operator's. `from` is an address, or `lua`.
+/// A command as MONITOR shows it, without the time; `None` for a hidden or administrative command. `from` is an
+/// address, or `lua`.
 #[cold]
 pub fn describe(from: impl Display, database: DatabaseNo, entry: &Entry, args: Args<'_>) -> Option<Bytes> {
-    // Redis hides scripts from its general rule, and then shows them all the same.
+    // Redis flags scripts with SKIP_MONITOR, but shows them anyway.
     let is_hidden = entry.has(Flags::ADMIN) || entry.has(Flags::SKIP_MONITOR) && !entry.spec.runs_scripts;
     (!is_hidden).then(|| line(from, database, &secrets::shown(entry, args)))
 }
 
-/// Most bytes of calls that wait for the end of their script. Beyond that they are shown at once, ahead of the script's command.
+/// Limit for the calls that are buffered until their script ends. Beyond it they are shown at once, ahead of the
+/// script's command.
 const CALLS_BYTES_MAX: usize = 1024 * 1024;
 
 thread_local! {
-    /// What the script on this thread has called, and its length. It is shown behind the script's own command, and not at all if the
-    /// script is started again.
+    /// The calls of the script on this thread, and their total length. They are shown after the script's own command,
+    /// and not at all if the script is restarted.
     static CALLS: RefCell<(Vec<Bytes>, usize)> = const { RefCell::new((Vec::new(), 0)) };
 }
 
@@ -155,7 +157,7 @@ pub fn note_call(node: &dyn NodePort, database: DatabaseNo, entry: &Entry, args:
     }
 }
 
-/// What the script that has just run on this thread has called. To be called after every script.
+/// Takes the calls of the script that has just run on this thread. Must be called after every script.
 pub fn take_calls() -> Vec<Bytes> {
     CALLS.take().0
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
-/// Tells another node to follow nobody any more.
+/// Opcode of the peer request that stops replication from an external server.
 const ALONE: u8 = 100;
 
 const FOLLOW: CommandSpec = CommandSpec {
@@ -45,7 +45,7 @@ fn replicaof(
         let port: u16 = port.ok_or_else(|| CommandError::text("ERR Invalid master port"))?;
         Some((String::from_utf8_lossy(&args[1]).into_owned(), port))
     };
-    // One that cannot be reached is tried anew: its password may have been set since.
+    // An unreachable source is retried, because its password may have been set since.
     let followed = context.node.followed().filter(|followed| followed.trouble.is_none());
     if followed.is_some_and(|followed| Some((followed.host, followed.port)) == source) {
         reply.simple("OK Already connected to specified master");
@@ -60,13 +60,13 @@ fn replicaof(
     Ok(Flow::Wait(told.map(move |_| ok).boxed()))
 }
 
-/// Carries out the request of another node, if it is one about this.
+/// Handles a peer request to stop replicating; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     (request == [ALONE]).then(|| Bytes::copy_from_slice(&[u8::from(node.follow(None, b"").is_ok())]))
 }
 
 impl FollowState {
-    /// As ROLE says it.
+    /// The state's name in ROLE.
     pub fn word(self) -> &'static str {
         match self {
             Self::Connecting => "connect",

@@ -17,8 +17,8 @@ pub static ROLE: CommandSpec = CommandSpec {
     ..SERVER
 };
 
-/// Every node takes writes, so every node is a master. Copies are kept by partition, not by node, and through Raft: there
-/// is no replication offset and no replica that a client could read from, so the offset is 0 and the list empty.
+/// Every node takes writes, so every node is a master. Raft replicates partitions, not nodes: there is no replication
+/// offset and no replica that a client could read from, so the offset is 0 and the list empty.
 fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     if let Some(followed) = context.node.followed() {
         reply.array_header(5);

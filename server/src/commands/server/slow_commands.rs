@@ -1,4 +1,4 @@
-//! The slow commands of all nodes, for people: with their keys, but without values.
+//! The slow commands of all nodes for display to operators: with their keys, but without values.
 
 use super::logged_commands::{Remembered, of_all_nodes};
 use crate::commands::cluster::larder::top::text;
@@ -9,10 +9,10 @@ use larder_protocol::Args;
 use serde::Serialize;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// So many keys of a command are named.
+/// Maximum number of keys shown per command.
 const KEYS_SHOWN: usize = 3;
 
-/// One command.
+/// A slow log entry, summarized.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct SlowCommand {
     command: String,
@@ -20,7 +20,7 @@ pub struct SlowCommand {
     age_seconds: u64,
 }
 
-/// The latest ones, the newest first.
+/// The latest slow commands, newest first.
 pub async fn latest(node: &dyn NodePort, count: usize) -> Vec<SlowCommand> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let commands = of_all_nodes(node).await;

@@ -5,8 +5,9 @@
 //! REPLCONF rdb-filter-only functions      -->  +OK, if only these are wanted
 //! SYNC                                    -->  line ends while the file is made, "$" length, the file
 //! ```
-//! `redis-cli --cluster backup` sends CLUSTER NODES and then SYNC, without REPLCONF, to the cluster port of each node. It gets the
-//! keys of the slots that this reply gave the node, wherever they are led by now. So the files fit together despite a failover.
+//! `redis-cli --cluster backup` sends CLUSTER NODES and then SYNC, without REPLCONF, to the cluster port of each node.
+//! It gets the keys of the slots that this reply gave the node, wherever they are led by now. So the files fit together
+//! despite a failover.
 //!
 //! No replica can follow Larder: any other SYNC is refused.
 
@@ -44,10 +45,10 @@ pub static SYNC: CommandSpec = CommandSpec {
     ..SERVER
 };
 
-/// What a client wants of SYNC.
+/// The options that a client has set for SYNC.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WantedFile {
-    /// Whether it wants the file alone, and not what is written later.
+    /// Whether it wants only the RDB file, without the replication stream.
     pub alone: bool,
     /// Whether it wants functions, and no items.
     pub functions_only: bool,
@@ -68,7 +69,7 @@ fn replconf(
     for at in (1..args.len()).step_by(2) {
         let (option, value) = (&args[at], &args[at + 1]);
         match () {
-            // How the file may be sent. It is sent as every client understands it.
+            // Capabilities are ignored: the file is sent in the form that every client understands.
             () if is(option, "capa") => {}
             () if is(option, "rdb-only") => wanted.alone = is(value, "1"),
             () if is(option, "rdb-filter-only") => {
@@ -118,7 +119,7 @@ mod tests {
         expect("REPLCONF rdb-filter-only keys", "-ERR Unsupported rdb-filter-only option: keys");
         expect("SYNC", "-ERR Larder cannot be followed by a replica");
         expect("REPLCONF rdb-only 1 rdb-filter-only functions", "+OK");
-        // What stands in for a node has no items.
+        // The stub node has no items.
         expect("SYNC", "-ERR");
     }
 }

@@ -14,7 +14,7 @@ pub static TIME: CommandSpec = CommandSpec {
     since: "2.6.0",
     summary: "Get the time of this node: seconds and microseconds.",
     tips: Some(&[tips::VARIES]),
-    // Only the leader runs a script, so nobody else has to read the same time.
+    // Only the leader runs a script, so no other replica has to read the same time.
     in_scripts: InScripts::Answered(|_, reply| {
         write_now(reply);
         Ok(())

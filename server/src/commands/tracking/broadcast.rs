@@ -1,7 +1,7 @@
-//! BCAST: a client is told of all changed keys that begin with one of its prefixes.
+//! BCAST mode: a client gets invalidations for all changed keys that begin with one of its prefixes.
 //!
-//! The keys that are committed together make one message for each prefix. A command that a single node splits over its partitions
-//! has several commits, so its keys are collected until it ends.
+//! The keys that are committed together make one message for each prefix. A command that a single node splits over its
+//! partitions has several commits, so its keys are collected until it ends.
 
 use super::{Mode, Table, Tracking, What};
 use crate::commands::port::NodePort;
@@ -16,7 +16,8 @@ pub struct BroadcastScope {
 }
 
 impl Tracking {
-    /// Begins to collect the keys that a client changes. `None` if no client would hear of them, or if other nodes could hold them up.
+    /// Starts collecting the keys that a client changes. `None` if no client uses BCAST, or if other nodes could delay
+    /// the command.
     pub fn broadcast_scope(&self, node: &Arc<dyn NodePort>, client: u64) -> Option<BroadcastScope> {
         if !self.any() || node.clients().other_nodes.any() {
             return None;
@@ -39,7 +40,7 @@ impl Drop for BroadcastScope {
 }
 
 impl Table {
-    /// Tells the clients with prefixes of changed keys, each given with the client that has changed it.
+    /// Sends invalidations to BCAST clients. Each changed key comes with the client that changed it.
     pub(super) fn broadcast(&mut self, clients: &Clients, changes: &[(&[u8], u64)]) {
         if self.with_prefixes.is_empty() {
             return;

@@ -1,12 +1,13 @@
-//! CLIENT TRACKING: clients keep what they have read, and are told when it changes.
+//! Client-side caching (CLIENT TRACKING): records the keys that clients read, and invalidates them when they change.
 //!
 //! ```text
-//! read    --> remember(key, client)                         on the node of the client, before the read is sent to the leader
-//! change  --> pubsub::key_events, on the leader's node --> changed(key) on every node --> "invalidate" to who has read it
+//! read    --> remember(key, client) on the client's node, before the read is sent to the leader
+//! change  --> pubsub::key_events on the leader's node --> changed(key) on every node --> "invalidate" to the readers
 //! ```
-//! A client must not keep a value for which no message will come. So whenever a node may have missed a change, it tells its clients
-//! to drop everything (`vigil`). An invalidation is sent after the replies that its client waits for, so it cannot come before the
-//! value that it is about. What a client has changed itself it is told with the reply (`own`).
+//! A client must never cache a value for which no invalidation will come. So whenever a node may have missed a change,
+//! the invalidation watchdog (`vigil`) flushes the caches of its clients. An invalidation is sent after the client's
+//! pending replies, so it cannot overtake the value that it invalidates. A client's own writes are invalidated together
+//! with the reply (`own`).
 
 mod broadcast;
 mod own;
@@ -33,7 +34,7 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 /// More keys than this are freed on another thread.
 const FREED_AT_ONCE_MAX: usize = 10_000;
 
-/// Which keys a client is told of.
+/// Which keys a client gets invalidations for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mode {
     /// Those that it has read.
@@ -46,13 +47,13 @@ pub enum Mode {
     Prefixes(Vec<Vec<u8>>),
 }
 
-/// How a client is told of changes.
+/// The options of CLIENT TRACKING.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     pub mode: Mode,
     /// The [number](Clients::number_of) of the client that gets the messages in its place.
     pub redirect: Option<u64>,
-    /// Whether it is not told of its own changes.
+    /// NOLOOP: the client's own writes send it no invalidations.
     pub no_loop: bool,
 }
 
@@ -63,7 +64,7 @@ struct Tracked {
     is_broken: bool,
 }
 
-/// The clients of a node that are told of changes, and what they have read.
+/// The tracking clients of a node, and the keys that they have read.
 #[derive(Debug, Default)]
 pub struct Tracking {
     any: AtomicBool,
@@ -74,18 +75,18 @@ pub struct Tracking {
 #[derive(Debug, Default)]
 struct Table {
     clients: HashMap<u64, Tracked>,
-    /// Those that are told of all keys with certain prefixes.
+    /// The clients in BCAST mode.
     with_prefixes: Vec<u64>,
     /// Changed keys that are not broadcast yet, by the client that is changing them.
     collected: BTreeMap<u64, Vec<Vec<u8>>>,
-    /// Those to which clients of other nodes redirect.
+    /// Redirect targets of clients on other nodes.
     targets: BTreeMap<u64, redirect::Target>,
     readers: Readers,
-    /// Whether nothing was read since all were told to drop everything.
+    /// Whether no key was read since all caches were last flushed.
     is_clear: bool,
 }
 
-/// What has changed.
+/// The subject of an invalidation.
 #[derive(Debug, Clone, Copy)]
 enum What<'a> {
     Keys(&'a [&'a [u8]]),
@@ -93,13 +94,13 @@ enum What<'a> {
 }
 
 impl Tracking {
-    /// Whether any client is told of changes.
+    /// Whether this node has a tracking client or a redirect target.
     #[inline]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }
 
-    /// Sets how a client is told of changes. New prefixes come on top of those that it has.
+    /// Enables tracking for a client, or changes its options. New prefixes are added to the existing ones.
     pub fn set(&self, clients: &Clients, client: &Arc<Client>, mut options: Options) {
         client.open_inbox();
         options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_for_it());
@@ -119,7 +120,7 @@ impl Tracking {
         self.wake.notify_one();
     }
 
-    /// Tells a client of nothing any more. What it has read is forgotten little by little.
+    /// Disables tracking for a client. Its entries in the key table are removed lazily.
     pub fn unset(&self, client: &Client) {
         if self.any() {
             let mut table = self.table.lock();
@@ -140,7 +141,7 @@ impl Tracking {
         }
     }
 
-    /// How a client is told of changes, and whether the client that gets its messages is gone.
+    /// A client's tracking options, and whether its redirect target has disconnected.
     pub fn options(&self, client: &Client) -> Option<(Options, bool)> {
         if !self.any() {
             return None;
@@ -170,7 +171,7 @@ impl Tracking {
         if self.any() { self.table.lock().readers.bytes() } else { 0 }
     }
 
-    /// Notes that a client is about to read keys. Beyond `keys_max` (0: any number), the oldest ones are given up.
+    /// Records that a client is about to read keys. Beyond `keys_max` (0: no limit), the oldest keys are invalidated.
     pub fn remember<'a>(&self, clients: &Clients, client: u64, keys: impl Iterator<Item = &'a [u8]>, keys_max: usize) {
         let table = &mut *self.table.lock();
         table.is_clear = false;
@@ -185,8 +186,8 @@ impl Tracking {
         self.table.lock().trim(clients, keys_max);
     }
 
-    /// Sends the invalidations for keys that were committed together. Each comes with the client that changed it, if that is one of this
-    /// node's; else with 0.
+    /// Sends the invalidations for keys that were committed together. Each comes with the client that changed it, if
+    /// that is one of this node's; else with 0.
     pub fn changed(&self, clients: &Clients, changes: &[(&[u8], u64)]) {
         if !changes.is_empty() {
             let mut table = self.table.lock();
@@ -195,13 +196,13 @@ impl Tracking {
         }
     }
 
-    /// Tells all clients to drop everything.
+    /// Flushes the caches of all tracking clients.
     pub fn forget_all(&self, clients: &Clients) {
         if self.any() {
             let mut table = self.table.lock();
             table.forget_readers();
             let was_clear = std::mem::replace(&mut table.is_clear, true);
-            // What is kept by prefix is not known here.
+            // The node cannot know what BCAST clients have cached.
             let concerned = |tracked: &&mut Tracked| !was_clear || matches!(tracked.options.mode, Mode::Prefixes(_));
             table.clients.values_mut().filter(concerned).for_each(|tracked| tracked.tell(clients, What::Everything));
         }
@@ -222,7 +223,7 @@ impl Table {
         }
     }
 
-    /// Tells the clients that have read a key, and forgets them.
+    /// Invalidates a key for all its readers, and stops tracking it.
     fn tell_readers(&mut self, clients: &Clients, key: &[u8], by: u64) {
         for id in self.readers.remove(key) {
             match self.clients.get_mut(&id) {
@@ -234,7 +235,7 @@ impl Table {
         }
     }
 
-    /// Tells one client that a key has changed, if it has read it, and forgets that.
+    /// Invalidates a key for one client, if that client has read it.
     fn tell_reader(&mut self, clients: &Clients, key: &[u8], client: u64) {
         let Some(tracked) = self.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop) else { return };
         if self.readers.remove_one(key, client) {
@@ -261,7 +262,7 @@ impl Tracked {
         }
     }
 
-    /// Tells the client that the one of this number does not get its messages.
+    /// Notifies the client that its redirect target `number` is gone.
     fn break_redirect(&mut self, number: u64) {
         self.is_broken = true;
         if is_resp3(&self.client) {

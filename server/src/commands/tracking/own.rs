@@ -1,13 +1,13 @@
-//! What a client changes itself.
+//! Invalidations for a client's own writes.
 //!
-//! It must not find the old value in its cache after the write was answered, but if another node carries the write out, that node tells
-//! of the change a moment later. So the client's own node tells it together with the reply. When the other node's message comes, too,
-//! nothing is lost but the value that the client may have read again.
+//! A client must not find the old value in its cache once its write is acknowledged. If another node executes the
+//! write, that node's notification arrives slightly later, so the client's own node sends the invalidation with the
+//! reply. The later duplicate costs at most a value that the client has read again.
 
 use super::{Tracking, What};
 use crate::commands::session::Clients;
 
-/// What a client has changed since it was last told.
+/// Keys that a client has written since its last invalidation.
 #[derive(Debug, Default)]
 pub struct OwnChanges {
     keys: Vec<Vec<u8>>,
@@ -31,7 +31,7 @@ impl OwnChanges {
 }
 
 impl Tracking {
-    /// Tells a client what it has changed, as far as it was not told yet.
+    /// Sends a client the outstanding invalidations for its own writes.
     pub fn changed_itself(&self, clients: &Clients, client: u64, changes: &OwnChanges) {
         let mut table = self.table.lock();
         if changes.everything

@@ -1,24 +1,24 @@
-//! Which clients have read which keys.
+//! The tracking table: the clients that have read each key.
 
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-/// What a remembered key takes beside its bytes and its readers.
+/// Memory overhead per tracked key, without its readers.
 const KEY_BYTES: usize = 120;
-/// Keys may have so many readers on average when there are as many keys as may be.
+/// Average number of readers per key that a full table allows.
 const READERS_PER_KEY: usize = 8;
-/// So many readers of all keys together are always allowed.
+/// Lower bound of the limit on the total number of readers.
 const READERS_LEAST: usize = 100_000;
 
 /// Ids of clients, in ascending order.
 pub(super) type Ids = SmallVec<[u64; 2]>;
 
-/// The readers by key. It may name clients that have gone; those are forgotten as others come.
+/// The readers of each key. Disconnected clients are removed lazily, when new readers are added.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
     by_key: HashMap<Arc<[u8]>, Ids>,
-    /// The keys in the order in which they came. Those that were removed since are still there, for a while.
+    /// The keys in insertion order. Removed keys are purged lazily.
     order: VecDeque<Arc<[u8]>>,
     key_bytes: usize,
     /// Number of ids in `by_key`.
@@ -33,7 +33,7 @@ impl Readers {
                 let before = ids.len();
                 if before == ids.capacity() {
                     ids.retain(|id| is_there(*id));
-                    // So that the next look comes after as many additions as it takes steps.
+                    // Doubling the capacity amortizes the scan over the following insertions.
                     ids.reserve(ids.len());
                 }
                 ids.insert(ids.partition_point(|id| *id < client), client);
@@ -71,8 +71,8 @@ impl Readers {
         true
     }
 
-    /// The oldest key, while there are more than `keys_max` (0: any number), or more readers than so many keys may have. It has to be
-    /// removed next.
+    /// The oldest key, while the table exceeds `keys_max` keys (0: no limit) or the reader limit derived from it. The
+    /// caller must remove that key next.
     pub fn surplus(&mut self, keys_max: usize) -> Option<Arc<[u8]>> {
         let entries_max = keys_max.saturating_mul(READERS_PER_KEY).max(READERS_LEAST);
         let is_full = keys_max > 0 && (self.by_key.len() > keys_max || self.entries > entries_max);
@@ -89,7 +89,7 @@ impl Readers {
     }
 }
 
-/// Whether a key in the order is the one in the table. A key that came again after it was removed is another one.
+/// Whether an element of `order` is still in the table. A key that was removed and added again is a new element.
 fn is_remembered(key: &Arc<[u8]>) -> bool {
     Arc::strong_count(key) > 1
 }

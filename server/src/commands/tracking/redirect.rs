@@ -1,8 +1,8 @@
-//! REDIRECT to a client of another node, as happens to the two connections of a program behind a load balancer.
+//! REDIRECT to a client of another node, which happens when a load balancer separates an application's two connections.
 //!
-//! The reader's node remembers the keys, and sends invalidations to the target's node. That one keeps watch for the target as for its
-//! own readers (`vigil`). While it does not hear from the reader's node, it tells the target to drop everything again and again, since
-//! the reader may go on reading.
+//! The reader's node tracks the keys and sends invalidations to the target's node, whose invalidation watchdog
+//! (`vigil`) covers the target like a local reader. While the reader's node does not respond, the watchdog flushes the
+//! target's cache repeatedly, because the reader may still be reading.
 //!
 //! ```text
 //! request: 35, number of the target: u64, the reader's node: u32     reply: 1 if the target is there
@@ -17,29 +17,29 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The request that makes a client a target.
+/// Opcode of the request that registers a redirect target.
 pub const ASK: u8 = 35;
 
-/// A client to which those of other nodes redirect.
+/// A local client that clients of other nodes redirect to.
 #[derive(Debug)]
 pub(super) struct Target {
     client: Arc<Client>,
-    /// These nodes.
+    /// The nodes of those clients.
     from: BTreeSet<NodeNo>,
 }
 
-/// Makes the client of this number, which is at another node, a target. False if there is no such client.
+/// Registers the client with this number as a redirect target on its node. False if there is no such client.
 pub async fn ask(node: &Arc<dyn NodePort>, number: u64) -> bool {
     let request = [&[ASK][..], &number.to_le_bytes(), &node.topology().me.0.to_le_bytes()].concat();
     let Some(replies) = node.ask_other_nodes(request.into()) else { return false };
     replies.await.iter().any(|reply| !reply.is_empty())
 }
 
-/// Answers that request.
+/// Handles a request to register a redirect target.
 pub fn answer(node: &dyn NodePort, mut request: &[u8]) -> Bytes {
     let (clients, tracking) = (node.clients(), &node.clients().tracking);
     let (Ok(number), Ok(from)) = (request.try_get_u64_le(), request.try_get_u32_le()) else { return Bytes::new() };
-    // Looked up under the lock: a client that leaves just now is forgotten after this.
+    // Looked up under the lock, so that the cleanup of a disconnecting client comes after the insertion.
     let mut table = tracking.table.lock();
     let Some(target) = clients.numbered(number) else { return Bytes::new() };
     target.open_inbox_for_it();
@@ -55,7 +55,7 @@ pub fn answer(node: &dyn NodePort, mut request: &[u8]) -> Bytes {
 }
 
 impl Tracking {
-    /// Tells targets to drop everything if one of their readers is at a node whose invalidations `may_be_missing`.
+    /// Flushes the cache of each target that has a reader on a node whose invalidations `may_be_missing`.
     pub(super) fn warn_targets(&self, may_be_missing: impl Fn(NodeNo) -> bool) {
         for Target { client, from } in self.table.lock().targets.values() {
             if from.iter().copied().any(&may_be_missing) {
@@ -64,7 +64,7 @@ impl Tracking {
         }
     }
 
-    /// Tells a target on this node that a key has changed, or all have. False if it has gone.
+    /// Delivers an invalidation of one key, or of all, to a local target. False if the target has disconnected.
     pub fn pass_on(&self, clients: &Clients, number: u64, key: Option<&[u8]>) -> bool {
         match key {
             Some(key) => push_redirected(clients, number, What::Keys(&[key])),
@@ -72,7 +72,7 @@ impl Tracking {
         }
     }
 
-    /// Tells the readers that redirect to a client of another node that it has gone.
+    /// Notifies the readers that redirect to a client of another node that it has disconnected.
     pub fn lose_target(&self, number: u64) {
         let mut table = self.table.lock();
         let readers = table.clients.values_mut().filter(|tracked| tracked.options.redirect == Some(number));

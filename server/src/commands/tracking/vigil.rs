@@ -1,9 +1,9 @@
-//! Makes sure that a node whose clients keep values hears of every change.
+//! The invalidation watchdog: flushes client-side caches whenever this node may have missed a change.
 //!
-//! While any client tracks, the node asks all others again and again whether they still tell it of changes. Each answers with a token
-//! that stays the same as long as nothing was lost on its side. All values are dropped if other tokens come than before, if a link was
-//! made or lost, if the question took longer than a lease, or if another replica leads a partition now. A node that
-//! has stopped answering is left out after a second, provided that it leads no partition.
+//! While any client uses tracking, the node polls all peers. A poll renews their obligation to report changes, and each
+//! replies with a token that stays the same as long as it has lost no report. All caches are flushed if the tokens
+//! differ from the last round, a link was established or lost, the poll took longer than a lease, or a partition has a
+//! new leader. An unresponsive peer is ignored after a second, provided that it leads no partition.
 
 use crate::commands::port::NodePort;
 use crate::commands::pubsub::other_nodes::OtherNode;
@@ -17,27 +17,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The request for a token.
+/// Opcode of the poll.
 pub const ASK: u8 = 10;
-/// Between two questions.
+/// Interval between polls.
 const PERIOD: Duration = Duration::from_millis(100);
 /// If a round takes longer, changes may have been missed.
 const LEASE: Duration = Duration::from_millis(500);
-/// For how long a client may keep a value after its change was missed. That may happen just after a round has begun, which then takes
-/// up to a lease to end well. The next one begins a period later, and takes as long to fail.
+/// Longest time that a client may cache a value whose change was missed. The change may be missed just after a round
+/// starts, which takes up to a lease to succeed. The next round starts a period later and takes up to a lease to fail.
 pub const STALE_MAX: Duration = LEASE.saturating_mul(2).saturating_add(PERIOD);
-/// For how long a node goes on telling of changes after the last question.
+/// How long a node keeps reporting changes after the last poll.
 const INTEREST: Duration = Duration::from_secs(60);
 
-/// Whether clients of other nodes keep values.
+/// Whether other nodes have tracking clients.
 #[derive(Debug, Default)]
 pub struct Interest {
-    /// Boot time in milliseconds until which changes are told.
+    /// Boot time in milliseconds until which changes are reported.
     until_ms: AtomicU64,
 }
 
 impl Interest {
-    /// Whether other nodes have to be told of every changed key.
+    /// Whether every changed key must be reported to the other nodes.
     pub fn holds(&self, world: World) -> bool {
         let until_ms = self.until_ms.load(Ordering::Relaxed);
         until_ms > 0 && until_ms > boot_ms(world)
@@ -48,7 +48,7 @@ fn boot_ms(world: World) -> u64 {
     (world.boot_ns)() / 1_000_000
 }
 
-/// Answers a question of `peer` with this node's token, which begins with its number. From now on it tells of changes.
+/// Answers a poll of `peer` with this node's token, which begins with its node number, and starts reporting changes.
 pub fn answer(node: &dyn NodePort, peer: &OtherNode) -> Bytes {
     let (interest, world) = (&node.clients().interest, node.world());
     let had = interest.holds(world);
@@ -62,37 +62,39 @@ pub fn answer(node: &dyn NodePort, peer: &OtherNode) -> Bytes {
     token.freeze()
 }
 
-/// The tokens of the other nodes; `None` if that took too long.
+/// Polls the other nodes for their tokens; `None` on timeout.
 async fn ask(node: &Arc<dyn NodePort>) -> Option<BTreeSet<Bytes>> {
     let Some(mut replies) = node.ask_other_nodes(Bytes::from_static(&[ASK])) else { return Some(BTreeSet::new()) };
     let tokens = node.world().timeout(LEASE, &mut replies).await;
     if tokens.is_none() {
-        // The request has to time out for the node to count as silent, or every later round would wait for it, too.
+        // The request has to time out for the node to count as unresponsive, or every later round would wait for it,
+        // too.
         (node.world().spawn)(Box::pin(async move { drop(replies.await) }));
     }
     tokens.map(|tokens| tokens.into_iter().collect())
 }
 
-/// To be awaited before a client may keep anything: all nodes that can be reached tell of changes then.
+/// Makes all reachable nodes report changes. Must be awaited before a client may cache anything.
 pub async fn begin(node: &Arc<dyn NodePort>) {
     node.settings_changed();
     ask(node).await;
 }
 
-/// What a node goes by. While it stays the same, the node hears of every change.
+/// The state observed in one round. While it is unchanged, the node has received every change.
 #[derive(Debug, PartialEq, Eq)]
 struct Seen {
-    /// Those of all nodes that answer. One that is new here may have told nothing yet, though its values could be read.
+    /// The tokens of all responding peers. A new peer may not have reported changes yet, although its values were
+    /// readable.
     tokens: BTreeSet<Bytes>,
-    /// What was under way on a link is lost with it, even if the link is made again at once.
+    /// Link change counter. Messages in flight are lost with a link, even if it is re-established at once.
     links: u64,
-    /// A copy that was elected may not know which changes its predecessor has told of.
+    /// Leader change counter. A new leader may not know which changes its predecessor reported.
     leaders: u64,
 }
 
-/// Asks the other nodes; `None` if that took too long, or if values may be read from a node that has not answered.
+/// Runs one round; `None` on timeout, or if a linked node that leads a partition has not responded.
 async fn look(node: &Arc<dyn NodePort>) -> Option<Seen> {
-    // Read first: what changes during the question is noticed in the next round.
+    // Read before the poll, so that a change during the poll is noticed in the next round.
     let (links, leaders) = (node.link_changes(), node.leadership());
     let (tokens, topology) = (ask(node).await?, node.topology());
     let is_linked = |leader: NodeNo| node.clients().other_nodes.get(leader).is_some();
@@ -105,14 +107,14 @@ fn has_answered(tokens: &BTreeSet<Bytes>, node: NodeNo) -> bool {
     tokens.iter().any(|token| token.starts_with(&node.0.to_le_bytes()))
 }
 
-/// Whether changes may have been missed between two looks.
+/// Whether changes may have been missed between two rounds.
 fn may_lack(before: Option<&Seen>, now: Option<&Seen>) -> bool {
     let (Some(before), Some(now)) = (before, now) else { return true };
     let has_new_link = before.links != now.links && !planted(Bug::LostLinkIsIgnored);
     before.tokens != now.tokens || has_new_link || before.leaders != now.leaders
 }
 
-/// Keeps watch until the node is gone.
+/// Runs the watchdog until the node shuts down.
 pub async fn run(node: Weak<dyn NodePort>) {
     while let Some(tracking) = node.upgrade().map(|node| Arc::clone(&node.clients().tracking)) {
         if tracking.any() {
@@ -123,7 +125,7 @@ pub async fn run(node: Weak<dyn NodePort>) {
     }
 }
 
-/// Keeps watch until no client keeps anything any more.
+/// Polls until no client uses tracking any more.
 async fn keep_watch(node: &Weak<dyn NodePort>) {
     let mut last: Option<(Option<Seen>, Duration)> = None;
     while let Some(here) = node.upgrade().filter(|node| node.clients().tracking.any()) {

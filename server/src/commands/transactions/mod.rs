@@ -1,6 +1,7 @@
 //! Transactions: <https://redis.io/docs/latest/develop/interact/transactions/>
 //!
-//! This file has only their rows. They are part of a connection's control flow, so `conversation::transaction` carries them out.
+//! This file has only their rows. They are part of a connection's control flow, so `conversation::transaction` executes
+//! them.
 
 use super::{CommandSpec, Control, Family, Handler};
 use crate::commands::KeyAccess;

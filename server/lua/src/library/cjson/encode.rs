@@ -6,10 +6,10 @@ use crate::library::number::write_general;
 use crate::stack::{Slot, Stack, Walk};
 use smallvec::SmallVec;
 
-/// The longest hole that is filled with null, whatever a script allows: more would only take memory.
+/// The longest hole that is filled with null, regardless of the settings: more would only take memory.
 const HOLE_MAX: usize = 1 << 24;
 
-/// Writes the value at a position. However deep it is, this does not call itself.
+/// Writes the value at a position, without recursion.
 pub(super) fn write(stack: &mut Stack<'_>, at: usize, settings: &Settings, out: &mut Vec<u8>) -> Result<(), Fault> {
     let (mut writer, mut open) = (Writer { settings, out }, SmallVec::<[Open; 8]>::new());
     let mut next = Some(at);
@@ -42,7 +42,7 @@ enum Shape {
 /// A table of which a part is written.
 struct Open {
     shape: Shape,
-    /// How many values are begun.
+    /// Number of values started.
     count: usize,
 }
 

@@ -1,4 +1,4 @@
-//! What scripts can set, and the functions for it.
+//! The settings of `cjson`, and the functions that change them.
 
 use crate::library::arguments::Arguments;
 use crate::library::{Fault, function};
@@ -52,7 +52,7 @@ impl Settings {
 /// What the functions of one table share.
 pub(super) struct State {
     pub settings: Cell<Settings>,
-    /// For the next text to be written.
+    /// The reusable output buffer.
     pub buffer: Cell<Vec<u8>>,
 }
 
@@ -69,7 +69,7 @@ impl State {
     }
 }
 
-/// Changes settings as the arguments say, and returns their new values. What precedes a wrong argument is set.
+/// Changes settings as the arguments say, and returns their new values. Arguments before an invalid one take effect.
 type Change<R> = fn(&Lua, &Arguments, &mut Settings) -> Result<R, Fault>;
 
 pub(super) fn add_functions(lua: &Lua, table: &Table, state: &Rc<State>) -> mlua::Result<()> {
@@ -137,7 +137,7 @@ fn set_integer(
     if !given.is_none(index) {
         let value = given.integer(lua, index)? as i32;
         if !range.contains(&value) {
-            // Whichever argument it is, the first is named.
+            // The error always names the first argument.
             let (from, to) = range.into_inner();
             return Err(Fault::argument(1, format!("expected integer between {from} and {to}")));
         }

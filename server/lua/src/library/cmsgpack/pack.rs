@@ -5,10 +5,11 @@ use crate::stack::{Slot, Stack};
 
 /// Tables within more tables than this are written as nil.
 const DEPTH_MAX: usize = 16;
-/// The places on the stack that so many tables take.
+/// Stack slots needed at the maximum depth.
 pub(super) const ROOM: usize = 2 * DEPTH_MAX;
 
-/// Writes the value at a position, which is within `depth` tables. Once `out` is too long for a script, nothing is added.
+/// Writes the value at a position, which is within `depth` tables. Once `out` is too long for a script, nothing is
+/// added.
 pub(super) fn write(stack: &mut Stack<'_>, at: usize, depth: usize, out: &mut Vec<u8>) {
     match stack.get(at) {
         _ if stack.is_too_long(out.len()) => {}

@@ -4,13 +4,13 @@ use crate::library::fault::Fault;
 use crate::library::item::{self, Source};
 use crate::stack::{Slot, Stack};
 
-/// So many keys may be within each other.
+/// Maximum nesting of map keys.
 const KEYS_MAX: usize = 8;
 
 pub(super) struct Reader<'a> {
     input: &'a [u8],
     at: usize,
-    /// How many keys the reader is within.
+    /// Current nesting of map keys.
     keys: usize,
 }
 

@@ -15,8 +15,8 @@ use larder_protocol::{Args, ReplyBuffer};
 
 const CLIENT: u8 = 34;
 
-/// Asks the other nodes to carry out the same command on their clients, if it came on the client port, and lets `write` make the reply
-/// of what they answer. Without other nodes, that happens at once.
+/// On the client port, runs the same command on the other nodes and builds the reply from their results with `write`.
+/// Without other nodes, the reply is written at once.
 pub(super) fn ask(
     context: &ConnectionContext<'_>,
     args: Args<'_>,
@@ -38,7 +38,7 @@ pub(super) fn ask(
     }
 }
 
-/// Carries out the request of another node. `None` if it is about something else.
+/// Handles a peer request for CLIENT; `None` if its opcode belongs to another module.
 pub(in crate::commands) fn answer(node: &dyn NodePort, request: &Bytes) -> Option<Bytes> {
     if request.first() != Some(&CLIENT) {
         return None;
@@ -52,7 +52,7 @@ pub(in crate::commands) fn answer(node: &dyn NodePort, request: &Bytes) -> Optio
     let args = Args::new(&buffer, &ranges);
     let mut out = BytesMut::new();
     match args.get(1)?.to_ascii_lowercase().as_slice() {
-        // The node that asks has checked the words.
+        // The sender has validated the arguments.
         b"list" => out.put_slice(line::lines(node, args, None).unwrap_or_default().as_bytes()),
         b"kill" => out.put_u64_le(kill::parse(node, args).map_or(0, |filter| kill::close(node, &filter, None).0)),
         b"unblock" => out.put_u64_le(unblock::unblock_here(node, args).unwrap_or(0)),

@@ -1,4 +1,4 @@
-//! CLIENT MAINT_NOTIFICATIONS: clients that leave a node before it stops: <https://redis.io/docs/latest/develop/clients/sch/>
+//! CLIENT MAINT_NOTIFICATIONS: client handoff before a shutdown: <https://redis.io/docs/latest/develop/clients/sch/>
 
 use super::super::arguments::{is, on_or_off};
 use super::{CLIENT_ROW, COMMON};
@@ -50,7 +50,7 @@ fn notify(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
     };
     client.farewell.set(farewell);
     if is_on {
-        // The connection looks for messages from now on.
+        // The connection polls its inbox from now on.
         client.open_inbox();
     }
     reply.ok();

@@ -90,8 +90,8 @@ pub(super) fn parse<'a>(node: &dyn NodePort, args: Args<'a>) -> Result<Filter<'a
     Ok(filter)
 }
 
-/// Closes the connections of this node that match. Returns how many there are, and whether `me` is one of them, which closes only after
-/// the reply.
+/// Closes the connections of this node that match. Returns how many there are, and whether `me` is one of them, which
+/// closes only after the reply.
 pub(super) fn close(node: &dyn NodePort, filter: &Filter<'_>, me: Option<u64>) -> (u64, bool) {
     let (clients, now_boot_ms) = (node.clients(), clock::boot_ms());
     let (mut closed, mut closes_me) = (0, false);

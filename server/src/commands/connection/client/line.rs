@@ -51,7 +51,7 @@ fn list(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     Ok(elsewhere::ask(context, args, reply, move |others, reply| {
         let mut nodes = vec![here.into()];
         nodes.extend(others);
-        // Those of the first node first.
+        // Ordered by node number.
         nodes.sort_by_key(|lines: &Bytes| number_in(lines));
         reply.verbatim(&nodes.concat());
     }))
@@ -94,7 +94,7 @@ pub(super) fn lines(node: &dyn NodePort, args: Args<'_>, readonly: Option<u64>) 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientType {
     Normal,
-    /// Has subscribed to messages.
+    /// Has a pub/sub subscription.
     PubSub,
     /// Links of replication, which never are on the client ports.
     Replication,

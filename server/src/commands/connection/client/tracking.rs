@@ -105,7 +105,7 @@ fn parse(context: &ConnectionContext<'_>, args: Args<'_>) -> Result<Options, Com
     Ok(Options { mode, redirect, no_loop })
 }
 
-/// Checks that the new options go with those in force.
+/// Checks that the new mode is compatible with the current one.
 fn check(old: Option<&Mode>, new: &Mode) -> Result<(), CommandError> {
     let none = Vec::new();
     let old_prefixes = match (old, new) {
@@ -116,7 +116,7 @@ fn check(old: Option<&Mode>, new: &Mode) -> Result<(), CommandError> {
         _ => return Ok(()),
     };
     let Mode::Prefixes(prefixes) = new else { return Ok(()) };
-    // BCAST without PREFIX goes with any other prefixes.
+    // BCAST without PREFIX is compatible with any other prefixes.
     if matches!(&prefixes[..], [only] if only.is_empty()) {
         return Ok(());
     }
@@ -152,7 +152,7 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     if let (Mode::Prefixes(prefixes), Some(user)) = (&options.mode, context.session.user())
         && !prefixes.iter().all(|prefix| user.reads_prefix(prefix))
     {
-        // It would be told of keys that it may not read.
+        // Invalidations would reveal keys that the user may not read.
         return Err(CommandError::text("NOPERM No permissions to access a key"));
     }
     let old = tracking.options(&client);

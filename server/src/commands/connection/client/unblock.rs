@@ -31,7 +31,7 @@ fn unblock(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Repl
     }
 }
 
-/// Unblocks a client of this node. Returns how many that were.
+/// Unblocks a client of this node. Returns 1 if it was blocked, else 0.
 pub(super) fn unblock_here(node: &dyn NodePort, args: Args<'_>) -> Result<u64, CommandError> {
     let how = match (args.len(), args.get(3)) {
         (3, _) => Unblock::Timeout,

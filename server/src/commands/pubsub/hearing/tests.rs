@@ -1,4 +1,4 @@
-//! Two nodes whose batches are carried by hand.
+//! Tests with two nodes whose batches are transferred by hand.
 
 use super::*;
 use crate::commands::port::{ConnectionContext, Flow};
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 struct Pair {
     nodes: [Arc<StubNode>; 2],
-    /// What each knows of the other one.
+    /// Each node's state for the other one.
     peers: [Arc<OtherNode>; 2],
 }
 
@@ -30,7 +30,7 @@ impl Pair {
         Self { peers: [0, 1].map(|at| link_made(nodes[at].clients(), other(at))), nodes }
     }
 
-    /// Carries batches both ways until none is left, and returns how many bytes they had.
+    /// Transfers batches both ways until none is left, and returns their total size.
     fn carry(&self) -> usize {
         let next = || (0..2).find_map(|from| Some((1 - from, self.peers[from].feed.take()?)));
         let carry = |(to, (batch, done)): (usize, (Bytes, Option<futures::channel::oneshot::Sender<()>>))| {
@@ -41,7 +41,7 @@ impl Pair {
         std::iter::from_fn(next).map(carry).sum()
     }
 
-    /// Runs a command at the second node, and carries what it causes.
+    /// Runs a command on the second node and transfers the resulting batches.
     fn run(&self, session: &mut Session, line: &str) {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let node = Arc::clone(&self.nodes[1]) as Arc<dyn NodePort>;
@@ -53,7 +53,7 @@ impl Pair {
         }
     }
 
-    /// Publishes at the first node, and returns how many it expects to get that.
+    /// Publishes on the first node and returns its receiver count.
     fn publish(&self, topic: Topic, channel: &str) -> u64 {
         drop(publish::send(&*self.nodes[0], (topic, channel.as_bytes(), b"hello"), Sender::GoesOn));
         self.nodes[0].clients().other_nodes.receivers(topic, channel.as_bytes()).unwrap_or(0)
@@ -118,7 +118,7 @@ fn commands_are_shown_elsewhere_while_somebody_watches_on_the_client_port() {
 }
 
 proptest! {
-    /// Whatever clients do, and however often the link is made anew, a publisher's node counts those who get the message.
+    /// The publisher's node counts the receivers exactly, across any sequence of subscriptions and reconnects.
     #[test]
     fn receivers_are_counted_where_the_message_is_published(steps in prop::collection::vec((0..9usize, 0..3usize, 0..4usize), 0..40)) {
         const NAMES: [&str; 4] = ["a", "ab", "a*", "?"];

@@ -1,4 +1,4 @@
-//! Users that may change users: that there is one, and how an operator makes one without logging in (`larder unlock`).
+//! ACL administrators: checks that one exists, and lets an operator create one without logging in (`larder unlock`).
 
 use super::change::{Change, apply, check_name, existing, store};
 use crate::commands::CommandError;
@@ -10,11 +10,11 @@ use crate::setting;
 use larder_protocol::{Args, ProtocolVersion};
 use std::sync::Arc;
 
-/// What such a user has to be allowed, with the ranges of its words.
+/// The command that an administrator must be allowed to run, and the ranges of its words.
 const TEXT: &[u8] = b"acl setuser u";
 const WORDS: [(u32, u32); 3] = [(0, 3), (4, 11), (12, 13)];
 
-/// Makes the user `name` anew on all nodes: it may do everything, and has the password with this digest alone.
+/// Creates or resets the user `name` on all nodes, with all permissions and only the password with this digest.
 ///
 /// # Errors
 /// If the name cannot be that of a user, or the cluster cannot decide.
@@ -36,7 +36,7 @@ pub async fn make(node: Arc<dyn NodePort>, name: String, digest: String) -> Resu
     Ok(())
 }
 
-/// Whether somebody can log in who may change users.
+/// Whether any user can log in and run ACL SETUSER.
 pub(super) fn exist(node: &dyn NodePort) -> bool {
     let args = Args::new(TEXT, &WORDS);
     let Ok(entry) = Lookup::global().find(args) else { return true };
@@ -48,7 +48,7 @@ pub(super) fn exist(node: &dyn NodePort) -> bool {
     access::any(node, may)
 }
 
-/// Tells the log if nobody can log in who may change users.
+/// Logs a warning if no administrator can log in.
 pub fn warn_if_none(node: &dyn NodePort) {
     if !exist(node) {
         tracing::warn!(

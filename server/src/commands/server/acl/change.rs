@@ -37,7 +37,7 @@ pub(super) static DELUSER: CommandSpec = CommandSpec {
     ..ADMIN
 };
 
-/// What a change makes of the users, and its reply. An error leaves them as they are.
+/// Edits the users and writes the reply. An error leaves the users unchanged.
 pub(super) type Change =
     Box<dyn Fn(&dyn NodePort, &mut Users, &mut ReplyBuffer) -> Result<(), CommandError> + Send + Sync>;
 
@@ -106,7 +106,7 @@ pub(super) async fn apply(
     Ok(propagated.map(|()| reply))
 }
 
-/// What the client is told of a change.
+/// Encodes the client's reply to a change.
 pub(super) fn reply_of(applied: Result<Applied, CommandError>, version: ProtocolVersion) -> Bytes {
     let mut reply = ReplyBuffer::new(version);
     match applied {
@@ -120,7 +120,7 @@ pub(super) fn reply_of(applied: Result<Applied, CommandError>, version: Protocol
     reply.take()
 }
 
-/// The user of this name as it is, or a new one that may do nothing.
+/// The existing user with this name, or a new one without permissions.
 pub(super) fn existing(node: &dyn NodePort, users: &mut Users, name: &[u8]) -> User {
     if let Some(record) = users.all.get(name) {
         return access::read(name, record.no, &record.rules.0);
@@ -200,7 +200,7 @@ fn delete_users(
     Ok(change(context.node, reply, Box::new(apply)))
 }
 
-/// Takes over the users of an ACL file. Those that it lacks are deleted.
+/// Replaces all users by those of an ACL file.
 ///
 /// # Errors
 /// If a line is wrong.

@@ -21,13 +21,13 @@ pub(super) static LOG: CommandSpec = CommandSpec {
     ..ADMIN
 };
 
-/// Requests to other nodes: for their entries, to forget them.
+/// Opcodes of the peer requests that fetch and reset the entries.
 const GET_REQUEST: u8 = 14;
 const RESET_REQUEST: u8 = 15;
 /// Entries that are shown where no number is given.
 const SHOWN: usize = 10;
 
-/// Answers a request about this node's entries; `None` if it is about something else.
+/// Handles a peer request for ACL LOG; `None` if its opcode belongs to another module.
 pub(super) fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let denials = &node.clients().access.denials;
     match request {

@@ -75,7 +75,7 @@ fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
     })))
 }
 
-/// Has a cluster that never had users take over those in the ACL file, if this node has one.
+/// Initializes the users from this node's ACL file, if it has one and the cluster never had users.
 ///
 /// # Errors
 /// If the file cannot be read, or the cluster cannot decide.

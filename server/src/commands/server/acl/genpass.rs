@@ -33,7 +33,7 @@ fn genpass(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffe
     Ok(Flow::Done)
 }
 
-/// So many random hexadecimal digits.
+/// A string of `digits` random hexadecimal digits.
 ///
 /// # Errors
 /// If the system has no random numbers.

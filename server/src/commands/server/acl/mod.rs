@@ -19,9 +19,9 @@ pub use propagation::answer;
 
 const KNOWN: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
 
-/// What the subcommands have in common that only administrators may run.
+/// Defaults for the administrative subcommands.
 const ADMIN: CommandSpec = CommandSpec { flags: KNOWN.union(Flags::ADMIN), since: "6.0.0", ..SERVER };
-/// The others.
+/// Defaults for the other subcommands.
 const ANYBODY: CommandSpec = CommandSpec { flags: KNOWN, ..ADMIN };
 
 pub static ACL: CommandSpec = CommandSpec {

@@ -17,7 +17,7 @@ use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often a node looks whether the upgrade is finished.
+/// Interval at which a node checks whether the upgrade is finished.
 const LEVEL_PERIOD: Duration = Duration::from_millis(500);
 
 /// `default`, if it has a record.
@@ -25,7 +25,7 @@ fn recorded(users: &Users) -> Option<User> {
     users.all.get(DEFAULT).map(|record| access::read(DEFAULT, record.no, &record.rules.0))
 }
 
-/// Makes `password` the only one of `default`, or has it need none.
+/// Makes `password` the only password of `default`; `None` sets `nopass`.
 fn set(users: &mut Users, password: Option<&str>, level: Level) {
     if level >= Level::ACCESS_CHANGES {
         users.password.chosen = Some(password.unwrap_or_default().to_owned());
@@ -36,14 +36,14 @@ fn set(users: &mut Users, password: Option<&str>, level: Level) {
     }
 }
 
-/// Gives `default` this password if a node that has it would serve without one otherwise.
+/// Gives `default` this password if a node configured with it would otherwise require none.
 pub fn close(users: &mut Users, password: &str, level: Level) {
     if recorded(users).map_or(users.password.in_force(Some(password)).is_none(), |user| user.needs_no_password) {
         set(users, Some(password), level);
     }
 }
 
-/// A start of a node.
+/// The password configuration of a starting node.
 struct Start {
     node: NodeNo,
     /// The password in its file or flags.
@@ -53,12 +53,13 @@ struct Start {
 }
 
 impl Start {
-    /// Records the node's password. One that differs from that of its last start acts as CONFIG SET. `is_member` says which nodes
-    /// still belong to the cluster.
+    /// Records the node's password. One that differs from that of its last start acts as CONFIG SET. `is_member` says
+    /// which nodes still belong to the cluster.
     fn apply(&self, users: &mut Users, level: Level, is_member: impl Fn(NodeNo) -> bool) {
         let rewritten = users.password.rewritten.remove(&self.node);
         let Some(password) = &self.password else {
-            // The password goes with the last node that was configured with it. A record of `default` stays as it is.
+            // The password is removed with the last node that was configured with it. A record of `default` stays as it
+            // is.
             if let Some(before) = rewritten.or(users.password.configured.remove(&self.node)) {
                 users.password.configured.retain(|no, _| is_member(*no));
                 users.password.rewritten.retain(|no, _| is_member(*no));
@@ -108,7 +109,8 @@ impl Start {
     }
 }
 
-/// Puts the password that this node was started with into force, before it serves clients. `is_restart`: the node was a member before.
+/// Puts the password that this node was started with into force, before it serves clients. `is_restart`: the node was a
+/// member before.
 ///
 /// # Errors
 /// If the cluster cannot decide.
@@ -130,8 +132,8 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
     Ok(())
 }
 
-/// Has the cluster record the password that CONFIG REWRITE has stored. Otherwise the next start of this node would take it for an edit,
-/// and bring it back after it was replaced.
+/// Has the cluster record the password that CONFIG REWRITE has stored. Otherwise the next start of this node would take
+/// it for an edit, and bring it back after it was replaced.
 pub async fn rewritten(node: &Arc<dyn NodePort>) {
     let Some(text) = node.settings().rewritten_password() else { return };
     let (me, known) = (node.topology().me, node.users().password);
@@ -149,7 +151,7 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
     }
 }
 
-/// Puts `users` into force on a node that waits for its place, and cannot have the cluster record its password yet.
+/// Applies `users` on a node that waits to join and cannot record its password in the cluster yet.
 pub fn begin_waiting(node: &dyn NodePort, mut users: Users) {
     if let Some(password) = own_password(node) {
         close(&mut users, &password, Level::NEWEST);
@@ -162,8 +164,8 @@ fn accept_setting(node: &dyn NodePort) {
     *node.clients().access.accepted_setting.lock() = Some(node.settings().get(setting!("requirepass")));
 }
 
-/// CONFIG SET has changed `requirepass`. Returns its reply once all nodes ask for the new password, or `None` if the setting alone
-/// decides. If the cluster does not record the change, the setting gets its former value back.
+/// CONFIG SET has changed `requirepass`. Returns its reply once all nodes ask for the new password, or `None` if the
+/// setting alone decides. If the cluster does not record the change, the setting gets its former value back.
 pub fn password_changed(node: &Arc<dyn NodePort>, reply: &ReplyBuffer) -> Option<BoxFuture<'static, Bytes>> {
     let users = node.clients().access.users();
     let is_local = node.is_waiting() || node.level() < Level::USERS && node.serving_peers().is_empty();

@@ -1,8 +1,8 @@
 //! How a recorded change of the users comes into force on all nodes before it is acknowledged.
 //!
-//! Every node learns of the change from the metadata group's log, but a node that is cut off does not, and keeps serving by the
-//! users that it has. It cannot stop doing so, or no operator could log in after the loss of a majority. So the node that made the
-//! change sends it to all others and waits for their confirmations.
+//! Every node learns of the change from the metadata group's log, but a node that is cut off does not, and keeps
+//! serving by the users that it has. It cannot stop doing so, or no operator could log in after the loss of a majority.
+//! So the node that made the change sends it to all others and waits for their confirmations.
 
 use super::denials;
 use crate::commands::access;
@@ -23,7 +23,7 @@ const USERS: u8 = 13;
 const DONE: &[u8] = &[1];
 const DENYING: &[u8] = &[2];
 
-/// How long confirmations are waited for.
+/// Timeout for the confirmations.
 const LIMIT: Duration = Duration::from_secs(5);
 /// The first and the longest pause between two requests.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
@@ -43,7 +43,7 @@ struct Confirmation {
     is_denying: bool,
 }
 
-/// Answers a request about users; `None` if it is about something else.
+/// Handles a peer request about users; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let Some(json) = request.strip_prefix(&[USERS]) else { return denials::answer(node, request) };
     let access = &node.clients().access;
@@ -73,7 +73,7 @@ fn request(body: &impl Serialize) -> Bytes {
     [vec![USERS], serde_json::to_vec(body).unwrap_or_default()].concat().into()
 }
 
-/// Sends `change`, which has led to `users`, to the other nodes. With `needs_all`, waits for those that are out of reach, too.
+/// Sends `change`, which has led to `users`, to the other nodes. With `needs_all`, waits for unreachable nodes, too.
 ///
 /// # Errors
 /// With `needs_all`, the names of the nodes that have not confirmed it in time.
@@ -100,7 +100,7 @@ pub(super) async fn propagate(
         }
         let mut missing = if needs_all { node.serving_peers() } else { Vec::new() };
         missing.retain(|no| !confirmed.contains(no));
-        // The replies of the earlier format do not say whose they are.
+        // Replies in the earlier format do not identify their sender.
         let unnamed = replies.iter().filter(|reply| *reply == DONE || *reply == DENYING).count();
         let is_confirmed = unnamed >= missing.len();
         if is_confirmed && !is_busy && !is_behind || Instant::now() >= deadline {

@@ -72,7 +72,7 @@ fn get_user(
             ("channels", selector.channels()),
             ("databases", selector.databases().unwrap_or_else(|| "alldbs".to_owned()).into_bytes()),
         ];
-        // Redis knows no rights by database, so they are shown only where there are some.
+        // Redis has no per-database permissions, so they are shown only where there are some.
         for (name, value) in fields.into_iter().take(if is_bound { 4 } else { 3 }) {
             reply.bulk(name.as_bytes());
             reply.bulk(&value);

@@ -75,7 +75,8 @@ fn document(name: &str, spec: &'static CommandSpec, reply: &mut ReplyBuffer) {
     }
 }
 
-/// Writes arguments, as clients read them that show hints. `keys`: how many keys came before, and how many runs of keys there are.
+/// Writes the argument descriptions from which clients build hints. `keys` is the number of preceding keys and the
+/// number of key runs.
 fn describe(arguments: &[Argument], keys: (&mut usize, usize), reply: &mut ReplyBuffer) {
     let (key, runs) = keys;
     reply.array_header(arguments.len());

@@ -43,8 +43,8 @@ fn locate(args: Args<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandE
     if !spec.arity.allows(args.len()) {
         return Err(CommandError::text("ERR Invalid number of arguments specified for command"));
     }
-    // A count that is missing, 0 or larger than the number of arguments left is an error here; `positions` would accept it and
-    // return the arguments that there are.
+    // A count that is missing, 0 or larger than the number of arguments left is an error here; `positions` would accept
+    // it and return the arguments that there are.
     if let Some((at, step)) = spec.keys.counted() {
         let keys = args.get(at).and_then(|count| integer(count).ok()).and_then(|keys| usize::try_from(keys).ok());
         if keys == Some(0) && spec.runs_scripts {

@@ -1,7 +1,7 @@
 //! COMMAND: <https://redis.io/docs/latest/commands/command/>
 //!
-//! All replies derive from the command table, so they agree with what the server does. Cluster clients learn from them where a
-//! command has its keys.
+//! All replies derive from the command table, so they agree with what the server does. Cluster clients learn from them
+//! where a command has its keys.
 
 mod details;
 mod docs;

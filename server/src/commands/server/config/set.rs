@@ -1,4 +1,4 @@
-//! CONFIG SET: the metadata group takes the cluster-wide settings, this node the others.
+//! CONFIG SET: cluster-wide settings go through the metadata group, the others apply to this node.
 
 use crate::commands::CommandError;
 use crate::commands::agreement::unchanged;
@@ -59,7 +59,8 @@ fn refusal(error: SetError) -> CommandError {
 
 /// Returns the encoded reply.
 async fn change(node: Arc<dyn NodePort>, mut local: Checked, mut reply: ReplyBuffer) -> Bytes {
-    // What can fail comes first. That also keeps a lower `maxmemory` from evicting by the policy that the same command replaces.
+    // The fallible changes come first. That also keeps a lower `maxmemory` from evicting by the policy that the same
+    // command replaces.
     if let Err(error) = change_fallible(&*node, &mut local).await {
         error.write(&mut reply);
         return reply.take();

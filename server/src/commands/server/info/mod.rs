@@ -1,7 +1,7 @@
 //! INFO: <https://redis.io/docs/latest/commands/info/>
 //!
-//! Sections and fields have Redis's names. A field whose value Larder does not have is left out: tools cope with that, and
-//! a made-up figure helps nobody.
+//! Sections and fields have Redis's names. A field whose value Larder does not have is left out: tools cope with that,
+//! and an invented value would mislead.
 
 mod sections;
 

@@ -10,7 +10,7 @@ use crate::keyspace::{DatabaseFigures, reclaim};
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 
-/// One section.
+/// A section of INFO.
 pub(super) struct Section {
     /// Its name, as an argument of INFO.
     pub name: &'static str,
@@ -37,7 +37,7 @@ pub(super) static SECTIONS: &[Section] = &[
     section("errorstats", error_stats),
     Section { on_request: true, ..section("latencystats", latency_stats) },
     section("cluster", cluster),
-    // Its figures may come from other nodes, so it is written last.
+    // Its stats may come from other nodes, so it is written last.
     section(KEYSPACE, |_, _| {}),
 ];
 
@@ -48,7 +48,7 @@ fn field(out: &mut String, name: &str, value: impl Display) {
     let _ = write!(out, "{name}:{value}\r\n");
 }
 
-/// A number of bytes, and the same in a form for people.
+/// Writes a size in bytes and its human-readable form.
 fn bytes(out: &mut String, name: &str, bytes: u64) {
     field(out, name, bytes);
     field(out, &format!("{name}_human"), human(bytes));
@@ -183,7 +183,7 @@ fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "rdb_saves", saves.count);
     field(out, "aof_enabled", u8::from(saves.log.is_some()));
     if let Some(log) = saves.log {
-        // A log is written anew by saving the items.
+        // An AOF rewrite corresponds to a checkpoint.
         field(out, "aof_rewrite_in_progress", u8::from(saves.since_ms.is_some()));
         field(out, "aof_rewrite_scheduled", u8::from(log.has_gaps));
         field(out, "aof_last_bgrewrite_status", if saves.has_failed { "err" } else { "ok" });
@@ -191,7 +191,7 @@ fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
         field(out, "aof_current_size", saves.bytes + log.bytes);
         field(out, "aof_base_size", saves.bytes);
     } else {
-        // Redis shows these without a log, too, and its dashboards read them.
+        // Redis shows these without an AOF, too, and its dashboards read them.
         field(out, "aof_rewrite_in_progress", 0);
         field(out, "aof_rewrite_scheduled", 0);
         field(out, "aof_last_bgrewrite_status", "ok");
@@ -253,7 +253,7 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     }
 }
 
-/// See ROLE: every node takes writes, and copies belong to partitions, not to nodes.
+/// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
 fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     match context.node.followed() {
         None => field(out, "role", "master"),
@@ -279,8 +279,8 @@ fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "second_repl_offset", -1);
 }
 
-/// Processor time of this process and of its children, each for the program and for the system, in hundredths of a second: that is
-/// what /proc has on every Linux (USER_HZ).
+/// User and system CPU time of this process and of its children, in hundredths of a second, the unit of /proc on every
+/// Linux (USER_HZ).
 fn processor_times() -> Option<[u64; 4]> {
     let stat = proc_text("/proc/self/stat")?;
     // The second field, the program's name in brackets, may hold anything.
@@ -289,7 +289,7 @@ fn processor_times() -> Option<[u64; 4]> {
     times.try_into().ok()
 }
 
-/// Processor time of this process in milliseconds, for the program and for the system.
+/// User and system CPU time of this process in milliseconds.
 pub(in crate::commands) fn processor_ms() -> [u64; 2] {
     processor_times().map_or([0; 2], |[user, system, ..]| [user * 10, system * 10])
 }
