@@ -38,7 +38,7 @@ pub async fn agree<T: Clone, F: Future<Output = Result<(), Unset>>>(
 /// The error for a change of `what` that the metadata group has not confirmed.
 pub fn unchanged(what: &str, why: Unset) -> CommandError {
     failed(match why {
-        Unset::Outdated => format!("ERR the {what} were not changed: others change them all the time"),
+        Unset::Outdated => format!("ERR the {what} were not changed: too many concurrent changes"),
         Unset::Refused(why) => format!("ERR the {what} were not changed: {why}"),
         Unset::Undecided(why) => format!("UNCERTAIN the {what} may or may not have been changed: {why}"),
     })

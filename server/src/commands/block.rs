@@ -176,13 +176,13 @@ pub struct BlockCommand<'a> {
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone, Copy)]
 pub enum BlockError {
     /// It ends in the middle of a command, or a length does not fit.
-    #[error("malformed command block")]
+    #[error("malformed encoded batch")]
     Malformed,
     /// A command that this version does not know: the sender is newer.
     #[error("unknown command id {0}")]
     UnknownCommand(u16),
     /// The batch is valid, but this replica's items differ from those of the other replicas.
-    #[error("this copy lacks the items that the log is about")]
+    #[error("this replica lacks the items that the log entry refers to")]
     OtherItems,
 }
 

@@ -63,7 +63,7 @@ pub enum CommandError {
     ReplyTooLong,
     /// The same for a command that changes data: the change was made.
     #[error(
-        "ERR the command was carried out, but its reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow"
+        "ERR the command was executed, but its reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow"
     )]
     DoneReplyTooLong,
     /// The command was aborted without effect and must be restarted on an offload thread. Never sent to clients.

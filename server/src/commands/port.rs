@@ -504,7 +504,7 @@ pub trait NodePort: Send + Sync + 'static {
     /// # Errors
     /// If replication cannot be started.
     fn follow(&self, source: Option<(String, u16)>, _user: &[u8]) -> Result<(), String> {
-        if source.is_none() { Ok(()) } else { Err("ERR this node is no member of a cluster yet".into()) }
+        if source.is_none() { Ok(()) } else { Err("ERR this node is not a member of a cluster yet".into()) }
     }
 
     /// The external server that this node replicates from.
@@ -582,7 +582,7 @@ pub trait NodePort: Send + Sync + 'static {
 
     /// Asks the metadata group to co-locate all partitions, so that they can be merged. Resolves once that is decided.
     fn gather_keys(&self) -> BoxFuture<'static, Result<(), KeysUnmoved>> {
-        let reason = "this node cannot have partitions moved".to_owned();
+        let reason = "this node cannot co-locate partitions".to_owned();
         ready(Err(KeysUnmoved { refused: true, reason })).boxed()
     }
 

@@ -236,7 +236,7 @@ pub fn compare_password(node: &dyn NodePort) {
         );
     } else if default.is_on && !default.passwords().contains(&password) {
         tracing::warn!(
-            "requirepass is not the password of this cluster's user default, which counts. CONFIG SET requirepass changes it \
+            "requirepass is not the password of this cluster's user default, which takes precedence. CONFIG SET requirepass changes it \
              on all nodes"
         );
     }

@@ -20,7 +20,7 @@ pub static PUBSUB: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     flags: Flags::NONE,
     since: "2.8.0",
-    summary: "Look at subscriptions.",
+    summary: "Inspect pub/sub subscriptions.",
     handler: Handler::Container(&[&CHANNELS, &HELP, &NUMPAT, &NUMSUB, &SHARDCHANNELS, &SHARDNUMSUB]),
     ..BASE
 };

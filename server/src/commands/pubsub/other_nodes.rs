@@ -113,7 +113,11 @@ impl OtherNodes {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             static DROPPED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = DROPPED.may_repeat() {
-                tracing::warn!(peer = node.0, silent, "clients of another node miss messages: it does not take them");
+                tracing::warn!(
+                    peer = node.0,
+                    silent,
+                    "dropping messages for the clients of another node: its send queue is full"
+                );
             }
         }
         added

@@ -26,7 +26,7 @@ pub static EVAL: CommandSpec = CommandSpec {
     keys: KeySpec::Counted { count: COUNT as u16 },
     access: &[KeyAccess::CHANGE],
     usage: "script numkeys [key ...] [arg ...]",
-    summary: "Run a script in Lua.",
+    summary: "Run a Lua script.",
     complexity: "Depends on the script",
     work: Work::Script,
     runs_scripts: true,
@@ -39,7 +39,7 @@ pub static EVALSHA: CommandSpec = CommandSpec {
     name: "evalsha",
     id: 481,
     usage: "sha1 numkeys [key ...] [arg ...]",
-    summary: "Run a script that the cluster knows, by its digest.",
+    summary: "Run a cached script by its digest.",
     handler: Handler::Write(|context, args, reply| evalsha(context, args, reply, true)),
     ..EVAL
 };
@@ -50,7 +50,7 @@ pub static EVAL_RO: CommandSpec = CommandSpec {
     flags: FLAGS.union(Flags::READONLY),
     access: &[KeyAccess::READ],
     since: "7.0.0",
-    summary: "Run a script in Lua that only reads.",
+    summary: "Run a read-only Lua script.",
     handler: Handler::Read(|context, args, reply| eval(context, args, reply, false)),
     ..EVAL
 };

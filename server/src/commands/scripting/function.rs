@@ -19,7 +19,7 @@ pub static FUNCTION: CommandSpec = CommandSpec {
     name: "function",
     arity: Arity::AtLeast(2),
     flags: Flags::NONE,
-    summary: "Look after the libraries of functions.",
+    summary: "Manage function libraries.",
     complexity: "Depends on the subcommand",
     handler: Handler::Container(&[
         &DELETE,
@@ -93,7 +93,7 @@ static LOAD: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(3),
     flags: CHANGES.union(Flags::DENYOOM),
     usage: "[REPLACE] library-code",
-    summary: "Make a library of functions known to every node, for good.",
+    summary: "Load a function library on all nodes, permanently.",
     tips: Some(&["request_policy:all_shards", tips::ALL_SUCCEED]),
     handler: Handler::Connection(load),
     ..SINCE
@@ -115,7 +115,7 @@ static STATS: CommandSpec = CommandSpec {
     name: "stats",
     arity: Arity::Exactly(2),
     flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
-    summary: "See which function runs, and how many there are.",
+    summary: "Show the running function and the number of functions.",
     tips: Some(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
     handler: Handler::Connection(stats),
     ..SINCE
@@ -274,12 +274,12 @@ impl Kill {
         let mut reply = ReplyBuffer::default();
         match self {
             Self::Killed => reply.ok(),
-            Self::OtherKind if functions => reply.error("BUSY what runs is a script: SCRIPT KILL stops it"),
-            Self::OtherKind => reply.error("BUSY what runs is a function: FUNCTION KILL stops it"),
+            Self::OtherKind if functions => reply.error("BUSY a script is running: SCRIPT KILL stops it"),
+            Self::OtherKind => reply.error("BUSY a function is running: FUNCTION KILL stops it"),
             Self::Nothing => reply.error("NOTBUSY No scripts in execution right now."),
             Self::Unkillable => reply.error(
-                "UNKILLABLE The script has changed data and goes on to its end. SHUTDOWN NOSAVE at the node that runs it \
-                 ends it, and takes its changes back.",
+                "UNKILLABLE The script has changed data and runs to completion. SHUTDOWN NOSAVE at the node that runs it \
+                 ends it, and discards its changes.",
             ),
         }
         reply.take()

@@ -14,7 +14,7 @@ pub static COMMANDLOG: CommandSpec = CommandSpec {
     name: "commandlog",
     arity: Arity::AtLeast(2),
     since: "8.1.0",
-    summary: "Look at commands that took long, were large, or had large replies.",
+    summary: "Inspect the logs of slow commands, large requests and large replies.",
     complexity: "Depends on the subcommand",
     handler: Handler::Container(&[&GET, &CommandSpec::help(Family::Server, "8.1.0"), &LEN, &RESET]),
     ..SERVER
@@ -55,7 +55,7 @@ static RESET: CommandSpec = CommandSpec {
     flags: FLAGS,
     since: "8.1.0",
     usage: USAGE,
-    summary: "Forget the entries of one log.",
+    summary: "Clear one log.",
     complexity: "O(N), N entries",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),

@@ -32,24 +32,24 @@ static START: CommandSpec = CommandSpec {
     name: "start",
     arity: Arity::AtLeast(2),
     usage: "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] [SLOTS <count slot ...>]",
-    summary: "Begin to count what commands cost, by key.",
+    summary: "Start collecting CPU and network stats by key.",
     handler: Handler::Connection(start),
     ..ROW
 };
 
 static STOP: CommandSpec = CommandSpec {
     name: "stop",
-    summary: "Count no more, and keep the figures.",
+    summary: "Stop collecting, and keep the stats.",
     handler: Handler::Connection(stop),
     ..ROW
 };
 
 static RESET: CommandSpec =
-    CommandSpec { name: "reset", summary: "Forget the figures.", handler: Handler::Connection(reset), ..ROW };
+    CommandSpec { name: "reset", summary: "Discard the collected stats.", handler: Handler::Connection(reset), ..ROW };
 
 static GET: CommandSpec = CommandSpec {
     name: "get",
-    summary: "Get the keys that cost most, and the sums.",
+    summary: "Get the hottest keys and the totals.",
     complexity: "O(N), N keys that were counted",
     handler: Handler::Connection(get),
     ..ROW

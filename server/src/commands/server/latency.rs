@@ -20,7 +20,7 @@ pub static LATENCY: CommandSpec = CommandSpec {
     name: "latency",
     arity: Arity::AtLeast(2),
     since: "2.8.13",
-    summary: "Find out what took long on this node.",
+    summary: "Inspect the latency of this node.",
     complexity: "Depends on the subcommand",
     handler: Handler::Container(&[
         &DOCTOR,
@@ -37,7 +37,7 @@ pub static LATENCY: CommandSpec = CommandSpec {
 static DOCTOR: CommandSpec = CommandSpec {
     name: "doctor",
     arity: Arity::Exactly(2),
-    summary: "Report in plain words what took long.",
+    summary: "Report latency problems in plain words.",
     handler: Handler::Connection(doctor),
     ..ROW
 };
@@ -56,7 +56,7 @@ static HISTOGRAM: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     since: "7.0.0",
     usage: "[command ...]",
-    summary: "Count how many calls of commands took how long.",
+    summary: "Get latency histograms of commands.",
     complexity: "O(N), N commands",
     differs: "Calls that follow each other in a pipeline count with their average.",
     handler: Handler::Connection(histogram),
@@ -84,7 +84,7 @@ static RESET: CommandSpec = CommandSpec {
     name: "reset",
     arity: Arity::AtLeast(2),
     usage: "[event ...]",
-    summary: "Forget the spikes of some kinds, or of all.",
+    summary: "Reset the latency spikes of some kinds, or of all.",
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     handler: Handler::Connection(reset),
     ..ROW
@@ -102,7 +102,7 @@ fn doctor(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuf
         let _ = writeln!(report, "{kind}: {count} spikes, {average} ms on average, {longest_ms} ms the longest.");
     }
     if spikes.contains_key("command") {
-        report += "SLOWLOG GET names the commands. What takes long on large collections can often be done in parts, by SCAN and its kin.\n";
+        report += "SLOWLOG GET names the commands. Slow commands on large collections can often be replaced by the SCAN family.\n";
     }
     if spikes.contains_key("fast-command") {
         report += "Commands that are fast by themselves were held up: look for other processes on this machine, and for swapping.\n";

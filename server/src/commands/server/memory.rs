@@ -37,7 +37,7 @@ static PURGE: CommandSpec = CommandSpec {
     name: "purge",
     arity: Arity::Exactly(2),
     since: "4.0.0",
-    summary: "Return freed memory to the system at once. It goes there by itself soon.",
+    summary: "Return freed memory to the system at once. This also happens automatically.",
     tips: Some(&[tips::ALL_SHARDS, tips::ALL_SUCCEED]),
     in_scripts: InScripts::Answered(|_, reply| {
         reclaim::give_back();
@@ -52,7 +52,7 @@ static STATS: CommandSpec = CommandSpec {
     name: "stats",
     arity: Arity::Exactly(2),
     since: "4.0.0",
-    summary: "Get the figures of this node's memory.",
+    summary: "Get this node's memory stats.",
     differs: "Only the fields that apply to Larder.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
     in_scripts: InScripts::AsOnConnection,

@@ -11,7 +11,7 @@ pub static MODULE: CommandSpec = CommandSpec {
     name: "module",
     arity: Arity::AtLeast(2),
     since: "4.0.0",
-    summary: "Look at modules, of which there are none.",
+    summary: "Inspect modules. Larder does not support any.",
     handler: Handler::Container(&[&HELP, &LIST]),
     ..SERVER
 };

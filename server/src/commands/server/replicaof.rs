@@ -17,8 +17,8 @@ const FOLLOW: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::STALE),
     usage: "<host port | NO ONE>",
-    summary: "Copy everything from another server and repeat its writes, or end that.",
-    differs: "The whole cluster follows, by way of this node, until it is stopped. Clients may write meanwhile.",
+    summary: "Start or stop replicating from another server.",
+    differs: "The whole cluster replicates through this node, until it is stopped. Clients may write meanwhile.",
     handler: Handler::Connection(replicaof),
     ..SERVER
 };

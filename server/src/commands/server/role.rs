@@ -11,7 +11,7 @@ pub static ROLE: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE).union(Flags::FAST),
     since: "2.8.12",
     summary: "Get the role of this node, for Sentinel clients.",
-    differs: "`master` with offset 0 and no replicas, except after REPLICAOF: copies belong to partitions, not to nodes.",
+    differs: "`master` with offset 0 and no replicas, except after REPLICAOF: Larder replicates partitions, not nodes.",
     categories: &["@admin", "@dangerous"],
     handler: Handler::Connection(role),
     ..SERVER

@@ -15,7 +15,7 @@ pub static SAVE: CommandSpec = CommandSpec {
     name: "save",
     arity: Arity::Exactly(1),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::NO_MULTI),
-    summary: "Write all items to disk, and wait until they are there.",
+    summary: "Write a checkpoint of all items, and wait until it is on disk.",
     differs: "Clients are served meanwhile. On the client port all nodes save their items, on the cluster port only this one.",
     handler: Handler::Connection(save),
     ..SERVER
@@ -26,7 +26,7 @@ pub static BGSAVE: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(1),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT),
     usage: "[SCHEDULE]",
-    summary: "Begin to write all items to disk.",
+    summary: "Write a checkpoint of all items in the background.",
     differs: "On the client port all nodes save their items, on the cluster port only this one.",
     handler: Handler::Connection(bgsave),
     ..SERVER
@@ -36,7 +36,7 @@ pub static BGREWRITEAOF: CommandSpec = CommandSpec {
     name: "bgrewriteaof",
     arity: Arity::Exactly(1),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT),
-    summary: "Begin to write all items to disk, which makes the log of changes short.",
+    summary: "Write a checkpoint in the background, which compacts the write-ahead log.",
     differs: "It does the same as BGSAVE SCHEDULE.",
     handler: Handler::Connection(bgrewriteaof),
     ..SERVER
@@ -46,7 +46,7 @@ pub static LASTSAVE: CommandSpec = CommandSpec {
     name: "lastsave",
     arity: Arity::Exactly(1),
     flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
-    summary: "Get the Unix time at which this node last saved its items.",
+    summary: "Get the Unix time of this node's last checkpoint.",
     categories: &["@admin", "@dangerous"],
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,

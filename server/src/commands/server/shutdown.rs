@@ -16,8 +16,8 @@ pub static SHUTDOWN: CommandSpec = CommandSpec {
         .union(Flags::NO_MULTI)
         .union(Flags::ALLOW_BUSY),
     usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
-    summary: "Hand over what this node leads, then stop it.",
-    differs: "Waits until the other nodes can do without this one, for `shutdown-grace` at most; NOW and FORCE do not wait, and ABORT calls off a stop that waits.",
+    summary: "Transfer this node's leaderships, then shut it down.",
+    differs: "Waits until the other nodes can do without this one, for `shutdown-grace` at most; NOW and FORCE do not wait, and ABORT cancels a pending shutdown.",
     handler: Handler::Connection(shutdown),
     ..SERVER
 };

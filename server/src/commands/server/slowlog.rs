@@ -16,7 +16,7 @@ pub static SLOWLOG: CommandSpec = CommandSpec {
     name: "slowlog",
     arity: Arity::AtLeast(2),
     since: "2.2.12",
-    summary: "Look at commands that took long.",
+    summary: "Inspect the slow log.",
     complexity: "Depends on the subcommand",
     handler: Handler::Container(&[&GET, &CommandSpec::help(Family::Server, "6.2.0"), &LEN, &RESET]),
     ..SERVER
@@ -55,7 +55,7 @@ static RESET: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: FLAGS,
     since: "2.2.12",
-    summary: "Forget all entries.",
+    summary: "Clear the slow log.",
     complexity: "O(N), N entries",
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),

@@ -18,9 +18,8 @@ use crate::commands::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 const FLAGS: Flags = Flags::ADMIN.union(Flags::NOSCRIPT);
-const NOT_FOLLOWED: CommandError = CommandError::text(
-    "ERR Larder cannot be followed by a replica. redis-cli --rdb and larder export copy what it has",
-);
+const NOT_FOLLOWED: CommandError =
+    CommandError::text("ERR Larder cannot be followed by a replica. redis-cli --rdb and larder export export its data");
 
 pub static REPLCONF: CommandSpec = CommandSpec {
     name: "replconf",
@@ -28,7 +27,7 @@ pub static REPLCONF: CommandSpec = CommandSpec {
     flags: FLAGS.union(Flags::LOADING).union(Flags::STALE).union(Flags::ALLOW_BUSY),
     since: "3.0.0",
     usage: "<option value> ...",
-    summary: "Say what SYNC shall send.",
+    summary: "Set the options of SYNC.",
     differs: "Only what `redis-cli --rdb` says: `capa`, `rdb-only` and `rdb-filter-only`.",
     handler: Handler::Connection(replconf),
     ..SERVER

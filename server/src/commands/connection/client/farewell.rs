@@ -14,7 +14,7 @@ pub(super) static MAINT_NOTIFICATIONS: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "0.2.0",
     usage: "<ON | OFF> [moving-endpoint-type <NONE | INTERNAL-IP | INTERNAL-FQDN | EXTERNAL-IP | EXTERNAL-FQDN>]",
-    summary: "Be told to go elsewhere before this node stops (RESP3).",
+    summary: "Request a notification to reconnect before this node shuts down (RESP3).",
     differs: "Redis Cloud and Redis Software have it, redis-server does not. Types other than `NONE` need `client-maint-notifications yes`, and get another node's advertised address, whatever the type.",
     handler: Handler::Connection(notify),
     ..CLIENT_ROW

@@ -15,7 +15,7 @@ pub(super) static TRACKING: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "6.0.0",
     usage: "<ON | OFF> [REDIRECT client-id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-    summary: "Be told when a key changes that this connection has read, so that the client may keep its value.",
+    summary: "Turn invalidation messages for client-side caching on or off.",
     complexity: "O(1); O(N) for N prefixes",
     handler: Handler::Connection(track),
     ..CLIENT_ROW
@@ -27,7 +27,7 @@ pub(super) static CACHING: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "6.0.0",
     usage: "<YES | NO>",
-    summary: "Say whether the client keeps what the next command reads.",
+    summary: "Choose whether the keys that the next command reads are tracked.",
     prepares: Prepares::Caching,
     handler: Handler::Connection(caching),
     ..CLIENT_ROW
@@ -38,7 +38,7 @@ pub(super) static GETREDIR: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: COMMON,
     since: "6.0.0",
-    summary: "Get the number of the connection that is told of changes in place of this one.",
+    summary: "Get the id of the client that receives this connection's invalidation messages.",
     handler: Handler::Connection(get_redirect),
     ..CLIENT_ROW
 };
@@ -48,7 +48,7 @@ pub(super) static TRACKINGINFO: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: COMMON,
     since: "6.2.0",
-    summary: "Show how this connection is told of changes.",
+    summary: "Show this connection's client-side caching settings.",
     handler: Handler::Connection(info),
     ..CLIENT_ROW
 };

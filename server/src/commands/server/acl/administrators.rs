@@ -52,8 +52,8 @@ pub(super) fn exist(node: &dyn NodePort) -> bool {
 pub fn warn_if_none(node: &dyn NodePort) {
     if !exist(node) {
         tracing::warn!(
-            "nobody can log in any more who may change users (ACL SETUSER): on the machine of a node, \
-             `larder unlock --data-dir DIRECTORY` makes such a user. Connections that are open keep their rights"
+            "no administrator can log in any more (ACL SETUSER): on the machine of a node, \
+             `larder unlock --data-dir DIRECTORY` creates one. Open connections keep their permissions"
         );
     }
 }

@@ -19,9 +19,9 @@ pub(super) static SETUSER: CommandSpec = CommandSpec {
     name: "setuser",
     arity: Arity::AtLeast(3),
     usage: "username [rule ...]",
-    summary: "Make a user, or change its rules.",
+    summary: "Create a user, or change its rules.",
     complexity: "O(N), N rules",
-    differs: "Changes the user on all nodes, which keep it. `db=0,1`, `alldbs` and `resetdbs` are rights by database, as in Valkey 9.1.",
+    differs: "Changes the user on all nodes, which persist it. `db=0,1`, `alldbs` and `resetdbs` are per-database permissions, as in Valkey 9.1.",
     secrets: Some(|args, at| at > 2 && matches!(args[at].first(), Some(b'>' | b'<' | b'#' | b'!'))),
     handler: Handler::Connection(set_user),
     ..ADMIN

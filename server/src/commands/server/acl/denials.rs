@@ -14,7 +14,7 @@ pub(super) static LOG: CommandSpec = CommandSpec {
     name: "log",
     arity: Arity::AtLeast(2),
     usage: "[count | RESET]",
-    summary: "Show the latest commands and logins that were refused, or forget them.",
+    summary: "Show the latest commands and logins that were denied, or clear the log.",
     complexity: "O(N), N entries",
     differs: "On the client port, covers all nodes.",
     handler: Handler::Connection(log),

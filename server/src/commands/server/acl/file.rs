@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub(super) static LOAD: CommandSpec = CommandSpec {
     name: "load",
     arity: Arity::Exactly(2),
-    summary: "Take over the users in the ACL file of this node.",
+    summary: "Load the users from the ACL file of this node.",
     complexity: "O(N), N users",
     differs: "Changes the users on all nodes.",
     handler: Handler::Connection(load),
@@ -28,7 +28,7 @@ pub(super) static SAVE: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "Write all users to the ACL file of this node.",
     complexity: "O(N), N users",
-    differs: "Not needed to keep them: the cluster does.",
+    differs: "Not needed for persistence: the cluster stores the users.",
     handler: Handler::Connection(save),
     ..ADMIN
 };
@@ -88,7 +88,7 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
         if !is_read || users.all != before.all {
             tracing::warn!(
                 file = %path.display(),
-                "the users of the cluster are in force, not those of the ACL file, which differ: ACL LOAD takes these over, \
+                "the users of the cluster are in force, not those of the ACL file, which differ: ACL LOAD applies the file, \
                  and ACL SAVE writes the cluster's into the file"
             );
         }

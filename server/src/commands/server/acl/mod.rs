@@ -28,7 +28,7 @@ pub static ACL: CommandSpec = CommandSpec {
     name: "acl",
     arity: Arity::AtLeast(2),
     since: "6.0.0",
-    summary: "Say who may do what, in the whole cluster.",
+    summary: "Manage users and their permissions, for the whole cluster.",
     complexity: "Depends on the subcommand",
     handler: Handler::Container(&[
         &cat::CAT,

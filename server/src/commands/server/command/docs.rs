@@ -12,7 +12,7 @@ pub(super) static DOCS: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     since: "7.0.0",
     usage: "[command-name ...]",
-    summary: "Describe commands for people: what they do, with which arguments.",
+    summary: "Get the documentation of commands and their arguments.",
     complexity: "O(N), N commands",
     categories: &["@connection"],
     tips: Some(&[tips::UNORDERED]),

@@ -20,7 +20,7 @@ pub static INFO: CommandSpec = CommandSpec {
     name: "info",
     flags: Flags::LOADING.union(Flags::STALE),
     usage: "[section ...]",
-    summary: "Get figures about this node and its cluster.",
+    summary: "Get stats about this node and its cluster.",
     differs: "Fields that do not apply are left out. `redis_mode`, `cluster_enabled` and `keyspace` depend on the port: the client port counts the keys of the whole cluster, the cluster port those of the slots that the node leads.",
     categories: &["@dangerous"],
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
