@@ -187,7 +187,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             self.call_off_loading(id);
             self.over.lock().remove(&id);
             if group.is_some() || self.partition(id).role() == Role::Solo {
-                tracing::debug!(partition = id.0, "copy no longer wanted here");
+                tracing::debug!(partition = id.0, "replica is no longer assigned to this node");
                 self.stop(id, true).await;
             }
             return;
@@ -330,8 +330,8 @@ impl<RT: AsyncRuntime> Copies<RT> {
             if self.over.lock().insert(id, assignment.copy).is_none() && !renewable {
                 tracing::warn!(
                     partition = id.0,
-                    "this node has given its copy of the partition up before: it can hold another one when it is started \
-                     anew, or when the cluster's upgrade is finished"
+                    "this node dropped its replica of the partition earlier: it can hold a new one after a restart, \
+                     or once the cluster's upgrade is finished"
                 );
             }
             self.ended_changed.notify_one();
@@ -390,11 +390,11 @@ impl<RT: AsyncRuntime> Copies<RT> {
         // On the partition's core, since the group's tasks stay where they are started.
         match self.on_core(id, begun).await {
             Some(Ok(group)) => {
-                tracing::debug!(partition = id.0, generation, is_empty, "copy started");
+                tracing::debug!(partition = id.0, generation, is_empty, "replica started");
                 *self.slots[id.index()].group.write() = Some(group);
             }
-            Some(Err(error)) => tracing::error!(partition = id.0, generation, error, "copy cannot be started"),
-            None => tracing::error!(partition = id.0, generation, "copy cannot be started: its task has failed"),
+            Some(Err(error)) => tracing::error!(partition = id.0, generation, error, "replica cannot be started"),
+            None => tracing::error!(partition = id.0, generation, "replica cannot be started: its task has failed"),
         }
     }
 

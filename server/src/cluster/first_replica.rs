@@ -62,14 +62,14 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 Ok(Ok(items)) => items,
                 Ok(Err(error)) => {
                     // The file was intact earlier, so the disk has failed since.
-                    tracing::error!(partition = id.0, %error, "the partition begins without its items");
+                    tracing::error!(partition = id.0, %error, "the partition starts without its items");
                     copies.kept().inspect(|kept| kept.keep_copy());
                     None
                 }
                 Err(_) => None,
             };
             if let Some((keyspace, ..)) = &items {
-                tracing::info!(partition = id.0, keys = keyspace.total_len(), "loaded the saved items");
+                tracing::info!(partition = id.0, keys = keyspace.total_len(), "loaded the checkpoint");
             }
             copies.begin_first(id, (generation, copy), shape, items).await;
             copies.kept().inspect(|kept| kept.end(id));

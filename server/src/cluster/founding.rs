@@ -68,7 +68,7 @@ fn judge(answers: &[(HostPort, Option<ControlReply>)]) -> Result<(), String> {
         match answer {
             Some(ControlReply::None { is_first: false }) => without += 1,
             Some(ControlReply::None { is_first: true }) => {
-                return Err(format!("{other} stands first in a list of its own: all nodes need the same one"));
+                return Err(format!("{other} is first in its own join list: all nodes need the same list"));
             }
             Some(_) => return Err(format!("{other} may know of a cluster")),
             None => {}
@@ -78,7 +78,7 @@ fn judge(answers: &[(HostPort, Option<ControlReply>)]) -> Result<(), String> {
     if 2 * without > all {
         return Ok(());
     }
-    Err(format!("it founds the cluster once a majority of the {all} nodes of its list are there: now {without}"))
+    Err(format!("it founds the cluster once a majority of the {all} nodes in its join list are up: now {without}"))
 }
 
 #[cfg(test)]
@@ -98,6 +98,6 @@ mod tests {
         assert!(judged(&[None, None]).is_err() && judged(&[None]).is_err());
         assert!(judged(&[none(), none(), Some(ControlReply::Later("no leader".into()))]).is_err());
         let error = judged(&[none(), Some(ControlReply::None { is_first: true })]).unwrap_err();
-        assert!(error.contains("cache:1 stands first"), "{error}");
+        assert!(error.contains("cache:1 is first"), "{error}");
     }
 }

@@ -185,7 +185,7 @@ impl Asked {
                         self.addresses.link();
                         ControlReply::Registered { cluster: cluster.id, no, settings: cluster.settings.clone() }
                     }
-                    Ok(_) => ControlReply::Later("unexpected answer of the directory".into()),
+                    Ok(_) => ControlReply::Later("unexpected response from the metadata group".into()),
                     Err(DirectoryError::Refused(reason)) => ControlReply::Refused(reason.to_string()),
                     Err(error) => ControlReply::Later(error.to_string()),
                 }

@@ -27,23 +27,24 @@ pub enum DataDirError {
     OtherVersion { path: PathBuf, found: String },
     /// The data directory has the state of a cluster member, but no `identity`.
     #[error(
-        "{} has the directory of a cluster, directory.redb, but no file identity, which says which node of it this is: \
-         bring that back, or empty the data directory to begin as a new node",
+        "{} has a cluster's metadata, directory.redb, but not the file identity, which identifies this node: restore \
+         that file, or empty the data directory to start as a new node",
         path.display()
     )]
     IdentityMissing { path: PathBuf },
     /// The `identity` is that of a cluster member, but its metadata file is missing.
     #[error(
-        "{} is that of a member of a cluster, but its file directory.redb is missing, which has this node's vote and log of \
-         the cluster's directory: without them it could break what it promised. Bring the file back, or empty the data \
+        "{} belongs to a cluster member, but its file directory.redb is missing, which has this node's Raft vote and \
+         log for the metadata group: without them it cannot vote safely. Restore the file, or empty the data \
          directory to join as a new node",
         path.display()
     )]
     DirectoryMissing { path: PathBuf },
     /// The metadata log on disk ends before an entry that this node has acknowledged.
     #[error(
-        "{} has been restored from a backup, or its disk has lost what was written: the cluster's directory ends at entry \
-         {last} here, and this node has confirmed entry {confirmed}. Empty the data directory to join as a new node",
+        "{} has been restored from a backup, or its disk has lost what was written: the metadata log ends at entry \
+         {last} here, but this node has acknowledged entry {confirmed}. Empty the data directory to join as a new \
+         node",
         path.display()
     )]
     DirectoryOutdated {

@@ -156,7 +156,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             }
             return Ok(bytes);
         }
-        let source = std::io::Error::other("keys were joined or spread all the time");
+        let source = std::io::Error::other("keys were merged or split during every attempt");
         Err(SaveError::Io { path, source })
     }
 

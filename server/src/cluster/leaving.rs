@@ -44,7 +44,7 @@ impl ClusterNode {
             let asking = async {
                 // If this shutdown cost the metadata group its quorum, no node could register again.
                 if self.directory_needs_this_node() {
-                    return Err("the directory would lose its majority".to_owned());
+                    return Err("the metadata group would lose its majority".to_owned());
                 }
                 let leave = DirectoryCommand::AcquireStop { copy: self.member.me, unavailable };
                 self.directory.propose(leave).await.map_err(|error| error.to_string())
@@ -59,13 +59,13 @@ impl ClusterNode {
             match asked {
                 Some(Ok(_)) => break,
                 Some(Err(reason)) if reason != told => {
-                    tracing::warn!(reason, "waiting until the others can do without this node");
+                    tracing::warn!(reason, "waiting for the stop permit");
                     told = reason;
                 }
                 Some(Err(_)) | None => {}
             }
             if self.everybody_stops(saves).await {
-                tracing::info!("the whole cluster is being stopped: nobody is waited for");
+                tracing::info!("the whole cluster is being stopped: not waiting for the stop permit");
                 waiting.0 = None;
                 return true;
             }
@@ -88,7 +88,7 @@ impl ClusterNode {
             handed = tokio::time::timeout_at(until.into(), handing) => handed,
             // The other nodes saw this one shutting down, too, and did not wait for it.
             () = self.until_everybody_stops(saves) => {
-                tracing::info!("the whole cluster is being stopped: nobody takes leaderships over");
+                tracing::info!("the whole cluster is being stopped: leaderships are not transferred");
                 return true;
             }
         };

@@ -161,13 +161,13 @@ impl<RT: AsyncRuntime> Member<RT> {
             if now != was {
                 match now {
                     Some(NodeState::Draining) => {
-                        tracing::info!("this node is being drained: it gives away what it holds")
+                        tracing::info!("this node is being drained: its replicas move to other nodes")
                     }
                     Some(NodeState::Left) => {
                         tracing::info!("this node was drained: it holds nothing any more and may be stopped");
                     }
                     Some(NodeState::Up) if was == Some(NodeState::Draining) => {
-                        tracing::info!("the drain of this node was called off: it stays")
+                        tracing::info!("the drain of this node was cancelled")
                     }
                     _ => {}
                 }

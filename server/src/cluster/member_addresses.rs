@@ -109,7 +109,7 @@ impl MemberAddresses {
     /// Records that peers have reported this node as removed from the cluster.
     pub fn set_removed(&self, reason: String) {
         if self.removal_reason.set(reason.clone()).is_ok() {
-            tracing::error!(reason, "the others do not take this node back: stop it");
+            tracing::error!(reason, "the cluster no longer accepts this node: stop it");
         }
     }
 

@@ -76,8 +76,8 @@ pub struct ClusterConfig {
 fn advice(error: &SaveError) -> &'static str {
     match error {
         SaveError::Damaged { .. } | SaveError::Later { .. } => {
-            ". Put an intact copy in its place, or move the file away to begin without what is in it; `larder restore` then \
-             loads a file of `larder backup`"
+            ". Put an intact copy in its place, or move the file away to start without its contents; `larder \
+             restore` then loads a file of `larder backup`"
         }
         SaveError::Io { .. } | SaveError::NoRoom { .. } | SaveError::Missing { .. } | SaveError::GaveWay => "",
     }
@@ -313,7 +313,7 @@ impl ClusterNode {
     pub async fn stop(&self) {
         self.member.copies.stop_all().await;
         if let Err(error) = self.directory.shutdown().await {
-            tracing::warn!(%error, "the directory did not close cleanly");
+            tracing::warn!(%error, "the metadata group did not shut down cleanly");
         }
     }
 }

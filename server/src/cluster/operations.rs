@@ -64,7 +64,7 @@ impl ClusterNode {
                 self.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Up }).await
             }
             Some(NodeState::Left) => Err(format!(
-                "ERR node {node} has given everything away and left: empty its data directory and start it to have it back"
+                "ERR node {node} was drained and has left: empty its data directory and start it to add it again"
             )),
             _ => Err(format!("ERR node {node} is not being drained")),
         }
@@ -186,8 +186,8 @@ impl Removal<'_> {
         }
         if !force_quorum {
             return Err(
-                "ERR the directory has lost its majority: bring its nodes back, or, if they are lost for good, \
-                        remove one with --force-quorum"
+                "ERR the metadata group has lost its majority: bring its nodes back, or, if they are lost for good, \
+                 remove one with --force-quorum"
                     .into(),
             );
         }
@@ -202,11 +202,12 @@ impl Removal<'_> {
         self.check_foremost(&others)?;
         tracing::warn!(
             removed = %no,
-            "an operator gives the directory's majority up: this node begins it anew with what it knows. Nodes that are \
-             removed must be stopped, and must never come back with their data directories"
+            "forcing a new quorum on an operator's request: this node starts a new generation of the metadata group \
+             from its own log. Nodes that are removed must be stopped, and must never come back with their data \
+             directories"
         );
         let generation = self.directory.begin_generation().await.map_err(|error| format!("ERR {error}"))?;
-        tracing::warn!(%generation, "the directory has begun anew");
+        tracing::warn!(%generation, "the metadata group has started a new generation");
         propose(self.directory, DirectoryCommand::SetNodeState { no, state: NodeState::Down }).await
     }
 
@@ -240,13 +241,13 @@ impl Removal<'_> {
         let state = self.directory.state();
         if others.iter().any(|other| other.no == no) {
             return Err(format!(
-                "ERR node {} is alive, though there is no link to it from here: mend that, or stop it first",
+                "ERR node {} is alive, though there is no link to it from here: fix that, or stop it first",
                 label(&state, no)
             ));
         }
         match others.iter().find(|other| other.hears.contains(&no)) {
             Some(other) => Err(format!(
-                "ERR node {} is alive: node {} hears it. Drain it there, or stop it first",
+                "ERR node {} is alive: node {} reaches it. Drain it there, or stop it first",
                 label(&state, no),
                 label(&state, other.no)
             )),
@@ -260,12 +261,12 @@ impl Removal<'_> {
         let state = self.directory.state();
         let is_silent = |no: &NodeNo| others.iter().all(|other| other.no != *no);
         if let Some(silent) = self.peers.connected().into_iter().find(is_silent) {
-            return Err(format!("ERR node {silent} does not say how much it knows: try again"));
+            return Err(format!("ERR node {silent} has not reported its metadata log: try again"));
         }
         match others.iter().find(|other| other.knows > mine) {
             Some(other) => {
                 let client = state.nodes.get(&other.no).map(|node| node.client.to_string()).unwrap_or_default();
-                Err(format!("ERR node {} knows more of the directory: ask it, with --node {client}", other.no))
+                Err(format!("ERR node {} has a more recent metadata log: ask it, with --node {client}", other.no))
             }
             None => Ok(()),
         }

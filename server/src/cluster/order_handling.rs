@@ -23,13 +23,13 @@ impl<RT: AsyncRuntime> Copies<RT> {
         }
         let copies = Arc::clone(&self);
         let done = self.on_core(id, copies.carry_out(order)).await;
-        done.unwrap_or_else(|| OrderReply::Again("the order was given up".into()))
+        done.unwrap_or_else(|| OrderReply::Again("the order was aborted".into()))
     }
 
     async fn carry_out(self: Arc<Self>, order: Order) -> OrderReply {
         let known = self.directory_term.fetch_max(order.directory_term, atomic::Ordering::AcqRel);
         if order.directory_term < known {
-            return OrderReply::Refused(format!("directory term {} is over, {known} is known", order.directory_term));
+            return OrderReply::Refused(format!("metadata term {} is over, {known} is known", order.directory_term));
         }
         if order.kind == OrderKind::Saved {
             return OrderReply::Saved(self.saved_positions());
@@ -50,7 +50,9 @@ impl<RT: AsyncRuntime> Copies<RT> {
         match order.kind {
             OrderKind::Report => return OrderReply::Report(group.report().await),
             OrderKind::Seal => return self.seal(id, group).await,
-            _ if group.is_sealed() => return OrderReply::Again("the copy waits for the next generation".into()),
+            _ if group.is_sealed() => {
+                return OrderReply::Again("the replica is sealed until the next generation".into());
+            }
             _ => {}
         }
         let leader = group.leader();
@@ -77,7 +79,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             },
             Some(Err(MembershipError::NotLeader)) => OrderReply::NotLeader(leader),
             Some(Err(error)) => OrderReply::Again(error.to_string()),
-            None => OrderReply::Again("the order was given up".into()),
+            None => OrderReply::Again("the order was aborted".into()),
         }
     }
 
@@ -85,13 +87,13 @@ impl<RT: AsyncRuntime> Copies<RT> {
     async fn seal(&self, id: PartitionId, group: Arc<Group<RT>>) -> OrderReply {
         let _turn = self.slots[id.index()].turn.lock().await;
         if !self.group(id).is_some_and(|held| Arc::ptr_eq(&held, &group)) {
-            return OrderReply::Again("the copy is another one now".into());
+            return OrderReply::Again("the replica was replaced".into());
         }
-        tracing::info!(partition = id.0, generation = group.generation(), "copy waits for the next generation");
+        tracing::info!(partition = id.0, generation = group.generation(), "replica sealed until the next generation");
         let sealed = Arc::clone(&group);
         match self.on_core(id, async move { sealed.seal().await }).await {
             Some(true) => OrderReply::Report(group.report().await),
-            _ => OrderReply::Again("the copy is not at its end yet".into()),
+            _ => OrderReply::Again("the replica is not sealed yet".into()),
         }
     }
 }

@@ -88,7 +88,7 @@ pub fn plan(
     plan.has_room = !is_too_small && nodes.values().all(PlannedNode::has_room);
     plan.notes = notes(state, &then, figures, &nodes, newcomer.map(|(no, _)| no));
     if is_too_small {
-        plan.notes.push("beside the others' memory, that of the new node is too small for a single copy".to_owned());
+        plan.notes.push("beside the others' memory, that of the new node is too small for a single replica".to_owned());
     }
     plan.nodes = nodes.into_values().collect();
     Ok(plan)
@@ -194,7 +194,7 @@ fn notes(
         notes.push(format!("{} has no room for what it gets, and {what} then", node.client));
     }
     for (_, node) in nodes.iter().filter(|(no, _)| Some(**no) != newcomer && !figures.contains_key(no)) {
-        let wait = if node.copies_then > node.copies { ", and the copies that it is to get wait for it" } else { "" };
+        let wait = if node.copies_then > node.copies { ", and the replicas assigned to it have to wait" } else { "" };
         notes.push(format!("{} does not answer, so its memory is not known{wait}", node.client));
     }
     // Replicas on unreachable nodes add no redundancy.
@@ -203,13 +203,13 @@ fn notes(
     };
     let up = |state: &DirectoryState| state.nodes.values().filter(answers).count();
     if up(then) < up(state) && up(then) < state.replicas() {
-        notes.push(format!("each partition has {} copies then, not {}", up(then), state.replicas()));
+        notes.push(format!("each partition has {} replicas then, not {}", up(then), state.replicas()));
     }
     if state.keys.is_bound() && newcomer.is_some() && nodes.is_empty() {
         notes.push("keys are together, so a further node holds none: see larder keys spread".to_owned());
     }
     if state.partitions.iter().any(|record| record.planned.is_some()) {
-        notes.push("copies are being moved already, which these figures leave out".to_owned());
+        notes.push("rebalancing is already in progress, which this estimate leaves out".to_owned());
     }
     notes
 }
@@ -247,7 +247,7 @@ pub(super) mod tests {
         let join =
             |bytes| plan(&state, &figures, &Change::Join { memory_bytes: Some(bytes), zone: None }, None).unwrap();
         assert!(join(1000).has_room);
-        assert!(!join(1).has_room && join(1).notes[0].contains("too small for a single copy"), "{}", join(1));
+        assert!(!join(1).has_room && join(1).notes[0].contains("too small for a single replica"), "{}", join(1));
     }
 
     #[test]
@@ -291,11 +291,11 @@ pub(super) mod tests {
     fn fewer_copies_are_named_and_the_last_node_stays() {
         let (state, figures) = cluster(3);
         let plan = drain(&state, &figures, 3);
-        assert_eq!((plan.copies, plan.notes), (0, vec!["each partition has 2 copies then, not 3".to_owned()]));
+        assert_eq!((plan.copies, plan.notes), (0, vec!["each partition has 2 replicas then, not 3".to_owned()]));
         let (state, mut figures) = cluster(4);
         figures.remove(&NodeNo(1));
         let notes = drain(&state, &figures, 4).notes;
-        assert_eq!(notes.last().unwrap(), "each partition has 2 copies then, not 3", "one node does not answer");
+        assert_eq!(notes.last().unwrap(), "each partition has 2 replicas then, not 3", "one node does not answer");
         let (state, figures) = cluster(1);
         assert!(super::plan(&state, &figures, &Change::Drain { node: String::new() }, Some(NodeNo(1))).is_err());
     }
@@ -315,6 +315,6 @@ pub(super) mod tests {
         assert_eq!(seconds(&state, &figures, &coming(false)), 30);
         state.shared_settings.insert("move-rate".into(), "5".into());
         assert_eq!(seconds(&state, &figures, &coming(false)), 120);
-        assert_eq!(seconds(&state, &figures, &coming(true)), 30, "missing copies may take more");
+        assert_eq!(seconds(&state, &figures, &coming(true)), 30, "missing replicas may take more");
     }
 }

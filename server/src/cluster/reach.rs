@@ -86,10 +86,11 @@ impl<RT: AsyncRuntime> Member<RT> {
                 let unreachable: Vec<String> = self.unheard().into_iter().map(|no| self.label(no)).collect();
                 tracing::warn!(
                     unreachable = unreachable.join(", "),
-                    "others reach a node that this one does not: leaderships are given to those that reach all"
+                    "partial network partition: others reach a node that this one does not; leaderships move to \
+                     fully connected nodes"
                 );
             }
-            (true, false) => tracing::info!("all nodes that others reach are within reach again"),
+            (true, false) => tracing::info!("the partial network partition has healed"),
             _ => {}
         }
         cut_off
@@ -151,7 +152,7 @@ mod tests {
     fn a_third_node_has_to_hear_both() {
         let mut reach = Reach::default();
         say(&mut reach, 10..=14, &[(1, &[2, 3]), (3, &[1, 2]), (4, &[1, 2])]);
-        assert_eq!(*reach.cut_off(), nos(&[]), "nobody else hears two, and four does not hear one");
+        assert_eq!(*reach.cut_off(), nos(&[]), "no other node reaches two, and four does not reach one");
         say(&mut reach, 15..=20, &[(1, &[2, 3]), (3, &[1, 2]), (4, &[2])]);
         assert_eq!(*reach.cut_off(), nos(&[1, 3]));
     }

@@ -23,7 +23,7 @@ impl ClusterNode {
     /// Checks readiness. Without `awaits_copies`, only the replicas that the node already has are considered.
     fn check_ready(&self, awaits_copies: bool) -> Result<(), String> {
         if let Err(error) = self.directory.check_running() {
-            return Err(format!("{error}; mend that, then restart this node"));
+            return Err(format!("{error}; fix that, then restart this node"));
         }
         if let Some(obstacle) = self.directory.obstacle() {
             return Err(obstacle);
@@ -56,7 +56,7 @@ impl ClusterNode {
             ));
         }
         if self.directory.leader().is_none() {
-            return Err("the directory has no leader".into());
+            return Err("the metadata group has no leader".into());
         }
         // A node that has just come up is in no target yet, which does not mean that it has nothing to hold.
         let placed = reconciler::wanted_targets(&state)
@@ -65,22 +65,22 @@ impl ClusterNode {
             return Err("placement is changing".into());
         }
         if record.away {
-            return Err("this node was away for long: it gets its share of the copies again".into());
+            return Err("this node was away for long: it is getting its replicas back".into());
         }
         if awaits_copies && record.state == NodeState::Up && !state.is_settled(self.no()) {
             let mut others = state.nodes.iter().filter(|(no, _)| **no != self.no());
             let lost = others.find(|(no, node)| node.state == NodeState::Up && !self.is_heard(**no));
             return Err(match lost {
                 // Nothing moves while placement still includes an unreachable node.
-                Some((no, _)) => format!("copies wait for node {}, which is out of reach", self.member.label(*no)),
-                None => "copies are still on their way".into(),
+                Some((no, _)) => format!("replicas wait for node {}, which is unreachable", self.member.label(*no)),
+                None => "replicas are still being transferred".into(),
             });
         }
         let topology = self.member.routes.topology();
         let mut mine = topology.owners.iter().enumerate().filter(|(_, owners)| owners.copies.contains(&self.no()));
         if let Some((index, _)) = mine.find(|(_, owners)| !topology.is_served(owners)) {
             return Err(format!(
-                "partition {index} takes no writes: its leader or most of its copies cannot be reached"
+                "partition {index} takes no writes: its leader or most of its replicas cannot be reached"
             ));
         }
         let votes_here = |copy: Option<CopyId>, voters: &[CopyId]| copy.is_some_and(|copy| voters.contains(&copy));
@@ -93,7 +93,7 @@ impl ClusterNode {
                 None => self.member.routes.partitions()[id.index()].role() == Role::Solo,
             };
             if !ready {
-                return Err(format!("the copy of partition {id} is not a caught-up voter"));
+                return Err(format!("the replica of partition {id} is not a caught-up voter"));
             }
         }
         self.is_new.store(false, Ordering::Relaxed);

@@ -180,7 +180,7 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
         if node.leads() {
             match raise_level(&node, &known, &mut upgraded_ns).and_then(|()| step(&node, &mut leaderships)).await {
                 Ok(()) | Err(DirectoryError::NotLeader(_) | DirectoryError::Refused(_)) => {}
-                Err(error) => tracing::warn!(%error, "reconciling failed; it goes on"),
+                Err(error) => tracing::warn!(%error, "reconciliation failed; retrying"),
             }
         }
         node.changed(&known, PERIOD).await;
@@ -292,10 +292,7 @@ async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &DirectorySta
     // All at once, since one may wait for a node that does not answer.
     let begun_alone = futures::future::try_join_all(anew).await?.into_iter().filter(|alone| *alone).count();
     if begun_alone > 0 {
-        tracing::info!(
-            partitions = begun_alone,
-            "this node, alone in its cluster, was started anew: what it has saved is loaded"
-        );
+        tracing::info!(partitions = begun_alone, "this single-node cluster has restarted: loading its data from disk");
     }
     futures::future::try_join_all(first).await?;
     Ok(())
@@ -368,7 +365,7 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
     let leader_node = match node.leader_of(id) {
         Some(no) => no,
         None if record.voters.len() == 1 => record.voters[0].node,
-        None => return Err("nobody leads the partition".into()),
+        None => return Err("the partition has no leader".into()),
     };
     // The replica that leads next, if the leader has to be replaced: preferably one that can be reached.
     let heir = |copies: &BTreeSet<CopyId>| {
@@ -382,7 +379,7 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         && planned.iter().any(|copy| is_lost(&**node, &state, record, *copy))
     {
         let target = if voters.contains(&leader) {
-            tracing::info!(partition = id.0, planned = nodes(planned), "calling a change of voters off");
+            tracing::info!(partition = id.0, planned = nodes(planned), "cancelling a change of voters");
             record.voters.clone()
         } else {
             // Only voters lead, so the plan has taken effect at least in part. Complete it without waiting for its
@@ -431,7 +428,7 @@ async fn hand_over<N: ReconcilerNode>(
     leader: NodeNo,
     heir: Option<CopyId>,
 ) -> String {
-    let Some(to) = heir else { return "no copy can lead instead".into() };
+    let Some(to) = heir else { return "no other replica can lead".into() };
     let kind = OrderKind::Transfer { to };
     node.give(leader, Order { partition: id, generation: record.generation, directory_term, kind }).await;
     "leadership is moving".into()
@@ -458,7 +455,7 @@ async fn order_change<N: ReconcilerNode>(
     let order = Order { partition: id, generation: record.generation, directory_term: term, kind };
     let reply = match select(pin!(node.give(leader, order)), pin!(lost)).await {
         Either::Left((reply, _)) => reply,
-        Either::Right(_) => return Err("a copy of the plan is lost".into()),
+        Either::Right(_) => return Err("a planned replica is lost".into()),
     };
     match reply {
         OrderReply::Settled { membership, voters } => {

@@ -125,7 +125,7 @@ impl Recovery {
         match (has_gap, scan.is_whole) {
             (true, _) => tracing::warn!(
                 seconds,
-                "the write-ahead log builds on items that are not saved here: part of it is of no use"
+                "the write-ahead log depends on items that are not in the checkpoint: part of it cannot be replayed"
             ),
             (false, true) => tracing::info!(seconds, "replayed the write-ahead log: the items are complete again"),
             (false, false) => tracing::warn!(seconds, "replayed the write-ahead log, which may lack its last writes"),
@@ -228,7 +228,8 @@ impl Recovery {
             partition.lock().role = Role::Solo;
             let view = partition.view_to_save(true).ok().map(|(_, view)| view);
             let Some(mut view) = view.filter(|view| self.resumes || !view.shape().extent.is_between()) else {
-                let error = self.damage(&format!("it ends while keys come to partition {}", partition.id()));
+                let error =
+                    self.damage(&format!("it ends in the middle of a merge or split of partition {}", partition.id()));
                 if self.is_alone {
                     return Err(error);
                 }

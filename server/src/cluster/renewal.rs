@@ -43,7 +43,12 @@ pub(super) async fn run<RT: AsyncRuntime>(
 async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -> Result<Incarnation, String> + Sync)) {
     let number = match take_number() {
         Ok(number) => number,
-        Err(error) => return tracing::warn!(error, "copies cannot be begun again: the data directory takes no number"),
+        Err(error) => {
+            return tracing::warn!(
+                error,
+                "replicas cannot be recreated: a new id cannot be stored in the data directory"
+            );
+        }
     };
     *member.copies.last_number.lock() = number;
     let over: Vec<_> = member.copies.over().into_iter().map(|(id, copy)| (id.0, copy)).collect();
@@ -51,8 +56,8 @@ async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -
     let is_lost = |(id, copy): &&(u16, CopyId)| *copy < member.me && member.copies.group(PartitionId(*id)).is_none();
     let lost = over.iter().filter(is_lost).map(|(id, _)| *id).collect();
     match member.directory.propose(DirectoryCommand::RenewCopies { number, over, lost }).await {
-        Ok(_) => tracing::info!(partitions, number = number.0, "copies begin again under another id"),
-        Err(DirectoryError::Refused(reason)) => tracing::warn!(%reason, "copies cannot be begun again yet"),
-        Err(error) => tracing::debug!(%error, "copies cannot be begun again yet"),
+        Ok(_) => tracing::info!(partitions, number = number.0, "replicas are recreated under a new id"),
+        Err(DirectoryError::Refused(reason)) => tracing::warn!(%reason, "replicas cannot be recreated yet"),
+        Err(error) => tracing::debug!(%error, "replicas cannot be recreated yet"),
     }
 }

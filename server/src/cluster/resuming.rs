@@ -61,14 +61,14 @@ enum Unfit {
     Incomplete,
     #[error("another replica knows of votes or acknowledgements that the disk lacks: it was rolled back")]
     RolledBack,
-    #[error("since the checkpoint, too much was written, keys were joined or spread, or its last writes were replaced")]
+    #[error("since the checkpoint, too much was written, keys were merged or split, or its last writes were replaced")]
     Outdated,
-    #[error("no leader has said whether the items saved here are of use")]
+    #[error("no leader has confirmed that it can continue from the checkpoint")]
     NoLeader,
 }
 
 fn log_empty_start(id: PartitionId, reason: Unfit) {
-    tracing::info!(partition = id.0, %reason, "the copy gets all items from its leader");
+    tracing::info!(partition = id.0, %reason, "the replica gets all items from its leader");
 }
 
 /// A section of the checkpoint, in memory.
@@ -201,7 +201,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
                 tracing::info!(
                     partition = id.0,
                     keys = loaded.keyspace.total_len(),
-                    "the copy goes on from the saved items"
+                    "the replica continues from the checkpoint"
                 );
                 // The vote was that of its predecessor.
                 loaded.raft.vote = None;
@@ -247,7 +247,7 @@ impl<RT: AsyncRuntime> Copies<RT> {
             let read =
                 || Ok((kept.load_section(&file, &section, partition.seed(), tick)?, raft_state(&file, &section)?));
             let failed = |error: &SaveError| {
-                tracing::warn!(partition = section.partition.0, %error, "saved items cannot be loaded");
+                tracing::warn!(partition = section.partition.0, %error, "the checkpoint cannot be loaded");
                 kept.keep_copy();
             };
             let (mut keyspace, raft) = behind_clients(read)?.inspect_err(failed).ok()?;

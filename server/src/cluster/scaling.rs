@@ -50,7 +50,7 @@ pub fn advise(state: &DirectoryState, figures: &AllFigures) -> Option<Scaling> {
         };
     }
     if busy_percent > BUSY_PERCENT && !state.keys.is_bound() {
-        return advice(nodes + 1, format!("the nodes use {busy_percent} % of their processors"));
+        return advice(nodes + 1, format!("the nodes use {busy_percent} % of their CPU"));
     }
     // The last one that joined: orchestrators remove that one first, too.
     let last = *up.last()?;
@@ -67,5 +67,5 @@ pub fn advise(state: &DirectoryState, figures: &AllFigures) -> Option<Scaling> {
             return Some(Scaling { nodes, wanted: nodes - 1, remove: Some(last.name.to_string()), reason });
         }
     }
-    advice(nodes, "memory and processors suffice, and none is to spare".to_owned())
+    advice(nodes, "memory and CPU are sufficient, and no node can be spared".to_owned())
 }

@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn one_clock_ahead_of_the_median_is_held_back_until_it_is_back() {
         let mut skew = Skew::default();
-        assert_eq!(skew.look(NOON + 9_000, 0), 0, "nobody has said anything");
+        assert_eq!(skew.look(NOON + 9_000, 0), 0, "no peer has answered");
         skew.heard(NodeNo(2), (NOON + 9_000, 0), &reading(NOON), 0);
         skew.heard(NodeNo(3), (NOON + 9_000, 0), &reading(NOON + 20), 0);
         let held = skew.look(NOON + 9_000, 0);
@@ -315,7 +315,7 @@ mod tests {
         let mut skew = Skew::default();
         assert_eq!(skew.look(NOON, 0), 0);
         let asked = (NOON + 10, 10_000_000);
-        assert_eq!(skew.look(NOON + 60_050, 50_000_000), 0, "nobody has said anything");
+        assert_eq!(skew.look(NOON + 60_050, 50_000_000), 0, "no peer has answered");
         skew.heard(NodeNo(2), asked, &reading(NOON + 11), 60_000_000);
         let held = skew.look(NOON + 60_100, 100_000_000);
         assert!((59_990..=60_010).contains(&held), "{held}");

@@ -61,7 +61,7 @@ impl ClusterNode {
         let waiting = Arc::clone(&config.waiting);
         tokio::select! {
             started = Starting::take_place(config, listeners) => started,
-            () = waiting.tell() => unreachable!("it is told until the node has started"),
+            () = waiting.tell() => unreachable!("the status is logged until the node has started"),
         }
     }
 }

@@ -135,7 +135,8 @@ async fn a_solo_node_grows_to_four_and_one_is_drained() {
         .await;
     until_ready(&[&first, &second, &third]).await;
     write_everywhere(&[&first, &second, &third], "2").await;
-    until("the copies are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third)).await;
+    until("the replicas are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third))
+        .await;
     let fourth = start(dirs[3].path(), &seed).await;
     until("the fourth holds its share", || {
         let state = first.state();
@@ -152,7 +153,7 @@ async fn a_solo_node_grows_to_four_and_one_is_drained() {
     until_ready(&[&second, &third, &fourth]).await;
     write_everywhere(&[&second, &third, &fourth], "3").await;
     let holds_nothing = || first.routes().partitions().iter().all(|partition| partition.lock().role == Role::Absent);
-    until("the first has followed the directory", holds_nothing).await;
+    until("the first has applied the metadata state", holds_nothing).await;
     for node in [first, second, third, fourth] {
         node.stop().await;
     }
@@ -187,11 +188,12 @@ async fn a_copy_that_a_fault_has_ended_gives_way_to_another_one() {
     let group = ended.copies().group(id).unwrap();
     // Stop openraft behind the replica's back, as happens when openraft ends by a fault.
     group.raft().shutdown().await.unwrap();
-    until("another copy votes in its place", || renewed(ended) == [(ended.no(), id)]).await;
+    until("another replica votes in its place", || renewed(ended) == [(ended.no(), id)]).await;
     assert!(!Arc::ptr_eq(&group, &ended.copies().group(id).unwrap()));
     until_ready(&nodes).await;
     write_everywhere(&nodes, "2").await;
-    until("the copies are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third)).await;
+    until("the replicas are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third))
+        .await;
     for node in nodes {
         node.stop().await;
     }
@@ -224,7 +226,8 @@ async fn a_partition_that_comes_back_to_a_node_gets_a_copy_under_another_id() {
     until_ready(&nodes).await;
     assert_eq!(renewed(&first).len(), 3, "what the fourth held is held by those again that gave it up");
     write_everywhere(&nodes, "1").await;
-    until("the copies are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third)).await;
+    until("the replicas are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third))
+        .await;
     for node in [first, second, third, fourth] {
         node.stop().await;
     }

@@ -83,17 +83,17 @@ impl Waiting {
     pub fn reason(&self) -> String {
         if let Some(Loading { total_bytes, loaded_bytes, .. }) = self.loading.now() {
             let percent = (loaded_bytes * 100).checked_div(total_bytes).unwrap_or(0).min(100);
-            return format!("it repeats what has changed since the last save: {percent} %");
+            return format!("it is replaying the write-ahead log: {percent} %");
         }
         let stage = self.stage.lock().clone();
         let what = match (stage, self.member.get()) {
             (Stage::Joining(asked), _) => {
                 let asked: Vec<String> = asked.iter().map(|(at, answer)| format!("{at} ({answer})")).collect();
-                format!("to be taken in by {}", asked.join(" or "))
+                format!("to be admitted by {}", asked.join(" or "))
             }
             (Stage::Registering, Some(member)) => member.missing(),
             (Stage::Following, Some(member)) => format!(
-                "for the directory's state, which the other nodes bring to the peer address that this one advertises, \
+                "for the metadata state, which the other nodes send to the peer address that this one advertises, \
                  {}: can they reach it there?",
                 member.returning.place.peer
             ),
@@ -182,13 +182,13 @@ impl Member {
     fn missing(&self) -> String {
         let (missing, have_majority) = self.unreachable_voters();
         if have_majority {
-            return "for the directory's leader to register it".to_owned();
+            return "for the metadata leader to register it".to_owned();
         }
         let directory = &self.returning.directory;
         let (voters, state) = (directory.members().0, directory.state());
         let names = |nos: &[NodeNo]| nos.iter().map(|no| label(&state, *no)).collect::<Vec<_>>().join(", ");
         let what = format!(
-            "for a majority of the directory, of whose {} voters {} cannot be reached",
+            "for a majority of the metadata group, of whose {} voters {} cannot be reached",
             voters.len(),
             names(&missing)
         );
@@ -213,7 +213,7 @@ fn advice(
     let living: Vec<NodeNo> = missing.iter().filter(lives).copied().collect();
     if !living.is_empty() {
         return format!(
-            "They live, or some do ({}): the way between them and this node is what is missing",
+            "They are running, or some are ({}): check the network between them and this node",
             names(&living)
         );
     }
@@ -239,7 +239,7 @@ mod tests {
         let at = |port| HostPort { host: "cache".into(), port };
         waiting.enter(Stage::Joining(vec![(at(1), "no answer".into()), (at(2), "later".into())]));
         let reason = waiting.reason();
-        assert!(reason.ends_with("to be taken in by cache:1 (no answer) or cache:2 (later)"), "{reason}");
+        assert!(reason.ends_with("to be admitted by cache:1 (no answer) or cache:2 (later)"), "{reason}");
     }
 
     #[test]
@@ -252,8 +252,8 @@ mod tests {
         };
         assert!(!advised(&[]).contains("larder remove 2"));
         assert!(advised(&[(4, &[5])]).ends_with("larder remove 2"));
-        assert!(advised(&[(4, &[3, 5])]).contains("some do (3)"));
-        assert!(advised(&[(2, &[])]).contains("some do (2)"), "it answers questions, though there is no link to it");
+        assert!(advised(&[(4, &[3, 5])]).contains("some are (3)"));
+        assert!(advised(&[(2, &[])]).contains("some are (2)"), "it answers questions, though there is no link to it");
     }
 
     #[tokio::test]

@@ -123,8 +123,8 @@ pub enum HandshakeError {
     Timeout,
     /// The other end speaks TLS.
     #[error(
-        "the peer speaks TLS: give this node a certificate, and set tls-cluster as on the others. While that is optional \
-         there, it comes again without TLS"
+        "the peer speaks TLS: give this node a certificate, and set tls-cluster as on the others. If TLS is optional \
+         there, the peer retries without it"
     )]
     Tls,
     /// What answered is no Larder node.

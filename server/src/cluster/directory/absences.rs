@@ -142,7 +142,7 @@ mod tests {
         let hosts = |state: &DirectoryState| state.hosts().iter().map(|node| node.no.0).collect::<Vec<_>>();
         assert_eq!(hosts(&state), [1, 2, 4]);
         state.apply(Command::SetNodeState { no: NodeNo(4), state: NodeState::Draining }).unwrap();
-        assert_eq!(hosts(&state), [1, 2, 3], "better a copy that may come back than none");
+        assert_eq!(hosts(&state), [1, 2, 3], "better a replica that may come back than none");
     }
 
     #[test]
@@ -152,7 +152,7 @@ mod tests {
         state.apply(targets(1, &[&[1, 2, 4], &[1, 2, 4]])).unwrap();
         state.apply(settle(0, 2, &[1, 2, 4])).unwrap();
         state.apply(register(3, 2)).unwrap();
-        assert!(state.nodes[&NodeNo(3)].away, "nobody has reached it yet");
+        assert!(state.nodes[&NodeNo(3)].away, "no node has reached it yet");
         assert!(!state.is_settled(NodeNo(3)));
         assert!(state.apply(away(3, ONE, false)).is_err(), "that was the start before");
         state.apply(away(3, Incarnation(2), false)).unwrap();

@@ -256,10 +256,10 @@ impl DirectoryState {
         for (partition, target) in targets.iter().enumerate() {
             let bad = |reason: String| Refused::BadCopies { partition: partition as u16, reason };
             if target.is_empty() || target.len() > replicas {
-                return Err(bad(format!("{} copies where there may be 1 to {replicas}", target.len())));
+                return Err(bad(format!("{} replicas where there may be 1 to {replicas}", target.len())));
             }
             if target.iter().collect::<BTreeSet<_>>().len() != target.len() {
-                return Err(bad("two copies on one node".to_owned()));
+                return Err(bad("two replicas on one node".to_owned()));
             }
             if let Some(no) = target.iter().find(|no| self.nodes.get(no).is_none_or(|n| n.state != NodeState::Up)) {
                 return Err(bad(format!("node {no} is not up")));
@@ -284,7 +284,7 @@ impl DirectoryState {
         let of_partition = self.partitions.get(usize::from(partition));
         let is_dead = |copy: &&CopyId| of_partition.is_some_and(|record| self.is_dead(record, **copy));
         if let Some(copy) = voters.iter().find(is_dead) {
-            let reason = format!("the copy of node {}, incarnation {}, is dead", copy.node, copy.incarnation.0);
+            let reason = format!("the replica of node {}, incarnation {}, is dead", copy.node, copy.incarnation.0);
             return Err(Refused::BadCopies { partition, reason });
         }
         let record = self.record(partition, generation)?;
@@ -353,10 +353,10 @@ impl DirectoryState {
         let bad = |reason: &str| Refused::BadCopies { partition, reason: reason.to_owned() };
         match survivor {
             Some(copy) if !living.contains(&copy) && !planted(Bug::UnreachableIsDead) => {
-                return Err(bad("the survivor is no living copy"));
+                return Err(bad("the survivor is not a live replica"));
             }
             None if living.iter().any(|copy| !abandoned.contains(copy)) && !planted(Bug::UnreachableIsDead) => {
-                return Err(bad("a copy lives"));
+                return Err(bad("a replica is alive"));
             }
             _ => {}
         }
@@ -564,7 +564,7 @@ impl DirectoryState {
             return bad(format!("{} voters", voters.len()));
         }
         if voters.iter().collect::<BTreeSet<_>>().len() != voters.len() {
-            return bad("a copy votes twice".to_owned());
+            return bad("a replica votes twice".to_owned());
         }
         let record = self.partitions.get(usize::from(partition)).ok_or(Refused::UnknownPartition(partition))?;
         let unknown = |copy: &&CopyId| self.copy_on(record, copy.node).is_none_or(|current| **copy > current);

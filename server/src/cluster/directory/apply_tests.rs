@@ -156,7 +156,7 @@ fn who_has_left_or_is_dead_returns_as_new() {
     assert_eq!(register(&mut state, 1, 2), Ok(Applied::Registered { no: NodeNo(3) }));
     assert!(!state.nodes.contains_key(&NodeNo(1)));
     assert_eq!(register(&mut state, 2, 2), Ok(Applied::Registered { no: NodeNo(4) }));
-    assert_eq!(state.nodes[&NodeNo(2)].state, Down, "its copies are proven dead by this");
+    assert_eq!(state.nodes[&NodeNo(2)].state, Down, "its replicas are proven dead by this");
     assert_eq!(state.nodes[&NodeNo(4)].state, Joining);
 }
 
@@ -258,7 +258,7 @@ fn one_change_of_voters_at_a_time() {
     settle(&mut state, 0, 1, 2, &two).unwrap();
     assert_eq!(state.partitions[0].planned, None);
     register(&mut state, 3, 2).unwrap();
-    assert!(matches!(state.apply(plan(2, &[copy(3, 1)])), Err(Refused::BadCopies { .. })), "a dead copy");
+    assert!(matches!(state.apply(plan(2, &[copy(3, 1)])), Err(Refused::BadCopies { .. })), "a dead replica");
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn a_generation_starts_only_after_the_proven_death_of_a_majority() {
     assert_eq!(generation(&mut state, 2, Some(copy(1, 1))), Err(Refused::QuorumLives(0)), "one of three");
     become_(&mut state, 3, Down).unwrap();
     assert!(matches!(generation(&mut state, 3, Some(copy(1, 1))), Err(Refused::Stale { .. })));
-    assert!(matches!(generation(&mut state, 2, None), Err(Refused::BadCopies { .. })), "a copy lives");
+    assert!(matches!(generation(&mut state, 2, None), Err(Refused::BadCopies { .. })), "a replica is alive");
     assert!(matches!(generation(&mut state, 2, Some(copy(2, 1))), Err(Refused::BadCopies { .. })), "it is dead");
     assert!(matches!(generation(&mut state, 2, Some(copy(2, 2))), Err(Refused::BadCopies { .. })), "it is empty");
     assert_eq!(generation(&mut state, 2, Some(copy(1, 1))), Ok(Applied::GenerationStarted { loss_possible: true }));

@@ -225,19 +225,19 @@ pub enum Refused {
         /// The node that should take its place.
         by: NodeNo,
     },
-    #[error("the cluster has {0} nodes, which is the most")]
+    #[error("the cluster has {0} nodes, which is the maximum")]
     TooManyNodes(usize),
     #[error("there is no node {0}")]
     UnknownNode(NodeNo),
     #[error("node {no} is {from:?} and cannot become {to:?}")]
     BadTransition { no: NodeNo, from: NodeState, to: NodeState },
-    #[error("there are too few other nodes for the copies of node {0}")]
+    #[error("there are too few other nodes for the replicas of node {0}")]
     TooFewNodes(NodeNo),
     /// The node cannot leave while it holds replicas or should hold some.
-    #[error("node {0} still holds copies")]
+    #[error("node {0} still holds replicas")]
     HoldsCopies(NodeNo),
     /// The command was based on an outdated state.
-    #[error("the directory has changed since: expected {expected}, is {actual}")]
+    #[error("the metadata state has changed since: expected {expected}, is {actual}")]
     Stale { expected: String, actual: String },
     #[error("there is no partition {0}")]
     UnknownPartition(u16),
@@ -245,13 +245,11 @@ pub enum Refused {
     #[error("partition {partition}: {reason}")]
     BadCopies { partition: u16, reason: String },
     /// Keys can only be merged or split while all partitions are on the same nodes.
-    #[error(
-        "the partitions are not on the same nodes. Keys can be together on as many nodes as there are copies (replicas)"
-    )]
+    #[error("the partitions are not on the same nodes. Keys can be together on as many nodes as there are replicas")]
     #[serde(rename = "KeysApart")]
     KeysSpread,
     /// The libraries or users are not those of the next version.
-    #[error("others have changed this meanwhile")]
+    #[error("this was changed concurrently")]
     Outdated,
     #[error("keys stay spread until an operator says otherwise")]
     KeysStaySpread,
@@ -306,10 +304,11 @@ impl DirectoryCommand {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let Some((&level, json)) = bytes.split_first() else { return Err("empty directory command".to_owned()) };
+        let Some((&level, json)) = bytes.split_first() else { return Err("empty metadata command".to_owned()) };
         if !(Level::FIRST..=Level::NEWEST).contains(&Level(level)) {
             return Err(format!(
-                "a directory command of level {level}, this program knows levels up to {}: start a later version of Larder",
+                "a metadata command of feature level {level}, this program knows levels up to {}: start a later \
+                 version of Larder",
                 Level::NEWEST
             ));
         }

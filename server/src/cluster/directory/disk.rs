@@ -216,7 +216,7 @@ pub(super) fn read_value(database: &Database, name: &str) -> Result<Option<Vec<u
 }
 
 fn gone() -> io::Error {
-    io::Error::other("the directory's file is closed")
+    io::Error::other("the metadata file is closed")
 }
 
 /// The path of the file in a data directory.
@@ -263,7 +263,7 @@ fn open_and_check(
     let found = read_value(&database, "format")
         .map_err(|error| DataDirError::Damaged { path: at(), reason: error.to_string() })?;
     if found.as_deref() != Some(&[FORMAT]) {
-        return Err(DataDirError::OtherVersion { path: at(), found: format!("directory format {found:?}") });
+        return Err(DataDirError::OtherVersion { path: at(), found: format!("metadata format {found:?}") });
     }
     Ok(database)
 }

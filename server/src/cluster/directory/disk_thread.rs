@@ -74,13 +74,12 @@ impl Worker {
             if failures == 1 {
                 continue;
             }
-            *self.obstacle.lock() =
-                Some(format!("the directory's file cannot be written until there is room: {error}"));
+            *self.obstacle.lock() = Some(format!("the metadata file cannot be written until there is room: {error}"));
             if failures == 2
                 && let Some(silent) = self.warning_limiter.may_repeat()
             {
                 warned = true;
-                tracing::warn!(%error, silent, "the directory's file cannot be written: it goes on when there is room");
+                tracing::warn!(%error, silent, "the metadata file cannot be written: retrying until there is space");
             }
             self.pause(waiting);
         }
@@ -88,7 +87,7 @@ impl Worker {
             *self.obstacle.lock() = None;
         }
         if warned && self.owner.strong_count() > 0 {
-            tracing::info!(seconds = begun.elapsed().as_secs(), "the directory's file is written again");
+            tracing::info!(seconds = begun.elapsed().as_secs(), "the metadata file is written again");
         }
     }
 

@@ -57,13 +57,13 @@ pub enum DirectoryError {
     #[error(transparent)]
     Refused(#[from] Refused),
     /// Only the leader can do this. Names it, if it is known.
-    #[error("this node does not lead the directory")]
+    #[error("this node does not lead the metadata group")]
     NotLeader(Option<NodeNo>),
     /// It could not be done in time. A proposal may still be applied; proposing it again is safe.
-    #[error("the directory did not answer in time: {0}")]
+    #[error("the metadata group did not answer in time: {0}")]
     TimedOut(String),
     /// This node's member of the group has stopped: its disk failed, or it was shut down.
-    #[error("the directory has stopped on this node: {0}")]
+    #[error("the metadata group has stopped on this node: {0}")]
     Stopped(String),
 }
 
@@ -196,7 +196,7 @@ impl Directory {
         if generation <= self.generation() {
             return Ok(());
         }
-        tracing::warn!(%generation, "the directory has begun anew: this node follows it");
+        tracing::warn!(%generation, "the metadata group has started a new generation: this node follows it");
         let shown = self.state();
         let disk = self.end_member().await?;
         generation::adopt(&disk, generation, &shown).await.map_err(|error| self.stored(error))?;
@@ -361,7 +361,7 @@ impl Directory {
         }
         let mine = self.generation();
         if generation != mine {
-            return Err(format!("the directory is of generation {mine} here, the message of {generation}"));
+            return Err(format!("the metadata group is of generation {mine} here, the message of {generation}"));
         }
         let raft = self.raft();
         let mut out = Vec::new();
@@ -479,7 +479,7 @@ impl Directory {
         if let Some(closed) = closed
             && timeout(ATTEMPT, closed.wait()).await.is_err()
         {
-            return Err(DirectoryError::TimedOut("the directory's file is still in use".to_owned()));
+            return Err(DirectoryError::TimedOut("the metadata file is still in use".to_owned()));
         }
         Ok(())
     }

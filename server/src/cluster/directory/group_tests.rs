@@ -319,7 +319,7 @@ async fn a_survivor_begins_a_new_generation_and_the_others_follow() {
     // Perhaps only lost nodes knew of the nodes that joined last, so their numbers are not given again.
     let last_node = NodeNo(before.last_node.0 + NODES_MAX as u32);
     assert_eq!(*founder.state(), DirectoryState { last_node, ..DirectoryState::clone(&before) });
-    assert_eq!(*other.state(), *before, "what it knew is shown until it is told more");
+    assert_eq!(*other.state(), *before, "its old state is shown until it gets a snapshot");
     founder.add_node(NodeNo(2)).await.unwrap();
     set_up(&other, 1).await.unwrap();
     founder.propose(DirectoryCommand::SetNodeState { no: NodeNo(3), state: NodeState::Down }).await.unwrap();

@@ -36,7 +36,7 @@ impl DirectoryLog {
 }
 
 fn damaged(_: Malformed) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the directory's file is damaged")
+    io::Error::new(io::ErrorKind::InvalidData, "the metadata file is damaged")
 }
 
 pub(super) fn log_id_bytes(id: Option<&LogId>) -> Vec<u8> {

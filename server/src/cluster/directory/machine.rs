@@ -127,7 +127,7 @@ impl RaftStateMachine<DirectoryTypes> for DirectoryMachine {
                 Arc::clone(&current.state)
             };
             if let Err(refused) = &response {
-                tracing::debug!(%refused, "directory command refused");
+                tracing::debug!(%refused, "metadata command refused");
             }
             self.published.send_if_modified(|published| {
                 if state.cluster.is_none() {

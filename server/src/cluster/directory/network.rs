@@ -83,11 +83,11 @@ pub(super) fn open_request(from: &mut Bytes) -> Result<(Kind, NodeNo, Generation
     let malformed = |_| Malformed.to_string();
     let version = from.try_get_u8().map_err(malformed)?;
     if version != VERSION {
-        return Err(format!("directory message of version {version}, this node speaks {VERSION}"));
+        return Err(format!("metadata message of version {version}, this node speaks {VERSION}"));
     }
     let code = from.try_get_u8().map_err(malformed)?;
     let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
-    let kind = kind.ok_or_else(|| format!("directory message of unknown kind {code}"))?;
+    let kind = kind.ok_or_else(|| format!("metadata message of unknown kind {code}"))?;
     let to = NodeNo(from.try_get_u32().map_err(malformed)?);
     let generation = Generation::get(from).map_err(|error| error.to_string())?;
     Ok((kind, to, generation))

@@ -264,11 +264,11 @@ impl DirectoryState {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let Some((&level, json)) = bytes.split_first() else { return Err("empty directory state".to_owned()) };
+        let Some((&level, json)) = bytes.split_first() else { return Err("empty metadata state".to_owned()) };
         if !(Level::FIRST..=Level::NEWEST).contains(&Level(level)) {
             return Err(format!(
-                "the directory's state is of level {level}, this program knows levels up to {}: start a later version of \
-                 Larder",
+                "the metadata state is of feature level {level}, this program knows levels up to {}: start a later \
+                 version of Larder",
                 Level::NEWEST
             ));
         }

@@ -58,7 +58,7 @@ pub(super) type SnapshotMeta = SnapshotMetaOf<DirectoryTypes>;
 
 /// The bytes cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed directory bytes")]
+#[error("malformed metadata")]
 pub struct Malformed;
 
 impl From<bytes::TryGetError> for Malformed {
@@ -184,7 +184,7 @@ pub(super) fn get_bytes(from: &mut Bytes) -> Decoded<Bytes> {
 }
 
 pub(super) fn put_count(out: &mut Vec<u8>, count: usize) {
-    out.put_u32(u32::try_from(count).expect("no list of the directory comes near 2^32"));
+    out.put_u32(u32::try_from(count).expect("no metadata list comes near 2^32"));
 }
 
 pub(super) fn get_count(from: &mut Bytes) -> Decoded<usize> {

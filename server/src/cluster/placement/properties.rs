@@ -55,7 +55,7 @@ fn check_shape(nodes: &[PlacementNode], partitions: u16, replicas: usize, placem
     for row in placement {
         assert_eq!(row.len(), replicas.min(nodes.len()));
         assert!(row.iter().all(|no| nodes.iter().any(|node| node.no == *no)));
-        assert_eq!(row.iter().collect::<BTreeSet<_>>().len(), row.len(), "two copies on one node");
+        assert_eq!(row.iter().collect::<BTreeSet<_>>().len(), row.len(), "two replicas on one node");
     }
 }
 
@@ -158,7 +158,7 @@ proptest! {
             for row in &placement {
                 let used: BTreeSet<String> = row.iter().map(|no| zone_of(nodes, *no)).collect();
                 if zones.len() >= row.len() {
-                    prop_assert_eq!(used.len(), row.len(), "two copies in one zone of {}", zones.len());
+                    prop_assert_eq!(used.len(), row.len(), "two replicas in one zone of {}", zones.len());
                 } else {
                     prop_assert!(used.len() > 1 || zones.len() == 1);
                 }
@@ -189,7 +189,7 @@ proptest! {
         for node in &nodes {
             let held = load(&placement, node.no);
             let led = chosen.iter().filter(|leader| **leader == Some(node.no)).count();
-            prop_assert!(held / copies <= led && led <= held.div_ceil(copies), "{led} led of {held} copies");
+            prop_assert!(held / copies <= led && led <= held.div_ceil(copies), "{led} led of {held} replicas");
         }
         for (leader, row) in chosen.iter().zip(&placement) {
             prop_assert!(row.contains(&leader.unwrap()));

@@ -99,7 +99,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
         Ok(applied) => applied,
         // The metadata group has decided something else meanwhile. Other partitions do not wait for this one.
         Err(DirectoryError::Refused(reason)) => {
-            tracing::debug!(partition, %reason, "not begun anew");
+            tracing::debug!(partition, %reason, "new generation refused");
             return Ok(false);
         }
         Err(error) => return Err(error),
@@ -114,10 +114,16 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
             partition,
             generation,
             survivor,
-            "most copies are gone, and nothing of them is lost: begun anew"
+            "most replicas are gone, but nothing of them is lost: started a new generation"
         );
     } else {
-        tracing::warn!(partition, generation, survivor, loss_possible, "a majority of the copies is dead: begun anew");
+        tracing::warn!(
+            partition,
+            generation,
+            survivor,
+            loss_possible,
+            "a majority of the replicas is dead: started a new generation"
+        );
     }
     Ok(false)
 }
@@ -221,8 +227,8 @@ mod tests {
         // 1 and 4 are dead. 3 has the change in its log and cannot be elected under it; 2 does not get the vote of 3.
         assert!(!can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 10), &[OLD, NEW])]));
         assert!(!can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(3, (1, 10), &[OLD, NEW])]), "both have it");
-        assert!(!can_go_on(&[one(2, (1, 11), &[NEW]), one(3, (1, 10), &[OLD, NEW])]), "it is carried out");
-        assert!(can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 9), &[OLD])]), "nobody has it");
+        assert!(!can_go_on(&[one(2, (1, 11), &[NEW]), one(3, (1, 10), &[OLD, NEW])]), "it is applied");
+        assert!(can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 9), &[OLD])]), "no replica has it");
         assert!(can_go_on(&[one(2, (2, 8), &[OLD]), one(3, (1, 10), &[OLD, NEW])]), "3 votes for 2");
     }
 

@@ -19,7 +19,7 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
         match record.state {
             NodeState::Joining if here => {
                 if !is_member {
-                    tracing::info!(node = no.0, "taking a node into the directory");
+                    tracing::info!(node = no.0, "adding a node to the metadata group");
                     node.directory().add_node(no).await?;
                 }
                 node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Up }).await?;
@@ -27,7 +27,7 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
             }
             // A new generation of the metadata group was started without this node.
             NodeState::Up | NodeState::Draining if here && !is_member => {
-                tracing::info!(node = no.0, "taking a node back into the directory");
+                tracing::info!(node = no.0, "adding a node back to the metadata group");
                 node.directory().add_node(no).await?;
             }
             // Replace it as a voter if possible: otherwise one more failure could cost the metadata group its quorum.

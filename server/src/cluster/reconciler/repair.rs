@@ -60,12 +60,12 @@ pub(super) async fn look_after<N: ReconcilerNode>(node: &Arc<N>, state: &Directo
         }
         node.propose(DirectoryCommand::SetAway { no, incarnation, away: !is_back }).await?;
         match is_back {
-            true => tracing::info!(node = no.0, "a node that was away is back, and gets its share of the copies again"),
+            true => tracing::info!(node = no.0, "a node that was away is back, and gets its replicas back"),
             false => tracing::warn!(
                 node = no.0,
                 address = %record.peer,
                 seconds = state.shared_number(setting!("repair-after")),
-                "a node has been out of reach for longer than repair-after: its copies are rebuilt on others"
+                "a node has been unreachable for longer than repair-after: its replicas are rebuilt on others"
             ),
         }
     }

@@ -241,7 +241,7 @@ async fn a_partition_that_is_not_begun_anew_holds_up_no_other() {
     begin_partitions(&leader, &before).await.unwrap();
     let after = leader.state();
     assert_eq!(after.partitions[0], before.partitions[0], "the planned voters may decide");
-    assert_eq!(after.partitions[1].voters, [copy(1, 2)], "its first copy is made");
+    assert_eq!(after.partitions[1].voters, [copy(1, 2)], "its first replica is created");
 }
 
 /// Partition 0 is changing its voters from 1, 2 and 3 to 1, 2 and 4, and 1 and 4 are dead. `two` and `three` are the
@@ -405,7 +405,7 @@ async fn a_plan_whose_copy_leads_is_carried_out_though_another_copy_of_it_has_di
     let ordered = |target: Vec<CopyId>| OrderKind::Reshape { expected: membership, target, anew: true };
     for (foremost, target) in [(3, planned), (4, copies(&[1, 2, 4]))] {
         Arc::get_mut(&mut leader).unwrap().foremost = Some(NodeNo(foremost));
-        assert!(change_voters(&leader, PartitionId(0), 1).await.is_err(), "the order is not carried out here");
+        assert!(change_voters(&leader, PartitionId(0), 1).await.is_err(), "the order is not executed here");
         assert_eq!(leader.orders.lock().pop(), Some((NodeNo(foremost), ordered(target))));
     }
 }
@@ -446,7 +446,7 @@ async fn a_copy_that_could_decide_nothing_is_waited_for_half_a_minute() {
     assert!(begun.partitions.iter().all(|record| (record.generation, record.losses) == (2, 1)));
     begin_partitions(&leader, &begun).await.unwrap();
     let begun = leader.state();
-    assert_eq!(begun.partitions[0].voters, [copy(1, 2)], "a first copy, on a node that is there");
+    assert_eq!(begun.partitions[0].voters, [copy(1, 2)], "a first replica, on a node that is there");
     assert_eq!(desired(&*leader, &begun, &begun.partitions[0]), BTreeSet::from([copy(1, 2), copy(2, 2)]));
     Arc::get_mut(&mut leader).unwrap().unreachable.clear();
     let back = look(&mut leader, 93);
@@ -599,7 +599,7 @@ async fn a_new_node_takes_the_place_of_one_that_is_out_of_reach_at_its_address()
     leader.directory.0.lock().apply(Command::RaiseLevel { to: Level::NEWEST }).unwrap();
     nodes::replace_nodes(&leader, &leader.state()).await.unwrap();
     assert_eq!(standing_of(&leader, 3), NodeState::Draining);
-    assert_eq!(standing_of(&leader, 2), NodeState::Up, "nobody is where it was");
+    assert_eq!(standing_of(&leader, 2), NodeState::Up, "no node has taken its address");
     // Node 3 was not dead after all, but has another address now.
     leader.directory.0.lock().apply(register_at(5, 3, 2)).unwrap();
     assert_eq!(standing_of(&leader, 3), NodeState::Up);

@@ -11,7 +11,7 @@ use larder_protocol::{Args, Arity, ReplyBuffer};
 pub(super) static INFO: CommandSpec = CommandSpec {
     name: "info",
     arity: Arity::Exactly(2),
-    summary: "Tell whether all slots are served, and by how many nodes.",
+    summary: "Report whether all slots are served, and by how many nodes.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(info),

@@ -13,7 +13,7 @@ pub(super) static KEYSLOT: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     flags: QUERY,
     usage: "key",
-    summary: "Tell which slot a key is in.",
+    summary: "Get the hash slot of a key.",
     complexity: "O(N), N bytes",
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(key_slot),

@@ -52,7 +52,7 @@ pub(super) static REPLICAS: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "node-id",
     summary: "List the replicas of a node.",
-    differs: "Always empty: copies belong to partitions, not to nodes.",
+    differs: "Always empty: replicas belong to partitions, not to nodes.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(replicas),

@@ -65,7 +65,7 @@ mod tests {
         topology.owners[3].leader = None;
         topology.owners[3].copies = vec![NodeNo(9), NodeNo(2)];
         let ranges: Vec<_> = ranges(&topology).iter().map(|r| (r.first, r.last, r.node.no.0)).collect();
-        assert_eq!(ranges, [(0, 8191, 1), (8192, 16383, 2)], "joined, and shown with the first copy that is known");
+        assert_eq!(ranges, [(0, 8191, 1), (8192, 16383, 2)], "joined, and shown with the first replica that is known");
         topology.owners[0].leader = Some(NodeNo(7));
         topology.owners[0].copies.clear();
         assert_eq!(super::ranges(&topology)[0].node.no, topology.me);

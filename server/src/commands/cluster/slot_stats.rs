@@ -13,7 +13,7 @@ pub(super) static SLOT_STATS: CommandSpec = CommandSpec {
     flags: QUERY.union(Flags::LOADING),
     since: "8.2.0",
     usage: "<SLOTSRANGE start-slot end-slot | ORDERBY metric [LIMIT limit] [ASC | DESC]>",
-    summary: "Tell how many keys the slots that the node leads have, and how much memory those take.",
+    summary: "Report the key count and memory use of the slots that the node leads.",
     complexity: "O(N), N keys in the partitions of the slots",
     differs: "Knows the metrics `key-count` and `memory-bytes`, whatever the settings.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS]),

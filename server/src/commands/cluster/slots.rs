@@ -13,7 +13,7 @@ pub(super) static SLOTS: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "List ranges of slots with the node that serves each.",
     complexity: "O(N), N partitions",
-    differs: "Names the leader of each range with its cluster port, then the copies on nodes that lead nothing.",
+    differs: "Names the leader of each range with its cluster port, then the replicas on nodes that lead nothing.",
     deprecated: Some(Deprecated { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,

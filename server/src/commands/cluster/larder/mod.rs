@@ -47,7 +47,7 @@ static DRAIN: CommandSpec = CommandSpec {
     name: "drain",
     arity: Arity::AtLeast(3),
     usage: "node [CANCEL]",
-    summary: "Start to move all data off a node, which then leaves the cluster; CANCEL calls that off. The node is given by its number, id, unique prefix or HOST:PORT; STATUS shows the progress.",
+    summary: "Start to move all data off a node, which then leaves the cluster; CANCEL cancels the drain. The node is given by its number, id, unique prefix or HOST:PORT; STATUS shows the progress.",
     handler: Handler::Connection(drain),
     ..LARDER_ROW
 };
@@ -67,7 +67,7 @@ static REMOVE: CommandSpec = CommandSpec {
     name: "remove",
     arity: Arity::AtLeast(3),
     usage: "node [FORCE-QUORUM]",
-    summary: "Remove a dead node, which must not be started again; FORCE-QUORUM does so even if the directory has lost its majority.",
+    summary: "Remove a dead node, which must not be started again; FORCE-QUORUM does so even if the metadata group has lost its majority.",
     handler: Handler::Connection(remove),
     ..LARDER_ROW
 };
@@ -78,7 +78,7 @@ static KEYS: CommandSpec = CommandSpec {
     since: "0.2.0",
     usage: "<AUTO | SPREAD | TOGETHER>",
     flags: ADMIN.union(Flags::NO_MULTI),
-    summary: "Join all keys in one partition, so that commands may use any of them, or spread them over all nodes; AUTO joins them when a command needs it.",
+    summary: "Merge all keys into one partition, so that commands may use any of them, or split them over all nodes again; AUTO merges them when a command needs it.",
     handler: Handler::Control(Control::Keys),
     ..LARDER_ROW
 };
@@ -88,7 +88,7 @@ static UPGRADE: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     since: "0.2.0",
     usage: "FINISH",
-    summary: "End an upgrade: the cluster uses what is new in this version, and refuses nodes of older ones.",
+    summary: "Finish an upgrade: raise the cluster's feature level, and refuse nodes of older versions from then on.",
     handler: Handler::Connection(finish_upgrade),
     ..LARDER_ROW
 };

@@ -69,7 +69,7 @@ pub fn size(bytes: u64) -> String {
 
 /// Formats a number of replicas.
 pub fn copies(count: usize) -> String {
-    if count == 1 { "1 copy".to_owned() } else { format!("{count} copies") }
+    if count == 1 { "1 replica".to_owned() } else { format!("{count} replicas") }
 }
 
 /// Formats a duration.
@@ -84,8 +84,7 @@ pub fn time(seconds: u64) -> String {
 
 /// Formats the estimated end of rebalancing.
 pub fn when(seconds_left: Option<u64>) -> String {
-    seconds_left
-        .map_or("once all nodes that get some are within reach".to_owned(), |left| format!("in about {}", time(left)))
+    seconds_left.map_or("once all receiving nodes are reachable".to_owned(), |left| format!("in about {}", time(left)))
 }
 
 impl fmt::Display for Plan {

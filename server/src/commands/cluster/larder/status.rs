@@ -288,8 +288,10 @@ impl Status {
         for node in self.nodes.iter().filter(|node| !node.connected && node.state != "left") {
             let id = node.id.get(..8).unwrap_or(&node.id);
             if node.state == "down" {
-                warnings
-                    .push(format!("node {id} ({}) is removed, and listed until its copies are replaced", node.client));
+                warnings.push(format!(
+                    "node {id} ({}) is removed, and listed until its replicas are replaced",
+                    node.client
+                ));
                 continue;
             }
             let repair = match node.repair {
@@ -298,17 +300,17 @@ impl Status {
                     self.removal_advice(id)
                 ),
                 None | Some(Repair::Never) => String::new(),
-                Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its copies".to_owned(),
-                Some(Repair::NoRoom) => ". The others have no room for its copies".to_owned(),
+                Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its replicas".to_owned(),
+                Some(Repair::NoRoom) => ". The others have no room for its replicas".to_owned(),
                 Some(Repair::Due { in_seconds }) => {
-                    format!(". Its copies are rebuilt on others in {}", time(in_seconds))
+                    format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
                 }
                 Some(Repair::Begun) if node.copies > 0 => format!(
                     ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
                     counted(node.copies)
                 ),
                 Some(Repair::Begun) => {
-                    ". Its copies were rebuilt on others; it gets its share when it is back".to_owned()
+                    ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
                 }
             };
             let (client, peer) = (&node.client, &node.peer);
@@ -318,7 +320,8 @@ impl Status {
             self.partitions.iter().filter(|p| !p.served).map(|p| p.partition.to_string()).collect();
         if !unserved.is_empty() {
             let partitions = unserved.join(", ");
-            warnings.push(format!("no writes: the leader or most copies cannot be reached of partition {partitions}"));
+            warnings
+                .push(format!("no writes: the leader or most replicas cannot be reached of partition {partitions}"));
         }
         warnings.extend(self.upgrade());
         warnings.extend(self.troubles());
@@ -330,7 +333,7 @@ impl Status {
         let is_placed = self.together && self.moves.is_empty();
         for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.copies == 0) {
             warnings.push(format!(
-                "node {} holds no keys: they are together, on as many nodes as there are copies{}",
+                "node {} holds no keys: they are together, on as many nodes as there are replicas{}",
                 node.client,
                 self.spreading_advice()
             ));
@@ -351,7 +354,7 @@ impl Status {
             let copies = self.partitions.iter().map(|partition| partition.copies.len()).max().unwrap_or(0);
             let reason = match self.stay_spread {
                 true => Some("an operator has spread them"),
-                false if members > copies => Some("there are more nodes than copies"),
+                false if members > copies => Some("there are more nodes than replicas"),
                 false => None,
             };
             warnings.extend(reason.map(|reason| {
@@ -420,7 +423,7 @@ impl fmt::Display for Status {
             let way = match (step.from, step.to) {
                 (Some(from), Some(to)) => format!("from node {from} to node {to}"),
                 (Some(from), None) => format!("off node {from}"),
-                (None, to) => format!("to node {}, as a further copy", to.unwrap_or(0)),
+                (None, to) => format!("to node {}, as an additional replica", to.unwrap_or(0)),
             };
             writeln!(f, "moving partition {} {way}{progress}", step.partition)?;
         }
@@ -496,8 +499,8 @@ mod tests {
         assert_eq!([0, 1].map(|at| status.nodes[at].awaited), [false, true]);
         let shown = status.to_string();
         for line in [
-            "moving partition 0 to node 2, as a further copy: 25 % of 2.0 KiB",
-            "1 copy to come, 1.5 KiB, once all nodes that get some are within reach",
+            "moving partition 0 to node 2, as an additional replica: 25 % of 2.0 KiB",
+            "1 replica to come, 1.5 KiB, once all receiving nodes are reachable",
             "Partitions wait for it",
         ] {
             assert!(shown.contains(line), "{line}: {shown}");

@@ -197,10 +197,10 @@ impl fmt::Display for Top {
         }
         let age = match self.sizes_age_seconds {
             Some(_) if !self.sizes_complete => {
-                "of some partitions only: the others are being counted, or out of reach".into()
+                "of some partitions only: the others are being counted, or unreachable".into()
             }
             Some(seconds) => format!("as found in the last {} s", seconds + 1),
-            None => "which are being looked for".into(),
+            None => "not scanned yet".into(),
         };
         writeln!(f, "\nBiggest, {age}\n{:>14}  {:>12}  {:<6}  KEY", "BYTES", "ELEMENTS", "TYPE")?;
         for Big { key, database: no, kind, elements, bytes } in &self.big {
