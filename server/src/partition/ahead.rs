@@ -1,8 +1,8 @@
-//! Prefetching while an entry is applied: the memory that its next commands will need is requested before the first of them runs.
+//! Prefetches the memory that an entry's next commands will need, before the first of them runs.
 //!
-//! `conversation::ahead` does the same for a batch of a connection (decision 0006). Every copy applies every write, so this is where
-//! a cluster spends most of its time waiting for memory: the shares of an entry come from all connections, and their keys are
-//! anywhere.
+//! `conversation::ahead` does the same for a connection's batch (decision 0006). Every replica applies every write, so
+//! this is where a cluster spends most of its time on cache misses: an entry's sub-batches come from all connections,
+//! and their keys are scattered.
 
 use crate::commands::block::BlockReader;
 use crate::keyspace::Keyspace;
@@ -21,8 +21,8 @@ pub(crate) struct Ahead {
 }
 
 impl Ahead {
-    /// The key hash of the command that `reader` reads next; `rest` are the blocks after its own. Call this once for each
-    /// command, in order.
+    /// The key hash of the next command in `reader`; `rest` are the encoded batches that follow. Call this once for
+    /// each command, in order.
     #[inline]
     pub fn next_hash(&mut self, keyspace: &Keyspace, reader: &BlockReader<'_>, rest: &[Bytes]) -> Option<u64> {
         if self.next == self.hashes.len() {

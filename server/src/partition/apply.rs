@@ -1,7 +1,7 @@
-//! Applies log entries to a partition, and puts the items of another copy in the place of its own.
+//! Applies log entries to a partition, and installs snapshots.
 //!
-//! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the partition's lock,
-//! so a share is atomic, and a reader sees either all of an entry or nothing.
+//! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the
+//! partition's lock, so a sub-batch is atomic, and a reader sees either all of an entry or nothing.
 
 use super::applying::Applying;
 use super::arrange;
@@ -17,7 +17,7 @@ use crate::planted::{Bug, planted};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Whether an entry will have an effect as far as [`Mutations::expects`] goes.
+/// Whether an entry satisfies its precondition, [`Mutations::expects`].
 pub(super) fn is_next(state: &PartitionState, entry: &Entry) -> bool {
     match &entry.payload {
         Payload::Normal(mutations) => mutations.expects.is_none() || mutations.expects == state.applied,
@@ -32,7 +32,7 @@ enum Begun {
 }
 
 impl Partition {
-    /// Applies one entry, after what has to happen on the partitions beside this one.
+    /// Applies one entry, after the exchange of keys with sibling partitions if the entry orders a merge or a split.
     pub(crate) async fn apply_in_order(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
         if let Some(layout) = arrange::due(entry) {
             let begun = self.locked().await.settle(entry);
@@ -46,8 +46,8 @@ impl Partition {
         self.apply(entry, reply).await
     }
 
-    /// Applies one entry; with `reply`, collects the replies to its shares. If a command makes the entry long, the rest runs on
-    /// another thread, so that openraft answers heartbeats and votes meanwhile.
+    /// Applies one entry; with `reply`, collects the replies to its sub-batches. Once the entry turns out to be
+    /// expensive, the rest is offloaded to another thread, so that openraft keeps answering heartbeats and votes.
     async fn apply(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
         match self.begin_apply(self.locked().await, entry, reply) {
             Begun::Done(outcome) => outcome,
@@ -81,7 +81,7 @@ impl Partition {
         Begun::Long(applied)
     }
 
-    /// Applies one entry, without handing it to another thread, to a copy that nobody else uses.
+    /// Applies one entry on the calling thread. The caller must have exclusive use of the replica.
     fn apply_at_once(&self, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
         let mut state = self.lock();
         match state.settle(entry) {
@@ -99,7 +99,8 @@ impl Partition {
         }
     }
 
-    /// Applies further entries to a copy whose group has stopped. Returns false if there is a gap before one of them.
+    /// Applies further entries to a replica whose group has stopped. Returns false if there is a gap before one of
+    /// them.
     pub(crate) fn apply_rest(self: &Arc<Self>, entries: &[Entry]) -> Result<bool, BlockError> {
         for entry in entries {
             let next = self.lock().applied.map_or(0, |id| id.index + 1);
@@ -107,7 +108,7 @@ impl Partition {
                 return Ok(false);
             }
             if let Some(layout) = arrange::due(entry) {
-                // Such an entry is never that of a script.
+                // A merge or split entry never comes from a script.
                 if self.lock().has_uncommitted() || !self.arrange_now(Some(entry), layout) {
                     return Ok(false);
                 }
@@ -117,7 +118,7 @@ impl Partition {
         Ok(true)
     }
 
-    /// Takes over a received snapshot and returns the keyspace that it replaces.
+    /// Installs a received snapshot and returns the keyspace that it replaces.
     pub(crate) async fn install(
         &self,
         meta: &SnapshotMeta,
@@ -173,7 +174,7 @@ mod tests {
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
     }
 
-    /// Whether an entry was carried out, judging by the reply to its share.
+    /// Whether an entry was executed, judging by the reply to its sub-batch.
     fn applies(partition: &Partition, entry: &Entry) -> bool {
         partition.apply_at_once(entry, true).unwrap().0[0].is_ok()
     }
@@ -187,8 +188,8 @@ mod tests {
         }
     }
 
-    /// The watched keys were checked when a certain entry was the last one. If any other entry comes in between, of whichever
-    /// leader, EXEC replies nil on every copy.
+    /// EXEC records the entry that was last applied when the watched keys were checked. If any other entry comes in
+    /// between, from any leader, EXEC replies nil on every replica.
     #[test]
     fn exec_under_watch_takes_effect_only_right_behind_the_entry_that_it_names() {
         let partition = partition(Role::Follower(None));

@@ -1,5 +1,5 @@
-//! Applies a log entry, command by command. An entry that takes long can be interrupted between commands and continued on another
-//! thread.
+//! Applies a log entry, command by command. An expensive entry can be interrupted between commands and continued on
+//! another thread.
 //!
 //! The result depends on the state and the entry alone, not on where it was interrupted.
 
@@ -21,47 +21,47 @@ use larder_protocol::{Flags, ReplyBuffer};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// Copying a byte of a block into an item or a log takes about a quarter of a nanosecond.
+/// Copying a byte of an encoded batch into an item or a log takes about a quarter of a nanosecond.
 const BYTES_A_NANOSECOND: u64 = 4;
 
 /// An entry that is partly applied, with the replies so far.
 pub(super) struct Applying {
-    /// `None` for commands that are carried out before they enter the log.
+    /// `None` during speculative execution: the commands are not in the log yet.
     id: Option<LogId>,
     mutations: Arc<Mutations>,
     reply: bool,
-    /// This node's own thresholds and level, to be restored at the end: meanwhile those of the entry are in force.
+    /// This node's own size thresholds and feature level, restored at the end. Those of the entry apply meanwhile.
     own: (Limits, Level),
-    /// Position of the next command: index of the block, and offset in it.
+    /// Position of the next command: index of the encoded batch, and offset in it.
     next: (usize, usize),
     /// Number of commands done.
     number: u64,
     out: ReplyBuffer,
-    /// What is left for the replies of the block that is being applied.
+    /// The remaining reply budget of the current sub-batch.
     budget: ReplyBudget,
     ends: Vec<(usize, SmallVec<[u32; 4]>)>,
-    /// For each block in `ends`, what goes with its replies.
+    /// For each sub-batch in `ends`, the stats that accompany its replies.
     notes: Vec<Replies>,
-    /// Blocks without an effect, since the partition does not hold the keys that they need.
+    /// Sub-batches that were skipped because the partition does not hold their keys.
     astray: Vec<usize>,
     ran: Ran,
     effects: Option<Effects>,
-    /// What each block has changed, if there are `effects`.
+    /// The effects of each sub-batch, if `effects` are recorded.
     changes: Vec<Bytes>,
     is_full: bool,
-    /// The share that is being applied, if this node has sent it to the leader.
+    /// The current sub-batch, if this node forwarded it to the leader.
     signed: Option<Signed>,
 }
 
-/// A share whose replies are to be kept.
+/// A forwarded sub-batch whose replies are kept for outcome recovery.
 struct Signed {
     receipt: Receipt,
-    /// Those that the receipt has; `None` if they are collected here.
+    /// The replies stored with the request id; `None` if they are collected here.
     given: Option<Option<Replies>>,
-    /// Where they begin in the output.
+    /// Offset of the replies in the output.
     start: usize,
     ends: SmallVec<[u32; 4]>,
-    /// Whether one of them is missing.
+    /// Whether a reply is missing.
     incomplete: bool,
 }
 
@@ -86,10 +86,10 @@ impl Signed {
 }
 
 impl Applying {
-    /// Begins to carry out commands that are to enter the log afterwards, as what they have changed
+    /// Starts speculative execution: the commands run now, and their effects enter the log afterwards
     /// ([`partition::scripted`](super::scripted)).
     ///
-    /// If memory `is_full`, scripts must not call what needs more.
+    /// If memory `is_full`, scripts must not call commands that allocate.
     pub fn begin_first(state: &mut PartitionState, mutations: Arc<Mutations>, is_full: bool) -> Self {
         let effects = Effects::new(mutations.seed);
         state.clock = state.clock.max(mutations.clock());
@@ -97,7 +97,7 @@ impl Applying {
     }
 
     fn of(state: &mut PartitionState, id: Option<LogId>, mutations: Arc<Mutations>, reply: bool) -> Self {
-        // The thresholds of the leader that proposed the entry count, whatever this node's are.
+        // Use the size thresholds of the leader that proposed the entry, not this node's.
         let limits = mutations.limits.as_ref().map_or(Limits::DEFAULT, |limits| **limits).at(mutations.level);
         Self {
             id,
@@ -134,7 +134,8 @@ impl Applying {
                 return Err(Applied::default());
             }
         };
-        // A partition without keys keeps the clock that it had: it goes where the keys go, at another entry on each copy.
+        // A partition without keys must not advance its clock: the clock moves with the keys, at a different entry on
+        // each replica.
         if !state.keyspace.extent().is_elsewhere() {
             state.clock = state.clock.max(mutations.clock());
         }
@@ -148,7 +149,7 @@ impl Applying {
     /// Applies commands until they have cost about `effort_max`. Returns whether all are done.
     ///
     /// # Errors
-    /// If a block does not decode. What was done until then stays.
+    /// If an encoded batch does not decode. Commands that were already applied are not rolled back.
     pub fn run(&mut self, state: &mut PartitionState, effort_max: Effort) -> Result<bool, BlockError> {
         let done = self.commands(state, effort_max);
         if done.is_err() {
@@ -214,8 +215,8 @@ impl Applying {
                 }
                 let run = command.spec.handler.data();
                 let is_fast = command.spec.flags.contains(Flags::FAST);
-                // An entry contains reads that follow a write of the same connection. Only the copy that replies runs them, and whoever
-                // keeps the replies.
+                // An entry contains reads that follow a write of the same connection. Only a replica that sends or
+                // keeps the replies runs them.
                 let keeps = signed.as_ref().is_some_and(|signed| signed.given.is_none());
                 if reply || run.is_some_and(|(_, writes)| writes) || keeps && is_fast {
                     spent = spent.saturating_add(effort::COMMAND + command.bytes as u64 / BYTES_A_NANOSECOND);
@@ -241,7 +242,7 @@ impl Applying {
                             context.key_hash = key_hash;
                             context.effects = effects.as_mut();
                             context.is_full |= is_full;
-                            // Only the copy that answers notes key events, or there would be one from each copy.
+                            // Only the replying replica emits keyspace notifications, or each replica would send one.
                             context.events = context.events.filter(|_| reply);
                             context.messages = context.messages.filter(|_| reply);
                             context.hot_keys = context.hot_keys.filter(|_| reply);
@@ -305,17 +306,17 @@ impl Applying {
         state.level = self.own.1;
     }
 
-    /// What the commands of each block have changed, as commands for the log. To be called when all are done.
+    /// Takes the effects of each sub-batch, encoded as commands for the log. Call this when all commands are done.
     pub fn take_changes(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.changes)
     }
 
-    /// The commands that are carried out.
+    /// The commands being executed.
     pub fn commands_of(&self) -> Arc<Mutations> {
         Arc::clone(&self.mutations)
     }
 
-    /// To be called when all commands are done. Returns the replies to the shares.
+    /// To be called when all commands are done. Returns the replies to the sub-batches.
     pub fn end(mut self, state: &mut PartitionState) -> Applied {
         self.restore(state);
         state.applied = self.id.or(state.applied);
@@ -369,7 +370,8 @@ mod tests {
     }
 
     proptest! {
-        /// One copy applies the entries at once, the others in pieces: all end up with the same content and the same replies.
+        /// One replica applies the entries in one go, the others with interruptions: all end with the same content and
+        /// replies.
         #[test]
         fn interruptions_change_nothing(
             entries in prop::collection::vec(prop::collection::vec(prop::collection::vec(0..COMMANDS.len(), 0..6), 1..4), 1..4),

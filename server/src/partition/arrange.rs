@@ -1,12 +1,12 @@
-//! Joins the keys of all partitions in the first one, and spreads them again.
+//! Merges the keys of all partitions into the first one, and splits them again.
 //!
-//! They move as whole regions (`keyspace`), so it takes microseconds however many there are. While they are together, the first
-//! partition is the only one that commands work on. On a node that is alone this happens at once, under all locks; when a second
-//! node joins the cluster, the first partition becomes one Raft group with one log, so whatever needs several keys stays atomic.
+//! Keys move as whole regions (`keyspace`), which takes microseconds however many there are. While they are merged,
+//! commands use only the first partition. A single node merges at once, under all partition locks. When a second node
+//! joins, the first partition becomes one Raft group with one log, so multi-key commands stay atomic.
 //!
-//! In groups, all copies of the partitions are on the same nodes, and each log says when its copies exchange keys with those
-//! beside them (`commands::maintenance::arrange`). A copy that finds nothing to take, since it began in the middle of this, takes the
-//! items of another copy (`raft::refill`).
+//! In a replicated cluster, the replicas of all partitions are co-located, and an entry in each log orders its replicas
+//! to exchange keys with their siblings on the same node (`commands::maintenance::arrange`). A replica that started in
+//! the middle of this, and so finds no keys to take over, resyncs from another replica (`raft::refill`).
 
 use super::apply::is_next;
 use super::entry::{Entry, Payload};
@@ -20,43 +20,43 @@ use crate::level::Level;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two looks at the other partitions.
+/// Interval at which sibling partitions are polled.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The result of an attempt to bring partitions to a layout.
+/// The result of an attempt to merge or split partitions.
 pub enum Arranged {
-    /// They have it.
+    /// The partitions are at the requested epoch.
     Done,
-    /// Nothing was done, since long work is under way on this partition.
+    /// Nothing was done, since offloaded work is in progress on this partition.
     Busy(Arc<Partition>),
-    /// Nothing was done: a partition is not in the state that this needs.
+    /// Nothing was done: a partition is not in the required state yet.
     NotReady,
-    /// Nothing was done, and never will be: the keys that this copy should get are not on this node any more.
+    /// Nothing was done, and a retry cannot help: the keys that this replica should take over have left this node.
     Lost,
 }
 
-/// The layout that an entry brings its partition to, if it is such an entry.
+/// The partition map epoch that an entry orders, if it is a merge or split entry.
 pub(crate) fn due(entry: &Entry) -> Option<Layout> {
     let Payload::Normal(mutations) = &entry.payload else { return None };
-    // Such a command is always alone in its entry, which names the entry before it.
+    // The command is always alone in its entry, and `expects` names the entry before it.
     let block = mutations.blocks.first().filter(|_| mutations.expects.is_some())?;
     layout_in(block)
 }
 
-/// The layout that a block of commands brings its partition to, if it is for that.
+/// The partition map epoch that an encoded batch orders, if it is a merge or a split.
 pub(crate) fn layout_in(block: &[u8]) -> Option<Layout> {
     let mut reader = BlockReader::new(block);
     let command = reader.next_command().ok()??;
     layout_of(command.spec, command.args)
 }
 
-/// Locks partitions, which must be in order, as everybody does who takes several locks.
+/// Locks several partitions. They must be in id order, which is the lock order everywhere.
 fn lock_all<'a>(partitions: impl Iterator<Item = &'a Arc<Partition>>) -> Result<Vec<PartitionGuard<'a>>, Arranged> {
     partitions.map(|partition| partition.enter().ok_or_else(|| Arranged::Busy(Arc::clone(partition)))).collect()
 }
 
 impl Partition {
-    /// Brings `all` partitions to a layout, if this node is alone. `tell` is called before any lock is released.
+    /// Merges or splits `all` partitions of a single-node cluster. Runs the callback before any lock is released.
     pub fn arrange_alone(all: &[Arc<Self>], layout: Layout, tell: impl FnOnce()) -> Arranged {
         let mut guards = match lock_all(all.iter()) {
             Ok(guards) => guards,
@@ -84,7 +84,7 @@ impl Partition {
         Arranged::Done
     }
 
-    /// Does this copy's part in an entry that brings its partition to a layout, unless the entry will have no effect.
+    /// Performs this replica's part of a merge or split entry, unless the entry's precondition fails.
     fn arrange_entry(&self, all: &[Arc<Self>], entry: Option<&Entry>, layout: Layout) -> Arranged {
         let has_effect = |state: &PartitionGuard<'_>| entry.is_none_or(|entry| is_next(state, entry));
         if self.is_first() {
@@ -135,8 +135,8 @@ impl Partition {
         }
     }
 
-    /// Does this copy's part in `entry` before it is applied. Waits until the copies beside it are ready. Returns false if their
-    /// keys are not there any more, or if this copy has stopped.
+    /// Performs this replica's part of a merge or split before `entry` is applied, waiting until its siblings are
+    /// ready. Returns false if their keys are gone, or if this replica has stopped.
     pub(crate) async fn arrange(self: &Arc<Self>, entry: &Entry, layout: Layout) -> bool {
         let Some(all) = self.siblings() else { return false };
         while !self.is_alone() {
@@ -150,12 +150,14 @@ impl Partition {
         false
     }
 
-    /// The same without waiting: for a copy whose group has stopped, and, without an entry, for one that has no group.
+    /// [`Partition::arrange`] without waiting: for a replica whose group has stopped or, without an entry, that has no
+    /// group.
     pub fn arrange_now(&self, entry: Option<&Entry>, layout: Layout) -> bool {
         self.siblings().is_some_and(|all| matches!(self.arrange_entry(&all, entry, layout), Arranged::Done))
     }
 
-    /// Looks whether keys that wait here, or beside this partition if it is the first, came with the items of another copy.
+    /// Drops keys that await a merge, here or (for the first partition) in its siblings, if a snapshot has already
+    /// delivered them to the first partition.
     pub(super) async fn drop_taken(&self) {
         let Some(all) = self.siblings() else { return };
         let others = all.iter().filter(|other| !other.is_first() && (self.is_first() || other.id() == self.id()));
@@ -167,7 +169,7 @@ impl Partition {
     }
 }
 
-/// Empties a partition if that is due. The error is a partition on which long work is under way.
+/// Runs `drop_if_taken` under both locks. The error is a partition that is busy with offloaded work.
 fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Partition>> {
     match lock_all([first, other].into_iter()) {
         Ok(mut guards) => {
@@ -181,7 +183,8 @@ fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Pa
     }
 }
 
-/// Empties a closed partition if the first one has its keys already, from a copy on another node. Nobody else would take them.
+/// Empties a closed partition if the first partition has already received its keys in a snapshot. They would otherwise
+/// stay forever.
 fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
     let (taken, waits) = (first.keyspace.shape(), closed.keyspace.shape());
     if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.layout <= taken.layout {
@@ -205,17 +208,17 @@ fn try_to_gather(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_
 fn gather(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layout: Layout) {
     for other in others.iter_mut() {
         let state = &mut **other;
-        // Blocked commands go on in the first partition.
+        // Blocked commands are retried in the first partition.
         state.waiters.dismiss(Refusal::NotLeader(None), &mut state.keyspace);
         first.clock = first.clock.max(state.clock);
     }
     let mut keyspaces: Vec<&mut Keyspace> = others.iter_mut().map(|other| &mut other.keyspace).collect();
     first.keyspace.gather(&mut keyspaces, layout);
-    tracing::info!("keys are together from now on: a command needed several of them, or a script came, which may");
+    tracing::info!("keys are merged into one partition: a multi-key command or a script needs them together");
 }
 
 fn try_to_part(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layout: Layout) -> Arranged {
-    // Copies that have not come to the end of their former logs yet would lose what they get.
+    // A replica that has not yet applied its part of the previous merge would lose the keys that it is given.
     let is_behind =
         |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.layout() < layout.before();
     if first.keyspace.extent() == Extent::All && others.iter().any(is_behind) {
@@ -231,10 +234,10 @@ fn part(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layou
     let given = if alone { (Extent::Own, layout) } else { (Extent::Returned, layout.before()) };
     let keyspaces = others.iter_mut().map(|other| {
         other.clock = other.clock.max(state.clock);
-        // A copy that has this layout already came by a snapshot, with its keys.
+        // A replica that is already at this epoch received its keys in a snapshot.
         let takes = other.role != Role::Absent && other.keyspace.layout() < layout;
         takes.then_some(&mut other.keyspace)
     });
     state.keyspace.part(keyspaces.collect(), layout, given);
-    tracing::info!("keys are spread over the partitions from now on");
+    tracing::info!("keys are split over the partitions again");
 }

@@ -1,13 +1,13 @@
-//! Counters that show how well a node scales over its cores: how long partitions' locks are held, how often somebody waits for
-//! one, and how many shares go from one core to another.
+//! Contention counters, which show how well a node scales over its cores: hold times of partition locks, waits for
+//! them, and sub-batches that cross cores.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// One hold of a lock in this many is timed: two readings of the clock cost a tenth of what a quick command does.
+/// One lock hold in this many is timed: two clock reads cost a tenth of a fast command.
 const TIMED: u64 = 256;
 
-/// Counters of one lock. `waited` and `waited_ns` are written by whoever waits, the others by the lock's holder.
+/// Counters of one lock. Waiting threads write `waited` and `waited_ns`; the lock's holder writes the others.
 #[derive(Debug, Default)]
 pub(crate) struct LockUse {
     taken: AtomicU64,
@@ -26,7 +26,7 @@ impl LockUse {
         taken.is_multiple_of(TIMED).then(Instant::now)
     }
 
-    /// Counts and times `wait`, which waits for a lock that somebody else holds.
+    /// Counts and times `wait`, which blocks on a contended lock.
     #[cold]
     pub fn wait<T>(&self, wait: impl FnOnce() -> T) -> T {
         let since = Instant::now();
@@ -65,7 +65,7 @@ fn add(counter: &AtomicU64, by: u64) {
 pub struct Contention {
     /// How often a lock was taken.
     pub locks: u64,
-    /// How often somebody had to wait for one.
+    /// How often a lock was contended.
     pub waits: u64,
     /// Total time of these waits.
     pub waited: Duration,
@@ -73,9 +73,10 @@ pub struct Contention {
     pub timed_holds: u64,
     /// Total time of the timed holds.
     pub held: Duration,
-    /// Shares that were handed to a proposer on the same core.
+    /// Sub-batches that were handed to a proposer on the same core.
     pub shares_kept: u64,
-    /// Shares that were handed to a proposer on another core, which has to be woken, as has the connection's core for the reply.
+    /// Sub-batches that were handed to a proposer on another core, which has to be woken, as has the connection's core
+    /// for the reply.
     pub shares_crossed: u64,
 }
 
@@ -93,7 +94,7 @@ impl std::iter::Sum for Contention {
     }
 }
 
-/// Counts the shares that connections hand to a partition's proposer.
+/// Counts the sub-batches that connections hand to a partition's proposer.
 #[derive(Debug, Default)]
 pub(super) struct Crossings {
     /// The thread that the proposer runs on.
@@ -108,19 +109,19 @@ impl Crossings {
         self.home.store(this_thread(), Relaxed);
     }
 
-    /// Counts a share that this thread hands over.
+    /// Counts a sub-batch that this thread hands over.
     pub fn count(&self) {
         let stays = self.home.load(Relaxed) == this_thread();
         if stays { &self.kept } else { &self.crossed }.fetch_add(1, Relaxed);
     }
 
-    /// Shares that stayed on the thread, and shares that went to another.
+    /// Sub-batches that stayed on the thread, and sub-batches that went to another.
     pub fn figures(&self) -> (u64, u64) {
         (self.kept.load(Relaxed), self.crossed.load(Relaxed))
     }
 }
 
-/// A number that no other living thread has.
+/// An id that is unique among running threads.
 fn this_thread() -> usize {
     thread_local!(static HERE: u8 = const { 0 });
     HERE.with(|here| std::ptr::from_ref(here).addr())

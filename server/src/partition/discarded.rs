@@ -1,15 +1,15 @@
-//! Shares whose entry this copy has taken out of its log again, since another leader had other entries in its place.
+//! Sub-batches whose entry was truncated from this replica's log by another leader.
 //!
-//! A third copy may have the entry all the same, and lead with it later. That is ruled out once this copy applies an entry of a later term:
-//! no log has anything of an earlier term behind one. Then the shares are refused, which means that they go to the present leader, and their
-//! clients notice nothing.
+//! A third replica may still have the entry, become leader and commit it. That is ruled out once this replica applies
+//! an entry of a later term, because terms never decrease along a log. The sub-batches are then refused and so routed
+//! to the current leader; their clients notice nothing.
 
 use super::entry::{Entry, Payload};
 use super::share::Waiting;
 use super::share::{Refusal, ShareOutcome};
 use std::sync::Arc;
 
-/// An entry that was in this copy's log.
+/// An entry that was truncated from this replica's log.
 pub(crate) struct Discarded {
     pub seed: u64,
     /// The term in which it was appended.
@@ -18,13 +18,13 @@ pub(crate) struct Discarded {
 }
 
 impl Discarded {
-    /// Answers the shares if `entry`, which is about to be applied, decides about them. Returns whether it did.
+    /// Answers the sub-batches if `entry`, which is about to be applied, decides their outcome. Returns whether it did.
     pub fn is_settled_by(&self, entry: &Entry) -> bool {
         let term = entry.log_id.leader_id.term;
         let returns =
             matches!(&entry.payload, Payload::Normal(mutations) if (term, mutations.seed) == (self.term, self.seed));
         match returns {
-            // Nobody collects its replies.
+            // The entry was committed after all, but its replies are not collected.
             true => self.waiting.answer_all(|| ShareOutcome::Uncertain),
             false if term > self.term => {
                 self.waiting.answer_all(|| ShareOutcome::Refused(Refusal::NotLeader(None)));
@@ -70,7 +70,7 @@ mod tests {
             let outcome = outcome.try_recv().ok().map(|outcome| format!("{outcome:?}"));
             assert_eq!(outcome.as_deref(), expected);
         }
-        // Who takes over the items of another copy does not know which entries were applied to them.
+        // A replica that installs a snapshot does not know which entries it contains.
         let at = partition(Role::Follower(None));
         let (done, mut outcome) = oneshot::channel();
         at.lock().receipts.discard(Discarded { seed: 7, term: 1, waiting: Arc::new(Waiting::of(vec![done])) });

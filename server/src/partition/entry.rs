@@ -1,4 +1,4 @@
-//! What a log entry holds, and what it did.
+//! The content of log entries, and the results of applying them.
 //!
 //! Log ids and memberships are openraft's plain data types, which partitions keep but do not interpret.
 
@@ -12,7 +12,7 @@ use openraft::impls::leader_id_adv;
 use std::fmt;
 use std::sync::Arc;
 
-/// A leader: a term and a copy.
+/// A leader: a term and a replica.
 pub type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<LeaderId>;
 /// The members of a group: packed [`CopyId`]s.
@@ -24,21 +24,23 @@ pub type Entry = openraft::impls::Entry<LeaderId, Payload>;
 /// Log id and membership of a snapshot.
 pub type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, u64, ()>;
 
-/// The mutations of one log entry: the shares of many connections, encoded once and shared by log, network and apply.
+/// The mutations of one log entry: the sub-batches of many connections, encoded once for the log, the network and the
+/// state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mutations {
-    /// The leader's clock when it proposed the entry. Every copy uses it for deadlines and access times.
+    /// The leader's clock when it proposed the entry. Every replica uses it for deadlines and access times.
     pub tick: Tick,
-    /// Seed for random choices while the entry is applied, so that all copies choose alike.
+    /// Seed for random choices while the entry is applied, so that all replicas choose alike.
     pub seed: u64,
-    /// Set for EXEC under WATCH: the last entry applied when the watched keys were checked. Such an entry holds one share, and
-    /// takes effect only if it is applied directly after the one named here.
+    /// Set for EXEC under WATCH: the last entry applied when the watched keys were checked. Such an entry holds one
+    /// sub-batch, and takes effect only if it is applied directly after the one named here.
     pub expects: Option<LogId>,
-    /// The leader's settings of the sizes up to which collections are stored compactly; `None` if they are Redis's defaults.
+    /// The leader's settings of the sizes up to which collections are stored compactly; `None` if they are Redis's
+    /// defaults.
     pub limits: Option<Box<Limits>>,
-    /// The level that all copies apply the commands by, whatever level this node has heard of for the cluster.
+    /// The feature level at which all replicas apply the commands, regardless of the level that their nodes know.
     pub level: Level,
-    /// The encoded commands, one block per share.
+    /// One encoded batch per sub-batch.
     pub blocks: Vec<Bytes>,
 }
 
@@ -55,11 +57,11 @@ impl Mutations {
 
 impl fmt::Display for Mutations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} shares, {} bytes", self.blocks.len(), self.bytes())
+        write!(f, "{} sub-batches, {} bytes", self.blocks.len(), self.bytes())
     }
 }
 
-/// The replies to an entry's shares, one element per share, on the copy that proposed it.
+/// The replies to an entry's sub-batches, one element per sub-batch, on the replica that proposed it.
 #[derive(Debug, Default, Clone)]
 pub struct Applied(pub Vec<Result<Replies, Ineffective>>);
 

@@ -1,8 +1,8 @@
-//! Shares that must not enter the log any more, since the node that has sent them has given them up.
+//! Fences: keep sub-batches out of the log once their origin node has abandoned them.
 //!
-//! If the link between a node and the leader breaks, what was on its way may still arrive, seconds later. The node cannot answer its clients
-//! until that is out of the question. So it asks the leader to refuse those shares from now on, and learns up to which entry the log may
-//! have them (`dispatch::recall`).
+//! After the link between a node and the leader breaks, requests in flight may still arrive, seconds later. The node
+//! cannot answer its clients until that is ruled out. So it asks the leader to refuse those sub-batches from now on,
+//! and learns the last entry that may contain them (`dispatch::recall`).
 
 use super::guarded::Partition;
 use super::share::Share;
@@ -13,14 +13,14 @@ use crate::planted::{Bug, planted};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The shares that a node has given up, by the numbers of their receipts.
+/// A range of request ids that a node has abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fence {
     pub node: NodeNo,
-    /// The first number that the node has used since it was started. Its clock may have been set back before, so a later process may use
-    /// the numbers of an earlier one.
+    /// The first number that the node has used since it was started. Its clock may have been set back before, so a
+    /// later process may use the numbers of an earlier one.
     pub first: u64,
-    /// The last one that is given up.
+    /// The last abandoned number.
     pub last: u64,
 }
 
@@ -30,7 +30,8 @@ impl Fence {
     }
 }
 
-/// What a leader refuses. It may forget that when it leads no more: no share enters the log in a later term than it was sent in.
+/// The fences of a leader. They need not outlive its leadership: no sub-batch enters the log in a later term than it
+/// was sent in.
 #[derive(Default)]
 pub(crate) struct Fences {
     any: AtomicBool,
@@ -47,7 +48,7 @@ impl Fences {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Whether a share with this receipt must not enter the log.
+    /// Whether a sub-batch with this request id must not enter the log.
     #[inline]
     pub fn shut_out(&self, receipt: Receipt) -> bool {
         self.any.load(Ordering::Acquire)
@@ -55,7 +56,8 @@ impl Fences {
             && self.all.lock().iter().any(|fence| fence.shuts_out(receipt))
     }
 
-    /// Whether a share has such a receipt. That of a client's share comes first; commands that wait have one each.
+    /// Whether a sub-batch contains a fenced request id. A client's sub-batch starts with its only one; in a round of
+    /// blocked commands, each has its own.
     #[inline]
     pub fn shut_out_any_of(&self, share: &Share) -> bool {
         self.any.load(Ordering::Acquire) && self.shut_out_any_in(&share.block, share.by == 0)
@@ -76,8 +78,8 @@ impl Fences {
 }
 
 impl Partition {
-    /// Lets none of these shares enter the log from now on, if the proposer has not taken them yet. Those that wait for a key get no more
-    /// attempts.
+    /// Keeps the fenced sub-batches out of the log, unless the proposer has already taken them. Fenced blocked commands
+    /// get no more attempts.
     pub(crate) async fn put_fence(&self, fence: Fence) {
         self.fences.put(fence);
         let mut guard = self.locked().await;

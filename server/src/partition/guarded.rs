@@ -29,14 +29,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// How long a copy's report of its free memory counts: ten heartbeats. A copy that has gone silent thus holds up no writes.
+/// How long a replica's report of its free memory is valid: ten heartbeats. An unresponsive replica thus blocks no
+/// writes.
 const COPY_FRESH_NS: u64 = 1_000_000_000;
-/// See [`Partition::has_led_lately`]. A walk through the keys of all nodes may take so long.
+/// See [`Partition::has_led_lately`]. A scan of the keys of all nodes may take this long.
 const LATELY_NS: u64 = 60_000_000_000;
-/// After a failed search for the leader, others give up at once for this long.
+/// After a failed search for the leader, further searches fail at once for this long.
 const FAILED_SEARCH_COUNTS_NS: u64 = 2_000_000_000;
 
-/// Memory of another copy's node, as reported with its last acknowledgement.
+/// Free memory of a peer replica's node, as reported with its last acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReportedMemory {
     /// Free bytes; `u64::MAX` without a limit.
@@ -48,13 +49,13 @@ pub(crate) struct ReportedMemory {
 /// This node's role for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// This node has no copy.
+    /// This node has no replica.
     Absent,
-    /// The only copy is here and there is no Raft group: reads and writes are applied at once, under the lock.
+    /// The only replica is here and there is no Raft group: reads and writes are applied at once, under the lock.
     Solo,
-    /// This copy leads: reads are answered here under the lease, writes are proposed.
+    /// This replica leads: reads are answered here under the lease, writes are proposed.
     Leader,
-    /// Another copy leads, or none does; the leader's node if known.
+    /// Another replica leads, or none does; the leader's node if known.
     Follower(Option<NodeNo>),
 }
 
@@ -64,31 +65,31 @@ impl fmt::Display for Role {
             Self::Absent => f.write_str("absent"),
             Self::Solo => f.write_str("solo"),
             Self::Leader => f.write_str("leader"),
-            Self::Follower(None) => f.write_str("follower of nobody"),
+            Self::Follower(None) => f.write_str("follower without a leader"),
             Self::Follower(Some(leader)) => write!(f, "follower of {leader}"),
         }
     }
 }
 
-/// One partition on this node. Every node has one of these for every partition, with a copy of it or not.
+/// One partition on this node. Every node has one of these for every partition, with a replica of it or not.
 pub struct Partition {
     id: PartitionId,
     seed: HashSeed,
     state: Mutex<PartitionState>,
     /// Boot time in nanoseconds until which this leader may answer reads alone.
     lease_until_ns: AtomicU64,
-    /// The end of the last lease that this copy had; 0 if it had none.
+    /// The end of the last lease that this replica had; 0 if it had none.
     led_until_ns: AtomicU64,
     /// Boot time of the last failed search for the leader; 0 if it has been found since.
     leader_search_failed_ns: AtomicU64,
-    /// What this copy refuses while it leads.
+    /// Abandoned sub-batches, which this replica refuses while it leads.
     pub(crate) fences: Fences,
     /// Where commands are proposed, if there is a group.
     proposals: RwLock<Option<Arc<dyn Proposals>>>,
     memory_bytes: AtomicUsize,
     /// Bytes of the group's log, which updates this counter.
     log_bytes: Arc<AtomicUsize>,
-    /// Memory of the other copies' nodes, and when it was reported (boot time).
+    /// Memory of the other replicas' nodes, and when it was reported (boot time).
     copies_room: Mutex<Vec<(NodeNo, ReportedMemory, u64)>>,
     /// Whether `copies_room` has any entries, which saves taking its lock.
     copies_told: AtomicBool,
@@ -96,11 +97,11 @@ pub struct Partition {
     copies: RwLock<Option<Weak<dyn Followers>>>,
     /// Whether this node has a group for the partition.
     grouped: AtomicBool,
-    /// Whether this node is loading what it had saved of it.
+    /// Whether this node is loading the partition from its checkpoint.
     loading: AtomicBool,
     /// See [`Partition::is_rebuilding`].
     rebuilding: AtomicBool,
-    /// Whether somebody who saves waits for the end of another view.
+    /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
     pub(super) view_wanted: [AtomicBool; 2],
     /// All partitions of this node, in order.
     siblings: OnceLock<Weak<[Arc<Self>]>>,
@@ -161,7 +162,7 @@ impl Partition {
         Self::within(World::default(), id, seed, role)
     }
 
-    /// A partition that uses other clocks, timers and tasks than the process's.
+    /// A partition whose clocks, timers and tasks come from the given env.
     pub fn within(world: World, id: PartitionId, seed: HashSeed, role: Role) -> Self {
         let state = PartitionState {
             keyspace: Keyspace::new(seed),
@@ -221,7 +222,7 @@ impl Partition {
         self.soon(move |state| state.stats = Some(stats));
     }
 
-    /// Sets who wants to know what commands do.
+    /// Sets the observers of commands.
     pub fn observe(&self, observers: Observers) {
         self.soon(move |state| state.observers = observers);
     }
@@ -236,12 +237,12 @@ impl Partition {
         self.id
     }
 
-    /// Whether this is the partition that holds all keys if they are together.
+    /// Whether this is the partition that holds all keys while they are merged.
     pub fn is_first(&self) -> bool {
         self.id == PartitionId(0)
     }
 
-    /// Tells it of all partitions of this node.
+    /// Registers all partitions of this node, for merges and splits.
     pub fn set_siblings(&self, all: &Arc<[Arc<Self>]>) {
         let _ = self.siblings.set(Arc::downgrade(all));
     }
@@ -260,9 +261,11 @@ impl Partition {
         self.seed
     }
 
-    /// Locks the state. Returns `None` if long work is under way. Hold the lock for microseconds, never across an await.
+    /// Locks the state. Returns `None` if offloaded work is in progress. Hold the lock for microseconds, never across
+    /// an await.
     ///
-    /// This is how code on a core takes the lock; see `partition::long` for what it can do instead while long work is under way.
+    /// Code on a core takes the lock this way; `partition::long` lists the alternatives while offloaded work is in
+    /// progress.
     #[inline]
     pub fn enter(&self) -> Option<PartitionGuard<'_>> {
         let held = Held::new(self);
@@ -273,8 +276,8 @@ impl Partition {
         (!self.long.is_under_way()).then(|| self.guard(state, held))
     }
 
-    /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there cannot be long
-    /// work.
+    /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there
+    /// cannot be offloaded work.
     pub fn lock(&self) -> PartitionGuard<'_> {
         let mut guard = self.lock_anyway(Held::new(self));
         if self.long.is_under_way() {
@@ -283,7 +286,7 @@ impl Partition {
         guard
     }
 
-    /// Locks the state even if long work is under way.
+    /// Locks the state even if offloaded work is in progress.
     pub(super) fn lock_anyway(&self, held: Held) -> PartitionGuard<'_> {
         let state = self.state.try_lock().unwrap_or_else(|| self.lock_use.wait(|| self.state.lock()));
         self.guard(state, held)
@@ -293,7 +296,7 @@ impl Partition {
         &self.long
     }
 
-    /// The last entry that this copy has applied completely.
+    /// The last entry that this replica has applied completely.
     pub fn last_applied(&self) -> Option<LogId> {
         self.see(|state| state.applied, |seen| seen.applied)
     }
@@ -303,7 +306,7 @@ impl Partition {
         (self.world.spawn)(Box::pin(task));
     }
 
-    /// Runs `work`, which takes long, on a thread that serves nobody else.
+    /// Offloads `work` to a thread that serves no connections.
     pub fn run_off_core(&self, work: impl FnOnce() + Send + 'static) {
         (self.world.work)(Box::new(work));
     }
@@ -319,7 +322,7 @@ impl Partition {
         Contention { shares_kept, shares_crossed, ..self.lock_use.figures() }
     }
 
-    /// Lets `ask` prefetch items that are about to be looked up. Does nothing if somebody else holds the lock.
+    /// Lets `ask` prefetch items that are about to be looked up. Does nothing if the lock is contended.
     #[inline]
     pub fn prefetch(&self, ask: impl FnOnce(&Keyspace)) {
         if let Some(state) = self.state.try_lock() {
@@ -327,17 +330,17 @@ impl Partition {
         }
     }
 
-    /// Which keys it holds.
+    /// The keys that this replica holds.
     pub fn extent(&self) -> Extent {
         self.see(|state| state.keyspace.extent(), |seen| seen.extent)
     }
 
-    /// The layout that it was brought to last.
+    /// The partition map epoch of this replica.
     pub fn layout(&self) -> Layout {
         self.see(|state| state.keyspace.layout(), |seen| seen.layout)
     }
 
-    /// For how long the item that is evicted next has not been used. `None` if that is not known.
+    /// The idle time of the next eviction victim; `None` if unknown.
     pub fn unused(&self, now: Tick) -> Option<Duration> {
         self.enter().and_then(|mut state| rank::unused(&mut state, now))
     }
@@ -356,8 +359,8 @@ impl Partition {
         Arc::clone(&self.log_bytes)
     }
 
-    /// Whether this copy may answer reads without asking others, as far as is known without the lock: it is in no group, or leads
-    /// and its lease holds at boot time `now_ns`.
+    /// Whether this replica may serve reads locally, as far as is known without the lock: it has no group, or its lease
+    /// holds at boot time `now_ns`.
     #[inline]
     pub fn may_answer_alone(&self, now_ns: u64) -> bool {
         self.is_alone() || self.lease_holds(now_ns)
@@ -368,7 +371,7 @@ impl Partition {
         !self.grouped.load(Ordering::Relaxed)
     }
 
-    /// Whether this node is loading the items that the partition is to begin with.
+    /// Whether this node is loading the partition's initial items.
     pub fn is_loading(&self) -> bool {
         self.loading.load(Ordering::Relaxed)
     }
@@ -386,7 +389,7 @@ impl Partition {
         self.rebuilding.store(rebuilding, Ordering::Release);
     }
 
-    /// Notes what another copy's node reported about its memory.
+    /// Records the memory that a peer replica's node has reported.
     pub(crate) fn note_reported_memory(&self, node: NodeNo, room: ReportedMemory, now_ns: u64) {
         let mut all = self.copies_room.lock();
         match all.iter_mut().find(|(no, ..)| *no == node) {
@@ -400,14 +403,15 @@ impl Partition {
         }
     }
 
-    /// The least free memory of the other copies' nodes that have a limit and reported lately; `None` if there are none.
+    /// The least free memory of the other replicas' nodes that have a limit and reported recently; `None` if there are
+    /// none.
     pub(super) fn copies_free_bytes(&self, now_ns: u64) -> Option<u64> {
         let mut least = u64::MAX;
         self.each_copy(now_ns, |room| least = least.min(room.free));
         (least < u64::MAX).then_some(least)
     }
 
-    /// Calls `look` with the memory of each other copy's node that has a limit and reported lately.
+    /// Calls `look` with the memory of each peer replica's node that has a limit and reported recently.
     pub(super) fn each_copy(&self, now_ns: u64, mut look: impl FnMut(ReportedMemory)) {
         if !self.copies_told.load(Ordering::Acquire) {
             return;
@@ -422,7 +426,7 @@ impl Partition {
         self.leader_search_failed_ns.store(now_ns, Ordering::Relaxed);
     }
 
-    /// Whether a search for the leader failed so lately that another one is not worth while.
+    /// Whether a search for the leader failed too recently to try again.
     pub fn leader_search_failed_lately(&self, now_ns: u64) -> bool {
         let leader_search_failed_ns = self.leader_search_failed_ns.load(Ordering::Relaxed);
         leader_search_failed_ns != 0 && now_ns.saturating_sub(leader_search_failed_ns) < FAILED_SEARCH_COUNTS_NS
@@ -435,8 +439,9 @@ impl Partition {
         }
     }
 
-    /// Whether a leader may answer reads without asking others at boot time `now_ns`. That must have been read after the socket
-    /// read that delivered the command: by an earlier time, the lease could seem to hold though another leader has taken writes.
+    /// Whether the leader may serve reads locally at boot time `now_ns`. Read that time after the socket read that
+    /// delivered the command: with an earlier one, the lease could seem to hold although another leader has accepted
+    /// writes.
     pub fn lease_holds(&self, now_ns: u64) -> bool {
         now_ns < self.lease_until_ns.load(Ordering::Acquire)
     }
@@ -449,13 +454,13 @@ impl Partition {
         }
     }
 
-    /// Whether this copy has led in the minute before boot time `now_ns`.
+    /// Whether this replica has led in the minute before boot time `now_ns`.
     pub fn has_led_lately(&self, now_ns: u64) -> bool {
         let led_until_ns = self.led_until_ns.load(Ordering::Relaxed);
         led_until_ns != 0 && now_ns.saturating_sub(led_until_ns) < LATELY_NS
     }
 
-    /// Hands a share to the partition's proposer. The outcome comes through `share.done`.
+    /// Hands a sub-batch to the partition's proposer. The outcome comes through `share.done`.
     pub fn propose(&self, share: Share) {
         match &*self.proposals.read() {
             Some(proposals) => {
@@ -468,7 +473,7 @@ impl Partition {
         }
     }
 
-    /// Like [`Partition::propose`], but ahead of the shares that wait: for mutations that free memory.
+    /// Like [`Partition::propose`], but ahead of the sub-batches that wait: for mutations that free memory.
     pub(super) fn propose_first(&self, share: Share) {
         match &*self.proposals.read() {
             Some(proposals) => proposals.push_first(share),
@@ -478,8 +483,8 @@ impl Partition {
         }
     }
 
-    /// Index of the last entry of the log and, for each follower, the index up to which it is known to have the log. `None` if
-    /// this copy does not lead. A solo partition has no followers.
+    /// Index of the last entry of the log and, for each follower, the index up to which it is known to have the log.
+    /// `None` if this replica does not lead. A solo partition has no followers.
     pub fn followers(&self) -> Option<(u64, Vec<u64>)> {
         match self.role() {
             Role::Solo => Some((0, Vec::new())),

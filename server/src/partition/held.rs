@@ -1,5 +1,5 @@
-//! In debug builds, records which partitions' locks each thread holds. A thread that takes one twice, or evicts while it holds
-//! one, deadlocks, and possibly only under load.
+//! In debug builds, records which partitions' locks each thread holds. A thread that takes one twice, or evicts while
+//! it holds one, deadlocks, and possibly only under load.
 
 #[cfg(debug_assertions)]
 use std::cell::RefCell;
@@ -40,7 +40,7 @@ impl Held {
     #[inline]
     pub(super) fn assert_none() {
         #[cfg(debug_assertions)]
-        HELD.with_borrow(|held| assert!(held.is_empty(), "memory is made free with a partition's lock held"));
+        HELD.with_borrow(|held| assert!(held.is_empty(), "eviction with a partition's lock held"));
     }
 }
 

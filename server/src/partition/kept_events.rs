@@ -1,7 +1,8 @@
-//! Key events that are stored in a stream (`commands::event_stream`), together with the changes that caused them.
+//! Appends keyspace notifications to the event stream (`commands::event_stream`), atomically with the changes that
+//! caused them.
 //!
-//! On a solo partition an event is stored before the lock is released. A leader carries the commands of an entry out before it enters the
-//! log, as it does for scripts ([`scripted`](super::scripted)), so that the entry contains the events, too.
+//! A solo partition stores an event before its lock is released. A leader executes an entry's commands speculatively,
+//! as it does for scripts ([`scripted`](super::scripted)), so that the entry contains the events, too.
 
 use super::state::PartitionState;
 
@@ -16,13 +17,13 @@ use crate::limits::REPLY_BYTES_MAX;
 use larder_protocol::{Args, ReplyBuffer};
 
 impl PartitionState {
-    /// Whether events are stored in a stream that is in this partition. While keys are spread it may be in another one.
+    /// Whether the event stream is enabled and is in this partition. Unless keys are merged, it may be in another one.
     pub(crate) fn keeps_events(&self) -> bool {
         self.observers.stream.is_some() && self.keyspace.extent() == Extent::All
     }
 
-    /// Stores the events from position `from` on that belong into the stream, and notes the commands that do it in `effects`. Returns
-    /// whether there were any.
+    /// Appends the matching events from position `from` on to the stream, and records the XADD commands in `effects`.
+    /// Returns whether there were any.
     pub(super) fn keep_events(
         &mut self,
         from: usize,
@@ -54,7 +55,8 @@ impl PartitionState {
         true
     }
 
-    /// Serves blocked commands and stores events, before a solo partition's lock is released. Either may cause more of the other.
+    /// Serves blocked commands and stores events, before a solo partition's lock is released. Either may cause more of
+    /// the other.
     pub(super) fn settle_events(&mut self) {
         let mut kept = 0;
         loop {
@@ -113,7 +115,7 @@ mod tests {
         partition.lock().keyspace = Keyspace::of_shape(HashSeed::default(), shape);
         set("k");
         set("log");
-        // A string is in its place now, which is no reason to lose the command.
+        // A string has replaced the stream; the command must still succeed.
         set("l");
         assert_eq!(entries(), 0);
         partition.lock().keyspace.remove(b"log");

@@ -1,13 +1,13 @@
-//! Commands on a partition that take long run on a thread of their own, so that no core is blocked (decision 0022).
+//! Offloads expensive commands to a separate thread, so that no core is blocked (decision 0022).
 //!
 //! ```text
-//! core:   lock -> this will take long -> begin_long -> goes on with heartbeats, votes, other clients
-//! thread:                                   LongWork::run ... dropped: the partition is free again
-//! others: enter -> None -> turn().await, in order of arrival; or see() the state from before; or soon()
+//! core:   lock -> the command is expensive -> `begin_long` -> continues with heartbeats, votes, other clients
+//! thread:                                     `LongWork::run` ... dropped: the partition is free again
+//! others: `enter` -> None -> wait in order of arrival; or read the state from before; or defer a change
 //! ```
-//! Nothing else happens to the partition from the hold of the lock in which the work began until the work is done, so to
-//! everybody else it is as atomic as if that hold had lasted. Threads that serve no connections may use [`Partition::lock`],
-//! which blocks.
+//! The partition is reserved from the lock hold in which the work starts until the work is done, so the work is as
+//! atomic as if the lock had been held throughout. Threads that serve no connections may use [`Partition::lock`], which
+//! blocks.
 
 use super::contention::LockUse;
 use super::entry::LogId;
@@ -24,13 +24,13 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-/// How long to wait for the lock before checking again whether its holder has begun long work.
+/// How long to wait for the lock before checking again whether its holder has begun offloaded work.
 const SHORT: Duration = Duration::from_micros(200);
 
-/// A change to be made under the lock once the long work is done.
+/// A change to be made under the lock once the offloaded work is done.
 type Task = Box<dyn FnOnce(&mut PartitionState) + Send>;
 
-/// Whether long work is under way, and who waits for its end.
+/// The offload state of a partition: whether work is in progress, and the tasks that wait for its end.
 pub(crate) struct Long {
     /// Changes only while the partition's lock is held.
     under_way: AtomicBool,
@@ -42,7 +42,7 @@ pub(crate) struct Long {
     aside: Mutex<Aside>,
 }
 
-/// What others may read while long work is under way, and the changes that they have left to be made after it.
+/// The state that other tasks may read during offloaded work, and the changes that they have deferred until after it.
 #[derive(Default)]
 struct Aside {
     seen: Option<Seen>,
@@ -50,18 +50,19 @@ struct Aside {
     later: Vec<Task>,
 }
 
-/// The state of a partition when long work began, as far as others need it meanwhile.
+/// A summary of a partition's state at the start of offloaded work, for readers that cannot wait.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    /// This node's role. It may change meanwhile, so commands must not be answered by it.
+    /// This node's role. It may be stale, so it must not decide whether a command is served.
     pub role: Role,
     pub term: u64,
-    /// Which keys it holds.
+    /// The keys that the replica holds.
     pub extent: Extent,
     pub layout: Layout,
     /// The databases that have items.
     pub databases: Vec<(DatabaseNo, DatabaseFigures)>,
-    /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is deleted.
+    /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is
+    /// deleted.
     pub blocking_keys: (usize, usize),
     /// Number of blocked commands, and the bytes that they take.
     pub waiting: (usize, usize),
@@ -103,7 +104,7 @@ impl Long {
         self.under_way.load(Ordering::Acquire)
     }
 
-    /// Takes a lock that somebody else holds. Returns `None` if long work is under way.
+    /// Takes a contended lock. Returns `None` if offloaded work is in progress.
     #[cold]
     pub fn wait<'a, T>(&self, state: &'a Mutex<T>, lock_use: &LockUse) -> Option<MutexGuard<'a, T>> {
         lock_use.wait(|| {
@@ -118,7 +119,7 @@ impl Long {
         })
     }
 
-    /// Releases the lock until no long work is under way, then takes it again.
+    /// Releases the lock until no offloaded work is in progress, then takes it again.
     #[cold]
     pub fn until_free<T>(&self, state: &mut MutexGuard<'_, T>) {
         while self.is_under_way() {
@@ -127,7 +128,7 @@ impl Long {
     }
 }
 
-/// Exclusive use of a partition for work that takes long. Others continue when it is dropped.
+/// Exclusive use of a partition for offloaded work. Waiting tasks continue when it is dropped.
 pub struct LongWork {
     partition: Arc<Partition>,
 }
@@ -163,7 +164,7 @@ impl Drop for LongWork {
 }
 
 impl Partition {
-    /// Turns a hold of the lock into long work: what was done under this hold and the work are atomic together.
+    /// Turns a hold of the lock into offloaded work: what was done under this hold and the work are atomic together.
     pub fn begin_long(self: &Arc<Self>, mut guard: PartitionGuard<'_>) -> LongWork {
         let long = self.long();
         let seen = Seen::of(&guard);
@@ -174,13 +175,13 @@ impl Partition {
         LongWork { partition: Arc::clone(self) }
     }
 
-    /// The thread that does long work on this partition.
+    /// The thread that does offloaded work on this partition.
     pub fn worker(&self) -> Option<ThreadId> {
         self.long().aside.lock().worker
     }
 
-    /// Waits in line until no long work is under way. Keep the permit until you have used the lock: then the next in line
-    /// continues.
+    /// Waits in line until no offloaded work is in progress. Keep the permit until you have used the lock: then the
+    /// next in line continues.
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         let long = self.long();
         let turn = long.line.acquire().await.ok();
@@ -190,7 +191,7 @@ impl Partition {
         turn
     }
 
-    /// [`Partition::lock`] for a task on a core: other tasks run while this one waits for long work.
+    /// [`Partition::lock`] for a task on a core: other tasks run while this one waits for offloaded work.
     pub async fn locked(&self) -> PartitionGuard<'_> {
         if let Some(guard) = self.enter() {
             return guard;
@@ -203,7 +204,8 @@ impl Partition {
         }
     }
 
-    /// Reads the state with `now`. While long work is under way, reads the state from before it with `before` instead.
+    /// Reads the state with `now`. While offloaded work is in progress, reads the state from before it with `before`
+    /// instead.
     pub fn see<T>(&self, now: impl Fn(&PartitionState) -> T, before: impl Fn(&Seen) -> T) -> T {
         loop {
             if let Some(state) = self.enter() {
@@ -215,12 +217,12 @@ impl Partition {
         }
     }
 
-    /// This node's role. It may be outdated, so do not answer commands by it.
+    /// This node's role. It may be stale, so it must not decide whether a command is served.
     pub fn role(&self) -> Role {
         self.see(|state| state.role, |seen| seen.role)
     }
 
-    /// Runs `task` under the lock: at once or, if long work is under way, directly after it.
+    /// Runs `task` under the lock: at once or, if offloaded work is in progress, directly after it.
     pub fn soon(&self, task: impl FnOnce(&mut PartitionState) + Send + 'static) {
         loop {
             if let Some(mut state) = self.enter() {
@@ -233,7 +235,7 @@ impl Partition {
         }
     }
 
-    /// Takes the lock for the long work itself.
+    /// Takes the lock for the offloaded work itself.
     fn lock_for_long(&self) -> PartitionGuard<'_> {
         let held = Held::new(self);
         self.lock_anyway(held)
@@ -275,7 +277,7 @@ mod tests {
         assert_eq!(partition.role(), Role::Leader);
     }
 
-    /// A task that gives up waiting holds up nobody behind it.
+    /// A task that stops waiting does not block the tasks behind it.
     #[test]
     fn who_leaves_the_line_is_not_waited_for() {
         let partition = partition(Role::Solo);

@@ -1,7 +1,8 @@
-//! Partitions as a node holds them: each has its keyspace behind one lock, the commands that wait for its keys, its share of the
-//! memory, and its upkeep.
+//! A node's partitions. Each has a keyspace behind one lock, queues of blocked commands, memory accounting, and
+//! maintenance (expiry and eviction).
 //!
-//! A partition applies log entries, but knows nothing of the group that makes them. It hands commands to its [`proposals`].
+//! A partition applies log entries, but knows nothing of the Raft group that produces them. It hands commands to its
+//! [`proposals`].
 
 mod ahead;
 mod apply;

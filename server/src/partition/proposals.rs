@@ -1,16 +1,16 @@
-//! What a partition that belongs to a group asks of that group.
+//! The traits through which a partition calls its Raft group.
 
 use super::share::Share;
 
-/// Takes what is to be proposed for a partition. Any thread may use it.
+/// Accepts sub-batches to be proposed for a partition. Any thread may use it.
 pub(crate) trait Proposals: Send + Sync {
-    /// Takes a share. Its outcome comes through `share.done`.
+    /// Takes a sub-batch. Its outcome comes through `share.done`.
     fn push(&self, share: Share);
 
-    /// Takes a share that goes ahead of the others.
+    /// Takes a sub-batch that goes ahead of the others.
     fn push_first(&self, share: Share);
 
-    /// Refuses all shares that wait, and all that will come.
+    /// Refuses all waiting and future sub-batches.
     fn close(&self);
 }
 

@@ -1,8 +1,8 @@
-//! What became of the shares that this node has sent to leaders elsewhere.
+//! Outcome recovery: tracks the sub-batches that this node has forwarded to remote leaders.
 //!
-//! A share for another node begins with a receipt (`commands::maintenance::receipt`), and this node's copy of the partition is told to look
-//! out for it. If the answer is lost with the leader, the copy has the replies, or says that the share was lost: it knows that once it has
-//! applied an entry of a later leader. Nothing of this is replicated state.
+//! A forwarded sub-batch starts with a request id (`commands::maintenance::receipt`), for which this node's replica of
+//! the partition watches. If the response is lost with the leader, the replica either has the replies or, once it has
+//! applied an entry of a later leader, knows that the sub-batch was lost. None of this is replicated state.
 
 use super::discarded::Discarded;
 use super::entry::{Applied, Entry};
@@ -19,42 +19,42 @@ use std::sync::Arc;
 /// Longer replies are not put into the log.
 const GIVEN_BYTES_MAX: usize = 16 * 1024;
 
-/// What became of a share.
+/// The recovered outcome of a forwarded sub-batch.
 #[derive(Debug, Clone)]
 pub enum Fate {
-    /// It was carried out, with these replies.
+    /// Applied, with these replies.
     Applied(Replies),
-    /// It was not carried out yet, and may still be.
+    /// Not applied yet, but it may still be.
     Open,
-    /// It was not, and never will be.
+    /// Not applied, and it never will be.
     Lost,
-    /// Nobody knows, or the replies are gone.
+    /// The outcome is unknown, or the replies are gone.
     Unknown,
 }
 
-/// The shares whose answers have not come yet.
+/// The forwarded sub-batches that await a response.
 #[derive(Default)]
 pub(crate) struct Receipts {
     sent: HashMap<Receipt, Option<Fate>>,
-    /// Entries of this copy's own time as leader.
+    /// Truncated entries that this replica proposed as leader.
     discarded: Vec<Discarded>,
 }
 
 impl Receipts {
-    /// Whether this node waits for the answer to a share.
+    /// Whether this node waits for the answer to a sub-batch.
     #[inline]
     pub fn awaits(&self, receipt: Receipt) -> bool {
         !self.sent.is_empty() && self.sent.contains_key(&receipt)
     }
 
-    /// Keeps the replies to a share that was applied. A command that waits may be applied several times.
+    /// Keeps the replies to an applied sub-batch. A blocked command may be applied several times.
     pub fn keep(&mut self, receipt: Receipt, replies: Option<Replies>) {
         if let Some(fate) = self.sent.get_mut(&receipt).filter(|fate| !matches!(fate, Some(Fate::Unknown))) {
             *fate = Some(replies.map_or(Fate::Unknown, Fate::Applied));
         }
     }
 
-    /// Notes that entries were passed over, or that the items come from elsewhere.
+    /// Marks all outcomes as unknown, because entries were skipped or the keyspace was replaced.
     pub fn lose_track(&mut self) {
         self.sent.values_mut().for_each(|fate| *fate = Some(Fate::Unknown));
         for discarded in self.discarded.drain(..) {
@@ -62,12 +62,12 @@ impl Receipts {
         }
     }
 
-    /// Looks out for what becomes of an entry that is no longer in this copy's log.
+    /// Tracks the outcome of an entry that was truncated from this replica's log.
     pub fn discard(&mut self, entry: Discarded) {
         self.discarded.push(entry);
     }
 
-    /// To be called before an entry is applied.
+    /// Resolves the truncated entries that `entry` decides. Call this before it is applied.
     #[inline]
     pub fn pass(&mut self, entry: &Entry) {
         if !self.discarded.is_empty() {
@@ -76,19 +76,19 @@ impl Receipts {
     }
 }
 
-/// The replies that a receipt has.
+/// The replies stored with a request id.
 pub(crate) fn given(answer: Answer<'_>) -> Option<Replies> {
     let Answer::Given(ends, bytes) = answer else { return None };
     let ends = ends.as_chunks().0.iter().map(|end| u32::from_le_bytes(*end)).collect();
     Some(Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() })
 }
 
-/// Replies that were collected while a share was applied.
+/// Replies that were collected while a sub-batch was applied.
 pub(crate) fn collected(bytes: &[u8], ends: SmallVec<[u32; 4]>) -> Replies {
     Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() }
 }
 
-/// Puts receipts with their replies before what commands have changed, where the commands had one.
+/// Prefixes the effects of each sub-batch that had a request id with that id and its replies.
 pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -> Vec<Bytes> {
     let with_replies = changes.into_iter().zip(commands).zip(&applied.0);
     let signed = with_replies.map(|((changes, block), result)| {
@@ -111,7 +111,7 @@ pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -
     signed.collect()
 }
 
-/// A share that is on its way to a leader elsewhere. This node's copy looks out for it until this is dropped.
+/// A sub-batch in flight to a remote leader. This node's replica tracks its outcome until this is dropped.
 pub struct Trace {
     pub receipt: Receipt,
     /// The last term in which it may enter the log.
@@ -133,12 +133,12 @@ impl Drop for Trace {
 }
 
 impl Partition {
-    /// Looks out for a share that is about to be sent to a leader elsewhere, which may append it in `term` at the latest. `None` if this
-    /// copy cannot know what becomes of it.
+    /// Starts tracking a sub-batch that is about to be forwarded, and that may be appended in `term` at the latest.
+    /// `None` if this replica cannot learn its outcome.
     pub fn look_out(self: &Arc<Self>, receipt: Receipt, term: u32) -> Option<Trace> {
         let mut state = self.enter()?;
         let follows = matches!(state.role, Role::Follower(_)) && state.level >= Level::RECEIPTS;
-        // Another generation of the group counts its terms anew. The entries of the last one would say that the share was lost.
+        // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
         let is_later = state.applied().is_some_and(|id| id.leader_id.term > u64::from(term));
         (follows && !is_later).then(|| {
             state.receipts.sent.insert(receipt, None);
@@ -149,17 +149,17 @@ impl Partition {
 }
 
 impl Trace {
-    /// The partition that the share is for.
+    /// The partition that the sub-batch is for.
     pub fn partition(&self) -> &Partition {
         &self.partition
     }
 
-    /// What became of the share, as far as this node's copy knows now. The first part says whether that is final. `fence` is the term and
-    /// the index of an entry that it cannot follow any more, if one is known.
+    /// Whether the outcome is final, and the outcome as this node's replica knows it now. `fence`, if known, is the
+    /// term and index of the last entry that may contain the sub-batch.
     pub async fn fate(&self, fence: Option<(u64, u64)>) -> (bool, Fate) {
         let state = self.partition.locked().await;
         let is_settled = state.applied().is_some_and(|id| {
-            // The log has nothing of an earlier term behind an entry of a later one.
+            // Terms never decrease along a log.
             id.leader_id.term > u64::from(self.term)
                 || fence.is_some_and(|(term, index)| state.term == term && id.index >= index)
         });
@@ -194,7 +194,7 @@ mod tests {
         &["incr", "l"],
         &["lrange", "l", "0", "-1"],
     ];
-    /// The position of the one that not every copy carries out.
+    /// The position of the command that only some replicas execute.
     const SLOW: usize = 7;
 
     fn receipt(number: u64) -> Receipt {
@@ -228,8 +228,8 @@ mod tests {
     }
 
     proptest! {
-        /// The node that has sent a share finds the same replies at its own copy as the leader gives. Shares may follow each other in one
-        /// block, as those of clients that wait do.
+        /// The origin node finds the same replies at its own replica as the leader sends. One encoded batch may hold
+        /// several sub-batches, as a round of blocked commands does.
         #[test]
         fn the_own_copy_knows_what_the_leader_answers(
             shares in prop::collection::vec((prop::collection::vec(0..COMMANDS.len(), 1..5), any::<bool>()), 1..8),
@@ -256,7 +256,7 @@ mod tests {
                     fate => prop_assert!(matches!(fate, Fate::Unknown) && commands.contains(&SLOW), "{:?}", fate),
                 }
             }
-            prop_assert!(answers.next().is_none(), "a receipt has no reply");
+            prop_assert!(answers.next().is_none(), "a request id has no reply");
             prop_assert_eq!(leader.lock().keyspace.digest(), own.lock().keyspace.digest());
             drop(traces);
             prop_assert!(own.lock().receipts.sent.is_empty());
@@ -280,12 +280,12 @@ mod tests {
             "this copy has heard nothing of that leader"
         );
         assert!(matches!(late.fate(Some((2, 2))).await, (true, Fate::Lost)), "the leader takes it no more");
-        assert!(own.look_out(receipt(4), 1).is_none(), "this copy would take it for lost at once");
+        assert!(own.look_out(receipt(4), 1).is_none(), "this replica would take it for lost at once");
         own.lock().receipts.lose_track();
         assert!(matches!(late.fate(None).await, (false, Fate::Unknown)), "the items came from elsewhere");
     }
 
-    /// What a script answers is in the log, beside what it has changed.
+    /// A script's replies are in the log, beside its effects.
     #[test]
     fn the_replies_of_scripts_are_in_their_receipts() {
         let commands = [share(receipt(1), &[0]), share(receipt(2), &[0]), encode(COMMANDS[0]), share(receipt(4), &[0])];

@@ -1,4 +1,4 @@
-//! Views of copies for the thread that writes them to disk.
+//! Opens snapshot readers for the thread that writes checkpoints.
 
 use super::entry::LogId;
 use super::guarded::{Partition, Role};
@@ -6,16 +6,16 @@ use super::view::View;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Why a copy cannot be saved now.
+/// Why a replica cannot be checkpointed now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unsaved {
-    /// This node has no copy, or has got nothing for it yet.
+    /// This node has no replica, or the replica has received nothing yet.
     NotHere,
-    /// It is being sent to another node, its keys are on their way, or it has changes that may be undone. That does not last long.
+    /// A snapshot is being sent, a merge or split is in progress, or there are uncommitted effects. This is temporary.
     Busy,
 }
 
-/// What a view is for.
+/// The purpose of a snapshot reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Saving,
@@ -23,8 +23,9 @@ pub enum Purpose {
 }
 
 impl Partition {
-    /// Opens a view of this copy, and returns the last entry that it has; `None` if it logs nothing. `is_last` says that nothing
-    /// changes here any more, so nobody will learn whether the last changes were committed.
+    /// Opens a snapshot reader, and returns it with the last applied entry (`None` if the replica has no log).
+    /// `is_last` marks the final checkpoint: the replica has stopped, and will not learn whether its last changes were
+    /// committed.
     pub fn view_to_save(self: &Arc<Self>, is_last: bool) -> Result<(Option<LogId>, View), Unsaved> {
         let mut state = self.lock();
         let is_here = match state.role {
@@ -40,7 +41,7 @@ impl Partition {
         }
         match state.early_entry() {
             None => {}
-            // The items are not those that the log says.
+            // The items have diverged from the log.
             Some(early) if is_last && early.leader_id.term == 0 && !state.is_sole_copy() => {
                 return Err(Unsaved::NotHere);
             }
@@ -52,12 +53,13 @@ impl Partition {
         Ok((applied, View::open(self, &mut state)))
     }
 
-    /// Says that somebody waits for the view that is open, since there is one at a time. That holds until the next one is opened.
+    /// Records that a task waits for the open snapshot reader, since there is only one at a time. Opening the next one
+    /// clears this.
     pub fn want_view(&self, purpose: Purpose) {
         self.view_wanted[purpose as usize].store(true, Ordering::Relaxed);
     }
 
-    /// Whether somebody does: then whoever has it must not take longer than necessary.
+    /// Whether a task waits for the open snapshot reader. Its holder should then finish as fast as it can.
     pub fn is_view_wanted(&self, purpose: Purpose) -> bool {
         self.view_wanted[purpose as usize].load(Ordering::Relaxed)
     }
@@ -76,7 +78,7 @@ mod tests {
         solo.lock().keyspace.set_string(b"k", b"old", Deadline::Clear, None);
         let (applied, mut view) = solo.view_to_save(false).unwrap();
         assert_eq!(applied, None);
-        assert_eq!(solo.view_to_save(false).err(), Some(Unsaved::Busy), "one view at a time");
+        assert_eq!(solo.view_to_save(false).err(), Some(Unsaved::Busy), "one snapshot reader at a time");
         solo.want_view(Purpose::Saving);
         assert!(solo.is_view_wanted(Purpose::Saving) && !solo.is_view_wanted(Purpose::Sending));
         solo.lock().keyspace.set_string(b"k", b"new", Deadline::Clear, None);

@@ -1,16 +1,16 @@
-//! Entries with scripts: the leader carries them out before they enter the log.
+//! Speculative execution: the leader runs scripts before their entry enters the log.
 //!
 //! ```text
-//! leader:    EVAL --run--> state, replies, changes --propose--> committed --> replies are sent
-//! followers:                                  log entry with the changes --> applied as usual
+//! leader:    EVAL --run--> state, replies, effects --propose--> committed --> replies are sent
+//! followers:                                  log entry with the effects --> applied as usual
 //! ```
-//! What enters the log are the writing commands that the scripts called, so only one copy ever runs Lua (decision 0028). Until the
-//! entry is committed, nobody may see what it has done: reads go through the log, behind it, and a snapshot names the entry whose
-//! changes it holds too early ([`EarlyEntry`]).
+//! The log receives the write commands that the scripts called, so only one replica ever runs Lua (decision 0028).
+//! Until the entry is committed, its effects must stay invisible: reads go through the log, behind it, and a snapshot
+//! names the uncommitted entry whose effects it contains ([`EarlyEntry`]).
 //!
-//! Nothing can come between the run and its entry: everything before it is applied, no other entry is in flight, and
-//! leadership is not handed over meanwhile (`raft::handover`). Only if another copy is elected may the entry be lost. Then this copy has
-//! changes that no other one knows, and gets the items of another one (`raft::refill`).
+//! Nothing can come between the run and its entry: all earlier entries are applied, no other entry is in flight, and
+//! leadership transfers are blocked (`raft::handover`). The entry is lost only if another replica is elected. This
+//! replica has then diverged, and resyncs from another one (`raft::refill`).
 
 use super::applying::Applying;
 use super::entry::{Applied, Entry, LeaderId, LogId, Mutations, Payload, StoredMembership};
@@ -25,7 +25,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// An entry whose changes a copy holds before it is committed.
+/// Identifies an uncommitted entry whose effects a replica already holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EarlyEntry {
     pub leader_id: LeaderId,
@@ -33,36 +33,36 @@ pub struct EarlyEntry {
     pub seed: u64,
 }
 
-/// What has been done for an entry that is not committed yet.
+/// The results of a speculatively executed entry that is not committed yet.
 #[derive(Debug)]
 pub struct Uncommitted {
     entry: EarlyEntry,
-    /// Empty on a copy that has the changes from a snapshot.
+    /// Empty on a replica that has the changes from a snapshot.
     applied: Applied,
     /// To be published when it is committed.
     outbox: Outbox,
 }
 
 impl Uncommitted {
-    /// Changes that no entry of the log accounts for. The next entry makes the copy get other items.
+    /// Effects that no log entry accounts for. The next entry triggers a resync.
     pub const UNKNOWN: Self = {
         let leader_id = LeaderId { term: 0, node_id: 0 };
         Self { entry: EarlyEntry { leader_id, seed: 0 }, applied: Applied(Vec::new()), outbox: Outbox::EMPTY }
     };
 }
 
-/// How an entry that is to be applied relates to changes that were made before they were committed.
+/// How the next entry to apply relates to the replica's speculative effects.
 pub(crate) enum Settled {
-    /// The changes are those of this entry, or the items came from a copy that had applied it. These are its replies, if they are known.
+    /// The effects are this entry's, or a snapshot already contained it. Holds its replies, if they are known.
     Done(Applied),
-    /// There are none, or they are those of a later entry: this one is applied as usual.
+    /// There are no such effects, or they belong to a later entry: this one is applied as usual.
     Other,
-    /// Another leader has put this entry in the place of the one that made the changes.
+    /// Another leader has replaced the speculatively executed entry by this one.
     Diverged,
 }
 
 impl PartitionState {
-    /// Compares an entry that is to be applied with what was done for one before it was committed.
+    /// Reconciles the next entry to apply with the replica's speculative effects.
     pub(crate) fn settle(&mut self, entry: &Entry) -> Settled {
         if self.contains(entry.log_id) {
             self.before_refill.take_if(|_| self.applied == Some(entry.log_id));
@@ -80,7 +80,7 @@ impl PartitionState {
                 Settled::Done(applied)
             }
             Payload::Blank | Payload::Membership(_) if is_own => Settled::Other,
-            // No other copy could send better items.
+            // There is no other replica to resync from.
             _ if self.is_sole_copy() || planted(Bug::LostScriptStays) => {
                 self.uncommitted = None;
                 Settled::Other
@@ -89,30 +89,30 @@ impl PartitionState {
         }
     }
 
-    /// The entry that is not committed yet, if its changes are here.
+    /// The uncommitted entry whose effects this replica holds, if any.
     pub fn early_entry(&self) -> Option<EarlyEntry> {
         self.uncommitted.as_ref().map(|uncommitted| uncommitted.entry)
     }
 
-    /// Notes that the items come from a snapshot with the changes of this entry.
+    /// Records that the items come from a snapshot with the speculative effects of this entry.
     pub(crate) fn expect_early(&mut self, entry: Option<EarlyEntry>) {
         self.committed_figures = None;
         self.uncommitted = entry.map(|entry| Uncommitted { entry, ..Uncommitted::UNKNOWN });
     }
 
-    /// Notes that the items differ from what the log says. Whatever entry comes next, the copy has to get other items.
+    /// Marks the items as diverged from the log. The next entry triggers a resync.
     pub(crate) fn lose_track(&mut self) {
         self.committed_figures = None;
         self.uncommitted = Some(Uncommitted::UNKNOWN);
     }
 
-    /// Whether the items contain this entry, since they came from another copy.
+    /// Whether the items already contain this entry, as they may after a resync.
     #[inline]
     pub(crate) fn contains(&self, id: LogId) -> bool {
         self.applied.is_some_and(|applied| applied.index >= id.index)
     }
 
-    /// Whether there is no other copy that could send its items.
+    /// Whether there is no other replica to resync from.
     pub(crate) fn is_sole_copy(&self) -> bool {
         self.membership.nodes().count() <= 1
     }
@@ -125,20 +125,20 @@ impl PartitionState {
         }
     }
 
-    /// Whether this copy leads as `leader_id` and has applied everything that was there before.
+    /// Whether this replica leads as `leader_id` and has applied everything that was there before.
     fn may_go_first(&self, leader_id: LeaderId) -> bool {
         let leads = |id: LogId| id.leader_id == leader_id;
         self.role == Role::Leader && self.uncommitted.is_none() && self.applied.is_some_and(leads)
     }
 }
 
-/// What has become of commands that were carried out first.
+/// The result of speculative execution.
 pub(crate) enum First {
-    /// They have changed something: these blocks are to enter the log.
+    /// The commands had effects: these encoded batches must enter the log.
     Propose(Vec<Bytes>),
-    /// They have changed nothing, and this copy led all the time.
+    /// The commands had no effects, and the lease held throughout.
     Answered(Applied),
-    /// This copy cannot do it yet, since it does not know everything that was committed before.
+    /// Nothing was executed: this replica has not yet applied all earlier committed entries.
     NotYet,
 }
 
@@ -148,13 +148,12 @@ enum Begun {
     Long(oneshot::Receiver<Result<First, BlockError>>),
 }
 
-/// What the commands of each share have changed, the replies, and the entry's seed with the partition's clock from before.
+/// The effects of each sub-batch, the replies, and the entry's seed with the partition's previous clock.
 type Carried = (Vec<Bytes>, Applied, (u64, UnixMs));
 
 impl Partition {
-    /// Carries out commands that are not in the log yet. After an error it is unknown what they have changed here, so the next entry makes
-    /// this copy get the items of another one. The second part of `commands` says whether memory is full. `boot_ns` reads the
-    /// clock by which leases are judged.
+    /// Executes commands speculatively. After an error their effects are unknown, so the next entry triggers a resync.
+    /// The second part of `commands` says whether memory is full. `boot_ns` reads the lease clock.
     pub(crate) async fn carry_out_first(
         self: &Arc<Self>,
         leader_id: LeaderId,
@@ -178,10 +177,10 @@ impl Partition {
         if !state.may_go_first(leader_id) {
             return Begun::Done(Ok(First::NotYet));
         }
-        // If nothing enters the log, the clock must not have moved: other copies would judge deadlines by another one.
+        // If nothing enters the log, the clock must not advance: other replicas would expire items at different times.
         let (seed, clock) = (mutations.seed, state.clock);
         let figures = state.keyspace.figures(clock.max(mutations.clock()));
-        // Holds if this is interrupted; `finish_first` replaces it.
+        // Stays in force if execution is interrupted; `finish_first` replaces it.
         state.lose_track();
         state.committed_figures = Some(figures);
         let before = state.take_outbox();
@@ -291,7 +290,7 @@ mod tests {
         Entry { log_id: LogId { leader_id, index }, payload: Payload::Normal(mutations) }
     }
 
-    /// Carries out commands first, and returns the entry with what they have changed.
+    /// Executes commands speculatively, and returns the entry with their effects.
     fn first(leader: &Arc<Partition>, index: u64, blocks: Vec<Bytes>) -> Entry {
         let mut state = leader.lock();
         let commands = mutations(index, blocks);
@@ -307,7 +306,7 @@ mod tests {
     }
 
     proptest! {
-        /// However random a script is, the copies that repeat its changes hold the same as the one that ran it.
+        /// However random a script is, the replicas that apply its effects hold the same items as the one that ran it.
         #[test]
         fn copies_hold_what_the_script_has_left(
             entries in prop::collection::vec(prop::collection::vec(prop::collection::vec(0..STATEMENTS.len(), 1..6), 1..4), 1..12),
@@ -346,7 +345,7 @@ mod tests {
         let own = first(&leader, 1, vec![set]);
         let mut state = leader.lock();
         assert!(state.has_uncommitted());
-        // Changes of the members come between without doing harm.
+        // Membership changes in between do no harm.
         let blank = Entry { payload: Payload::Blank, ..own.clone() };
         assert!(matches!(state.settle(&blank), Settled::Other) && state.has_uncommitted());
         let other = entry(1, 2, mutations(7, Vec::new()));

@@ -1,4 +1,4 @@
-//! Shares (one connection's commands for one partition in a batch), and their outcomes.
+//! Sub-batches (one connection's commands for one partition in a batch), and their outcomes.
 
 use super::entry::{Applied, Ineffective};
 use crate::commands::CommandSpec;
@@ -12,24 +12,25 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 /// Commands of one connection for one partition, in the order sent. They enter the log in one entry, next to each
-/// other, so they are applied together and nothing comes between them: a transaction is a share.
+/// other, so they are applied together and nothing comes between them: a transaction is a sub-batch.
 #[derive(Debug)]
 pub struct Share {
     /// The commands, as [`block`](crate::commands::block) encodes them; reads may be among them.
     pub block: Bytes,
     /// How many commands `block` holds.
     pub count: u32,
-    /// Whether one of them may need memory: then the share waits until the copies have room for it.
+    /// Whether a command may allocate. The sub-batch then waits until it fits the memory budget of all replicas.
     pub grows: bool,
-    /// Whether one of them runs scripts: then they are carried out here first, and what they have changed enters the log.
+    /// Whether a command runs scripts. The sub-batch is then executed speculatively, and its effects enter the log.
     pub scripts: bool,
-    /// Set for EXEC under WATCH: the token is set when a watched key changes. If that happens before the share would be applied,
-    /// its outcome is [`ShareOutcome::Dirty`].
+    /// Set for EXEC under WATCH: the token is set when a watched key changes. If that happens before the sub-batch
+    /// would be applied, its outcome is [`ShareOutcome::Dirty`].
     pub watch: Option<crate::keyspace::WatchToken>,
-    /// The client that has sent it ([`Context::by`](crate::commands::Context::by)).
+    /// The id of the client that sent it ([`Context::by`](crate::commands::Context::by)).
     pub by: u64,
-    /// The last term in which it may be appended to the log. A share that another node has forwarded must not be appended in a
-    /// later one, since its connection may have gone on without it. [`ANY_TERM`] if the sender waits for as long as it takes.
+    /// The last term in which it may be appended to the log. A sub-batch that another node has forwarded must not be
+    /// appended in a later one, since its connection may have gone on without it. [`ANY_TERM`] if the sender waits for
+    /// as long as it takes.
     pub term_max: u64,
     /// Gets the outcome, exactly once.
     pub done: oneshot::Sender<ShareOutcome>,
@@ -38,7 +39,7 @@ pub struct Share {
 /// See [`Share::term_max`].
 pub const ANY_TERM: u64 = u64::MAX;
 
-/// What became of a share.
+/// The outcome of a sub-batch.
 #[derive(Debug)]
 pub enum ShareOutcome {
     /// Committed and applied here; one reply per command.
@@ -51,16 +52,16 @@ pub enum ShareOutcome {
     Uncertain,
 }
 
-/// Why a share was refused before it was appended.
+/// Why a sub-batch was refused before it was appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// This copy does not lead. Names the leader's node if known.
+    /// This replica does not lead. Names the leader's node if known.
     NotLeader(Option<NodeNo>),
     /// Memory is over the limit and nothing can be evicted.
     OutOfMemory,
-    /// Too many of the replicas' disks have no room for the write-ahead log.
+    /// Too many of the replicas' disks are too full for the write-ahead log.
     DiskFull,
-    /// The node holds no copy of the partition.
+    /// The node holds no replica of the partition.
     NoCopy,
     /// The peer could not be reached; nothing was sent.
     Unreachable,
@@ -72,11 +73,11 @@ pub struct Replies {
     pub bytes: Bytes,
     /// The offset at which each reply ends.
     pub ends: SmallVec<[u32; 4]>,
-    /// The commands that took long, and for how many microseconds.
+    /// The slow commands, with their durations in microseconds.
     pub slow: Slow,
-    /// The node of the client counts these.
+    /// Hits and misses, which the client's node counts.
     pub lookups: Lookups,
-    /// What scripts have called under MONITOR, with the positions of the scripts. The node of the client shows it.
+    /// The calls that scripts made under MONITOR, with the scripts' positions. The client's node shows them.
     pub calls: Option<Box<Vec<(u32, Bytes)>>>,
 }
 
@@ -98,7 +99,8 @@ impl Lookups {
 pub type Slow = Option<Box<Vec<(u32, u64)>>>;
 
 impl Replies {
-    /// Notes what the command at a position has done, right after it ran on this thread. `us` is its time, if that is of interest.
+    /// Records the stats of the command at a position, right after it ran on this thread. `us` is its duration, if that
+    /// is to be reported.
     #[inline]
     pub(crate) fn note(&mut self, at: usize, spec: &CommandSpec, ran: Ran, us: Option<u64>) {
         let add = |sum: u32, more: u64| sum.saturating_add(more.try_into().unwrap_or(u32::MAX));
@@ -113,7 +115,7 @@ impl Replies {
         }
     }
 
-    /// What the script at a position has called.
+    /// The calls made by the script at a position.
     pub fn calls_of(&self, index: usize) -> impl Iterator<Item = &Bytes> {
         let calls = self.calls.as_ref().map_or(&[][..], |calls| calls);
         let first = calls.partition_point(|(at, _)| (*at as usize) < index);
@@ -134,7 +136,7 @@ impl Replies {
     }
 }
 
-/// The reply slots of an entry's shares, in the order of its blocks; empty once they were answered.
+/// The reply slots of an entry's sub-batches, in the order of its encoded batches; empty once they were answered.
 #[derive(Default)]
 pub struct Waiting(Mutex<Vec<oneshot::Sender<ShareOutcome>>>);
 
@@ -148,7 +150,7 @@ impl Waiting {
         std::mem::take(&mut *self.0.lock())
     }
 
-    /// Answers every share that is not answered yet with `outcome`.
+    /// Answers every sub-batch that is not answered yet with `outcome`.
     pub fn answer_all(&self, outcome: impl Fn() -> ShareOutcome) {
         for done in self.take() {
             let _ = done.send(outcome());
@@ -156,14 +158,14 @@ impl Waiting {
     }
 }
 
-/// Answers shares that did not need to enter the log.
+/// Answers sub-batches that did not need to enter the log.
 pub fn answer(shares: Vec<Share>, applied: &Applied) {
     for (share, result) in shares.into_iter().zip(&applied.0) {
         let _ = share.done.send(outcome(result));
     }
 }
 
-/// What an entry says about a share.
+/// Converts an entry's result for one sub-batch into its outcome.
 pub fn outcome(result: &Result<Replies, Ineffective>) -> ShareOutcome {
     match result {
         Ok(replies) => ShareOutcome::Applied(replies.clone()),
@@ -172,7 +174,7 @@ pub fn outcome(result: &Result<Replies, Ineffective>) -> ShareOutcome {
     }
 }
 
-/// Separates the shares' commands, which go into the entry, from their reply slots.
+/// Separates the sub-batches' commands, which go into the entry, from their reply slots.
 pub fn split(shares: Vec<Share>) -> (Vec<Bytes>, Vec<oneshot::Sender<ShareOutcome>>) {
     shares.into_iter().map(|share| (share.block, share.done)).unzip()
 }

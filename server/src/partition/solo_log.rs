@@ -1,11 +1,11 @@
-//! The log of a partition that is in no group.
+//! The log of a solo partition.
 //!
 //! ```text
-//! lock taken -> commands run and are noted (commands::run) -> lock released: one entry -> log on disk -> replies leave
+//! lock taken -> commands run and record their effects -> lock released: one entry -> WAL -> replies are sent
 //! ```
-//! Its entries are those that a group would have had, so the log on disk is read in one way only (`raft::replay`), and a group that the
-//! partition becomes later goes on behind them. What changes under one hold of the lock is one entry: a transaction is there
-//! wholly or not at all.
+//! Its entries are those that a Raft group would have written. So WAL replay has a single path (`raft::replay`), and a
+//! group that the partition later becomes continues the same log. The changes of one lock hold form one entry, so a
+//! transaction is logged completely or not at all.
 
 use super::entry::LogId;
 use super::state::PartitionState;
@@ -21,7 +21,7 @@ use crate::layout::Layout;
 use crate::level::Level;
 use larder_protocol::Args;
 
-/// Takes the entries of one partition to the log on disk.
+/// Writes the entries of one partition to the WAL.
 pub(crate) trait EntryWriter: Send {
     fn write(&mut self, entry: &SoloEntry<'_>);
 
@@ -29,7 +29,7 @@ pub(crate) trait EntryWriter: Send {
     fn generation(&self) -> u32;
 }
 
-/// What [`Mutations`](super::entry::Mutations) are to a group. It holds one block.
+/// The solo counterpart of [`Mutations`](super::entry::Mutations). It holds one encoded batch.
 pub(crate) struct SoloEntry<'a> {
     pub log_id: LogId,
     pub tick: Tick,
@@ -40,27 +40,27 @@ pub(crate) struct SoloEntry<'a> {
     pub block: &'a [u8],
 }
 
-/// What a solo partition has changed since its lock was taken, and where that goes.
+/// The effects of a solo partition's current lock hold, and the writer that logs them.
 pub(crate) struct SoloLog {
     writer: Box<dyn EntryWriter>,
     pub(super) effects: Effects,
     /// The last entry.
     last: LogId,
-    /// The time of the next one. All of its commands have the same, as they will when they are repeated.
+    /// The time of the next entry. All of its commands use it, as they will on replay.
     now: UnixMs,
     tick: Tick,
     /// The partition's clock and boot time, in milliseconds, when the wall clock was found behind.
     set_back: Option<(UnixMs, u64)>,
 }
 
-/// The seed for the random choices of an entry. It is not in the log, since it follows from what is.
+/// The RNG seed of an entry. It is derived from logged fields, so it is not stored.
 #[inline]
 pub(crate) fn seed_of_entry(tick: Tick, index: u64) -> u64 {
     tick.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ index.rotate_left(32)
 }
 
 impl SoloLog {
-    /// A log that goes on behind the entry `last`.
+    /// A log that continues after the entry `last`.
     pub fn new(writer: Box<dyn EntryWriter>, last: LogId) -> Box<Self> {
         Box::new(Self { writer, effects: Effects::new(0), last, now: 0, tick: 0, set_back: None })
     }
@@ -69,7 +69,7 @@ impl SoloLog {
         self.writer.generation()
     }
 
-    /// Prepares for a command that may change something. Returns the time that it is to be carried out at.
+    /// Prepares for a command that may write. Returns the time at which to execute it.
     #[inline]
     pub(super) fn prepare(&mut self, now: UnixMs, tick: Tick, options: CommandOptions) -> UnixMs {
         if self.effects.is_empty() {
@@ -89,7 +89,7 @@ impl PartitionState {
         self.solo_log.is_some()
     }
 
-    /// Writes what has changed since the lock was taken.
+    /// Logs the effects of the current lock hold.
     #[inline]
     pub(super) fn log_changes(&mut self) {
         if self.solo_log.as_ref().is_some_and(|log| !log.effects.is_empty()) {
@@ -115,7 +115,7 @@ impl PartitionState {
         self.applied = Some(log_id);
     }
 
-    /// Notes upkeep that was done at `now` as what the command `spec` does with these keys.
+    /// Logs maintenance done at `now` as the command `spec` with these keys.
     pub(crate) fn note_upkeep(
         &mut self,
         spec: &'static CommandSpec,
@@ -130,7 +130,7 @@ impl PartitionState {
         });
     }
 
-    /// Notes that the partition was brought to a layout.
+    /// Logs a merge or a split.
     pub(super) fn note_arranged(&mut self, layout: Layout) {
         self.log_changes();
         let Some(log) = &mut self.solo_log else { return };
@@ -147,7 +147,7 @@ impl PartitionState {
     pub(super) fn steady_clock(&mut self) -> UnixMs {
         let boot_ms = (self.waiters.world.boot_ns)() / 1_000_000;
         let Some(log) = &mut self.solo_log else { return self.clock };
-        // It goes on by boot time, or what is to be gone in a second would stay until the wall clock has caught up.
+        // Advance by boot time. Otherwise an item with a one-second TTL would live until the wall clock has caught up.
         let (clock, since_ms) = *log.set_back.get_or_insert((self.clock, boot_ms));
         self.clock.max(clock + boot_ms.saturating_sub(since_ms))
     }

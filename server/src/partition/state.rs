@@ -1,4 +1,4 @@
-//! What a partition's mutex guards.
+//! The state of a partition.
 
 use super::entry::{LogId, SnapshotMeta, StoredMembership};
 use super::guarded::Role;
@@ -25,51 +25,53 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// What the mutex guards.
+/// Everything that a partition's mutex guards.
 pub struct PartitionState {
     /// The items.
     pub keyspace: Keyspace,
-    /// What single databases may use, if that is limited.
+    /// Per-database quotas, if any are set.
     pub(crate) allotments: Option<Arc<[Allotment]>>,
     /// This node's role. Read it under the same hold of the lock in which the command runs.
     pub role: Role,
-    /// Whether this was a solo partition until its node began to shut down. It serves nothing, but its items are still to be saved.
+    /// Whether this was a solo partition until its node began to shut down. It serves nothing, but its items are still
+    /// to be saved.
     pub is_stopped_solo: bool,
     /// The group's term as last observed; 0 without a group.
     pub term: u64,
     /// The clock of the last entry; never goes backwards.
     pub clock: UnixMs,
-    /// The level that commands are carried out by: the cluster's, or that of the entry which is being applied.
+    /// The feature level at which commands execute: the cluster's, or that of the entry being applied.
     pub level: Level,
     /// The last entry applied.
     pub(crate) applied: Option<LogId>,
     /// The membership of the last entry applied that had one.
     pub(crate) membership: StoredMembership,
-    /// While items from another copy are ahead of the entries that openraft has handed over: what was applied before they came.
+    /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
+    /// delivered.
     pub(crate) before_refill: Option<SnapshotMeta>,
-    /// The log index at which the open view was opened; `None` if none is open.
+    /// The log index of the open snapshot reader; `None` if none is open.
     pub(crate) view_index: Option<u64>,
     /// Where a solo partition logs what it changes.
     pub(crate) solo_log: Option<Box<SoloLog>>,
-    /// What was done here, or came in a snapshot, for an entry that is not committed yet.
+    /// Speculative effects, executed here or received in a snapshot, whose entry is not committed yet.
     pub(crate) uncommitted: Option<Uncommitted>,
-    /// The shares that this node has sent to leaders elsewhere.
+    /// The sub-batches that this node has sent to leaders elsewhere.
     pub(crate) receipts: Receipts,
     /// Blocked commands, such as BLPOP.
     pub(crate) waiters: Waiters,
-    /// Whether long work is unfinished: no blocked command is served before it is done.
+    /// Whether offloaded work is unfinished: no blocked command is served before it is done.
     pub(super) long_work_unfinished: bool,
-    /// What is recorded about commands.
+    /// The observers of commands.
     pub(crate) observers: Observers,
-    /// The seeds of the entries that this leader has proposed last, and for each share of them who has sent it.
+    /// The seeds of this leader's latest entries, each with the client id of every sub-batch.
     pub(crate) senders: VecDeque<(u64, Vec<u64>)>,
-    /// Key events that were noted since the lock was taken. They are published when it is released.
+    /// Keyspace notifications that were noted since the lock was taken. They are published when it is released.
     pub(crate) events: Vec<KeyEvent>,
     /// Messages of transactions and scripts, which are sent together with the keyspace notifications.
     pub(crate) messages: Vec<PendingMessage>,
     /// The stats of the databases before this leader's last speculative execution.
     pub(super) committed_figures: Option<Vec<(DatabaseNo, DatabaseFigures)>>,
-    /// Chooses the commands whose keys are looked at.
+    /// Samples commands for key statistics.
     pub(crate) sampling: Sampling,
     /// Counts the lookups that log entries and blocked commands make.
     pub(crate) stats: Option<Arc<Stats>>,
@@ -89,12 +91,12 @@ impl Outbox {
 }
 
 impl PartitionState {
-    /// Takes what would be sent when the lock is released.
+    /// Takes the notifications and messages that would be sent when the lock is released.
     pub(super) fn take_outbox(&mut self) -> Outbox {
         Outbox { events: std::mem::take(&mut self.events), messages: std::mem::take(&mut self.messages) }
     }
 
-    /// Adds to what is sent when the lock is released.
+    /// Queues notifications and messages to be sent when the lock is released.
     pub(super) fn append_outbox(&mut self, mut outbox: Outbox) {
         outbox.messages.iter_mut().for_each(|message| message.events_before += self.events.len());
         self.events.append(&mut outbox.events);
@@ -116,7 +118,7 @@ impl PartitionState {
         }
     }
 
-    /// Does upkeep on the items, and notes it as what the command `spec` would do.
+    /// Runs maintenance on the items, and emits the keyspace notifications of the command `spec`.
     pub(super) fn tended<R>(&mut self, spec: &CommandSpec, work: impl FnOnce(&mut Keyspace) -> R) -> R {
         if !self.observers.events {
             return work(&mut self.keyspace);
@@ -125,7 +127,7 @@ impl PartitionState {
         events::noting(spec, (Args::new(&[], &[]), 0), (&mut self.keyspace, now), &mut self.events, work)
     }
 
-    /// Whether key events are wanted.
+    /// Whether keyspace notifications are wanted.
     #[inline]
     pub fn tells_events(&self) -> bool {
         self.observers.events
@@ -152,21 +154,21 @@ impl PartitionState {
         self.stats.clone()
     }
 
-    /// Counts that this copy took the items of another one.
+    /// Counts a resync.
     pub(crate) fn count_refill(&self) {
         if let Some(stats) = &self.stats {
             stats.copies_refilled.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// A context for a read, or for a write to a solo partition, at wall-clock time `now`. Selects the command's database. Items
-    /// that the command uses get `tick` as their last access.
+    /// A context for a read, or for a write to a solo partition, at wall-clock time `now`. Selects the command's
+    /// database. Items that the command uses get `tick` as their last access.
     pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         let now = if now < self.clock { self.steady_clock() } else { now };
         self.context_at(now, tick, options, seed)
     }
 
-    /// The same for an entry: `now` is the partition's clock.
+    /// The context for a command in a log entry: `now` is the partition's clock.
     pub(super) fn context_at(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         self.keyspace.select(options.database);
         let sampled = if self.sampling.count(tick) { self.choose(tick, seed) } else { 0 };
@@ -206,8 +208,8 @@ impl PartitionState {
         self.sampling.choose(tick, seed, a_second)
     }
 
-    /// Empties the state, as if there had never been a copy here. Returns the old items, to be dropped after the lock is
-    /// released.
+    /// Empties the state, as if there had never been a replica here. Returns the old items, to be dropped after the
+    /// lock is released.
     pub fn reset(&mut self) -> Keyspace {
         self.applied = None;
         self.solo_log = None;
@@ -224,14 +226,14 @@ impl PartitionState {
         }
     }
 
-    /// Gives an empty partition this shape.
+    /// Sets the shape of an empty partition.
     pub fn begin_with(&mut self, shape: Shape) {
         if self.keyspace.shape() != shape && self.keyspace.total_len() == 0 {
             drop(self.replace_keyspace(Keyspace::of_shape(self.keyspace.seed(), shape)));
         }
     }
 
-    /// Begins with items that were saved earlier, by the clock that the partition had then.
+    /// Starts with items from a checkpoint, and with the partition's clock at that time.
     pub fn begin_with_items(&mut self, keyspace: Keyspace, clock: UnixMs) {
         reclaim::later(self.replace_keyspace(keyspace));
         self.clock = self.clock.max(clock);
@@ -246,7 +248,7 @@ impl PartitionState {
         old
     }
 
-    /// Whether there are changes that no other copy may ever know. Nobody must read them.
+    /// Whether there are speculative effects that may never be committed. Clients must not read them.
     #[inline]
     pub fn has_uncommitted(&self) -> bool {
         self.uncommitted.is_some()
@@ -258,7 +260,7 @@ impl PartitionState {
         scripts.is_slow(&args[1])
     }
 
-    /// The last entry applied to this copy.
+    /// The last entry applied to this replica.
     pub fn applied(&self) -> Option<LogId> {
         self.applied
     }

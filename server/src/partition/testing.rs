@@ -1,4 +1,4 @@
-//! What the tests of partitions and their groups have in common.
+//! Test helpers for partitions and their groups.
 
 use super::{Partition, Role};
 use crate::commands::block::{self, CommandOptions};

@@ -1,4 +1,4 @@
-//! Views: the items of a copy as they were at one moment, to be sent or saved while commands go on.
+//! Snapshot readers: point-in-time reads of a replica's items, for snapshots and checkpoints, while commands continue.
 
 use super::entry::StoredMembership;
 use super::guarded::Partition;
@@ -11,10 +11,11 @@ use bytes::BytesMut;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// An open view of a partition's keyspace. Closed when dropped.
+/// An open snapshot reader of a partition's keyspace. Closed when dropped.
 pub struct View {
     partition: Arc<Partition>,
-    /// The partition's clock when the view was opened. The receiver needs it, since deadlines are judged by it in later entries.
+    /// The partition's clock when the snapshot reader was opened. The receiver needs it, since deadlines are judged by
+    /// it in later entries.
     clock: UnixMs,
     shape: Shape,
     early: Option<EarlyEntry>,
@@ -26,7 +27,7 @@ pub struct View {
 }
 
 impl View {
-    /// Opens one. The partition must not have another.
+    /// Opens a reader. The partition must not have another one open.
     pub(crate) fn open(partition: &Arc<Partition>, state: &mut PartitionState) -> Self {
         if !planted(Bug::SnapshotOfAnotherInstant) {
             state.keyspace.open_view();
@@ -38,17 +39,17 @@ impl View {
         Self { partition: Arc::clone(partition), clock, shape, early, membership, backlog_bytes: 0, opened: false }
     }
 
-    /// The partition's clock when the view was opened.
+    /// The partition's clock when the snapshot reader was opened.
     pub fn clock(&self) -> UnixMs {
         self.clock
     }
 
-    /// What the receiver's empty keyspace has to be like.
+    /// The shape that the receiver's empty keyspace must have.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The membership as of the last entry in the view.
+    /// The membership as of the snapshot's last entry.
     pub fn membership(&self) -> &StoredMembership {
         &self.membership
     }
@@ -58,8 +59,9 @@ impl View {
         self.early
     }
 
-    /// Appends about `bytes` of encoded items to `out` and says whether more follow. `None` if the transfer has to start again: the
-    /// backlog of pre-images has passed `backlog_max` bytes, or the keys have moved to another partition.
+    /// Appends about `bytes` of encoded items to `out` and says whether more follow. `None` if the transfer has to
+    /// start again: the backlog of pre-images has passed `backlog_max` bytes, or the keys have moved to another
+    /// partition.
     pub async fn read(&mut self, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
         let mut state = self.partition.locked().await;
         if planted(Bug::SnapshotOfAnotherInstant) && !std::mem::replace(&mut self.opened, true) {
@@ -75,7 +77,7 @@ impl View {
         self.backlog_bytes
     }
 
-    /// The same on a thread that serves no connections.
+    /// [`View::read`] for a thread that serves no connections: blocks on the lock.
     pub fn read_at_once(&mut self, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
         Self::read_from(&mut self.partition.lock(), bytes, backlog_max, out)
     }

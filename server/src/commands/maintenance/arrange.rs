@@ -1,12 +1,13 @@
-//! ARRANGE: joins the keys of all partitions in the first one, or spreads them again. Its argument is the new [`Layout`].
+//! ARRANGE: merges the keys of all partitions into the first one, or splits them again. Its argument is the new
+//! [`Layout`].
 //!
 //! ```text
 //!             log of each other partition             log of the first partition
-//! join:       ARRANGE: closes it                      then ARRANGE: takes over the keys of the closed partitions
-//! spread:     then ARRANGE: opens it                  ARRANGE: gives each partition its keys back
+//! merge:      ARRANGE: closes it                      then ARRANGE: takes over the keys of the closed partitions
+//! split:      then ARRANGE: opens it                  ARRANGE: gives each partition its keys back
 //! ```
-//! Each copy exchanges keys with the copies beside it, on its node. Any node may send this command, and may repeat it: what is
-//! arranged already stays as it is.
+//! Each replica exchanges keys with its siblings on the same node. Any node may send this command, and it is
+//! idempotent.
 
 use crate::commands::{CommandError, CommandSpec, Context, Family, Handler};
 use crate::layout::Layout;
@@ -22,18 +23,19 @@ pub static ARRANGE: CommandSpec = CommandSpec {
     keys: KeySpec::None,
     family: Family::Generic,
     since: "internal",
-    summary: "Join the keys of all partitions, or spread them again.",
+    summary: "Merge the keys of all partitions, or split them again.",
     handler: Handler::Write(arranged),
     ..CommandSpec::BASE
 };
 
-/// The layout that a command brings its partition to, if it is this one. It is a log entry by itself.
+/// The partition map epoch that a command orders, if it is ARRANGE. It is always alone in its log entry.
 pub fn layout_of(spec: &CommandSpec, args: Args<'_>) -> Option<Layout> {
     let digits = args.get(1).filter(|_| spec.id == ARRANGE.id)?;
     std::str::from_utf8(digits).ok()?.parse().ok().map(Layout)
 }
 
-/// The copy has done its part before it applies the entry, since that may have to wait for other partitions.
+/// Does nothing: the replica has exchanged its keys before it applies the entry, since that may have to wait for other
+/// partitions.
 fn arranged(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.ok();
     Ok(())

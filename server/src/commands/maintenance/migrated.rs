@@ -19,8 +19,8 @@ pub static MIGRATED: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// Replies 1 if the key is gone now, and 0 if it was changed or deleted since it was read. A key that has expired meanwhile
-/// counts as gone, since it has expired on the other server, too.
+/// Replies 1 if the key is gone now, and 0 if it was changed or deleted since it was read. A key that has expired
+/// meanwhile counts as gone, since it has expired on the other server, too.
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let key = &args[1];
     let deadline = u64::try_from(number::integer(&args[3])?).ok();

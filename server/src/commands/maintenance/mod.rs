@@ -1,8 +1,8 @@
 //! Internal commands, by which nodes change partitions without a client's request.
 //!
-//! Most of them remove items. The leader of the partition decides which; the decision is replicated in log entries like any other
-//! command, so that every copy removes the same items. Internal commands have ids, but no client can call them by name.
-//! SETTLE only reads, RECEIPT does nothing, and MESSAGE and its kin publish for a transaction.
+//! Most of them remove items. The leader of the partition decides which; the decision is replicated in log entries like
+//! any other command, so that every replica removes the same items. Internal commands have ids, but no client can call
+//! them by name. SETTLE only reads, RECEIPT does nothing, and MESSAGE and its variants publish for a transaction.
 
 use super::CommandSpec;
 use super::pubsub::transactional;

@@ -15,14 +15,14 @@ pub static REAP: CommandSpec = CommandSpec {
     family: Family::Generic,
     since: "internal",
     complexity: "O(N), N keys",
-    summary: "Remove items, and fields of hashes, that are due.",
+    summary: "Remove expired items and hash fields.",
     event: Event::Named("hexpired"),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };
 
-/// Removes only what is due by the entry's clock, since another entry may have stored the key again after the leader's check.
-/// Replies with the number of items removed, and the number of fields removed from other items.
+/// Removes only items that have expired by the entry's clock, since another entry may have stored the key again after
+/// the leader's check. Replies with the number of items removed, and the number of fields removed from other items.
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (mut items, mut fields) = (0, 0);
     for key in args.iter().skip(1) {

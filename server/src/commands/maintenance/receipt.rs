@@ -1,8 +1,8 @@
-//! RECEIPT: names the share that it begins, so that the node which has sent the share finds out what became of it if the leader is
-//! lost before it answers.
+//! RECEIPT: the request id at the start of a forwarded sub-batch, by which the origin node recovers the outcome if the
+//! leader is lost before it responds.
 //!
-//! That node's copy of the partition looks out for it (`partition::receipts`). For a script the log holds what it has changed, so its replies are
-//! in the receipt.
+//! That node's replica of the partition watches for it (`partition::receipts`). For a script the log holds only its
+//! effects, so its replies are stored with the request id.
 
 use crate::commands::block::{self, CommandOptions};
 use crate::commands::{CommandError, CommandSpec, Context, Family, Handler};
@@ -19,36 +19,36 @@ pub static RECEIPT: CommandSpec = CommandSpec {
     keys: KeySpec::None,
     family: Family::Generic,
     since: "internal",
-    summary: "Name the commands that follow.",
+    summary: "Give the following commands a request id.",
     handler: Handler::Read(named),
     ..CommandSpec::BASE
 };
 
-/// The name of a share: of the commands up to the next receipt, or to the end of the block.
+/// A request id. It covers the commands up to the next request id, or to the end of the encoded batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Receipt {
-    /// The connection that has sent it, unique in the cluster; 0 if nobody wants to know what becomes of it.
+    /// The id of the sending connection, unique in the cluster; 0 if the outcome is not tracked.
     pub by: u64,
     /// Unique on the connection's node.
     pub number: u64,
 }
 
-/// The replies to a share, as a receipt has them.
+/// The replies to a sub-batch, as stored with its request id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer<'a> {
-    /// They are those of the commands that follow.
+    /// The replies are those of the commands that follow.
     Follows,
-    /// They are too long to be kept.
+    /// The replies were too long to be stored.
     Lost,
     /// Where each reply ends, as `u32` in little endian, and the replies.
     Given(&'a [u8], &'a [u8]),
 }
 
 impl Receipt {
-    /// Ends what the receipt before it names.
+    /// The untracked id, which ends the scope of the previous one.
     pub const NOBODYS: Self = Self { by: 0, number: 0 };
 
-    /// Appends the command to a block whose commands need these keys.
+    /// Appends the command to an encoded batch with this key scope.
     pub fn encode(self, out: &mut BytesMut, scope: Scope, answer: Answer<'_>) {
         let (mut bytes, mut ranges) = (Vec::with_capacity(24), Vec::with_capacity(5));
         let mut put = |argument: &[u8]| {
@@ -71,7 +71,7 @@ impl Receipt {
         block::encode(out, &RECEIPT, options, Args::new(&bytes, &ranges));
     }
 
-    /// Reads a command, if it is a receipt.
+    /// Reads a command, if it is a request id.
     #[inline]
     pub fn read<'a>(spec: &CommandSpec, args: Args<'a>) -> Option<(Self, Answer<'a>)> {
         if spec.id != RECEIPT.id {
@@ -87,7 +87,7 @@ impl Receipt {
     }
 }
 
-/// Nobody runs it: it is read where the commands behind it are.
+/// Never called: the code that applies a sub-batch reads the request id itself.
 fn named(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.ok();
     Ok(())

@@ -1,7 +1,7 @@
 //! SETTLE: resolves arguments of a command that refer to the moment at which it arrived (XREAD's `$`).
 //!
-//! A node whose client is to wait at another node has them resolved before the wait begins, so that they mean the same to every
-//! leader that handles the wait.
+//! A node whose client is to wait at another node has them resolved before the wait begins, so that they mean the same
+//! to every leader that handles the wait.
 
 use crate::commands::{CommandError, CommandSpec, Context, Family, Handler, blocking, number, table};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -16,7 +16,7 @@ pub static SETTLE: CommandSpec = CommandSpec {
     family: Family::Generic,
     since: "internal",
     complexity: "O(N), N keys",
-    summary: "Say what arguments of a command that waits mean at this instant.",
+    summary: "Resolve the time-dependent arguments of a blocking command.",
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

@@ -1,7 +1,7 @@
-//! What single databases may use of a node's memory (`maxmemory-databases`).
+//! Per-database memory quotas (`maxmemory-databases`).
 //!
-//! An allotment bounds the items of a database in all copies that this node holds. Upkeep keeps to it as it does to the node's own
-//! limit: who leads a partition evicts from it. A lowered one takes effect gradually, too, by means of a [`Ceiling`].
+//! A quota bounds the items of a database across all replicas on this node. Maintenance enforces it like the node's own
+//! limit: each partition's leader evicts from it. A lowered quota takes effect gradually, too, through a [`Ceiling`].
 
 use super::ceiling::{Ceiling, next_step};
 use super::room::reserve_of;
@@ -13,10 +13,10 @@ use parking_lot::RwLock;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// How long writes to a database that is above its limit wait for evictions. It only takes that long if these free nothing.
+/// How long writes to a database above its quota wait for evictions. This is reached only if evictions free nothing.
 const WAIT_NS: u64 = 1_000_000_000;
 
-/// What is set for a database.
+/// The configured limit and policy of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
     pub database: DatabaseNo,
@@ -25,7 +25,7 @@ pub struct Quota {
     pub policy: EvictionPolicy,
 }
 
-/// A quota, and what is used of it.
+/// A quota and its current usage.
 #[derive(Debug)]
 pub(crate) struct Allotment {
     pub quota: Quota,
@@ -39,7 +39,7 @@ pub(crate) struct Allotment {
 impl Allotment {
     fn new(quota: Quota, partitions: usize) -> Self {
         let ceiling = Ceiling::default();
-        // What is used now is not known yet. The next look at it lowers this to just above that.
+        // Usage is not known yet. The next maintenance pass lowers the ceiling to just above it.
         ceiling.set(usize::MAX);
         let used_bytes = (0..partitions).map(|_| AtomicUsize::new(0)).collect();
         Self { quota, ceiling, used_bytes, above_since_ns: AtomicU64::new(0) }
@@ -49,7 +49,7 @@ impl Allotment {
         self.used_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
-    /// What the copy of one partition takes.
+    /// Bytes used in one partition.
     pub fn used_in(&self, partition: usize) -> usize {
         self.used_bytes.get(partition).map_or(0, |bytes| bytes.load(Relaxed))
     }
@@ -67,18 +67,18 @@ impl Allotment {
         self.used_bytes().saturating_add(bytes) <= self.allowed_bytes()
     }
 
-    /// How many bytes must be freed for `wanted` ones to be free.
+    /// How many bytes must be evicted so that `wanted` bytes are free.
     pub fn short_of(&self, wanted: usize) -> usize {
         self.used_bytes().saturating_add(wanted).saturating_sub(self.allowed_bytes())
     }
 
-    /// Lowers the ceiling by a slice, so that the surplus above it is to be evicted. Returns false if the limit itself holds now.
+    /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the limit itself applies.
     pub fn lower_ceiling(&self, is_alone: bool) -> bool {
         let reserve = reserve_of(self.quota.limit_bytes, is_alone);
         self.ceiling.lower(next_step(self.used_bytes(), reserve), self.quota.limit_bytes)
     }
 
-    /// To be called if nothing more can be evicted: from now on the limit itself holds.
+    /// Makes the limit itself apply. Call this when nothing more can be evicted.
     pub fn drop_ceiling(&self) {
         self.ceiling.set(0);
     }
@@ -97,16 +97,16 @@ impl Allotment {
     }
 }
 
-/// The allotments of a node.
+/// The database quotas of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Allotments {
     all: RwLock<Arc<[Allotment]>>,
-    /// Whether a database has a limit. Spares the lock on the way of every write.
+    /// Whether any database has a limit. Saves taking the lock on every write.
     has_limits: AtomicBool,
 }
 
 impl Allotments {
-    /// Replaces all of them; false if they are what they were.
+    /// Replaces all quotas. Returns false if they are unchanged.
     pub fn set(&self, quotas: &[Quota], partitions: usize) -> bool {
         let mut all = self.all.write();
         if all.iter().map(|one| one.quota).eq(quotas.iter().copied()) {
@@ -141,7 +141,7 @@ impl Allotments {
     }
 }
 
-/// Publishes what a partition's items take of each allotment.
+/// Publishes a partition's usage of each quota.
 pub(crate) fn publish(all: &[Allotment], partition: PartitionId, keyspace: &Keyspace) {
     for one in all {
         if let Some(bytes) = one.used_bytes.get(partition.index()) {

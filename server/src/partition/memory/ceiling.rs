@@ -1,8 +1,8 @@
-//! A temporary memory limit, used after the limit was set below what is in use. If the new limit held at once, all writes would
-//! have to wait until the whole surplus was evicted.
+//! A temporary memory limit, used after the limit was set below current usage. If the new limit applied at once, all
+//! writes would wait until the whole surplus was evicted.
 //!
-//! The ceiling starts just above what is used. Upkeep lowers it a slice at a time and evicts what is above it. It never rises, so
-//! writes that come in meanwhile free what they take, and memory falls whatever they do.
+//! The ceiling starts just above current usage. Maintenance lowers it step by step and evicts the surplus. It never
+//! rises, so concurrent writes evict as much as they allocate, and usage falls regardless of load.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -26,8 +26,8 @@ impl Ceiling {
     }
 }
 
-/// Where the ceiling goes next. Most of the reserve stays free, so that writes find room meanwhile. A tiny limit has no reserve, and
-/// the ceiling has to fall all the same.
+/// The next value of the ceiling. Most of the reserve stays free, so that writes can proceed. A tiny limit has no
+/// reserve, and the ceiling must still fall.
 pub(super) fn next_step(used: usize, reserve: usize) -> usize {
     (used + reserve).saturating_sub((reserve / 4).max(1))
 }
@@ -45,7 +45,7 @@ mod tests {
     fn a_ceiling_falls_until_the_limit_holds() {
         let ceiling = Ceiling::default();
         assert_eq!(ceiling.above(100), 100);
-        assert!(!ceiling.lower(500, 100), "there is none");
+        assert!(!ceiling.lower(500, 100), "there is no ceiling");
         ceiling.set(1000);
         assert_eq!(ceiling.above(100), 1000);
         assert!(ceiling.lower(900, 100));

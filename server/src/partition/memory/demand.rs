@@ -1,14 +1,14 @@
 //! Demands: the amounts of memory that waiting entries need.
 //!
-//! Evictions make room for the largest demand. The others are served from what that leaves, or become the largest in turn. If
-//! evictions made room for the sum, a few long values would empty the cache.
+//! Eviction frees memory for the largest demand. The others are served from the remainder, or become the largest in
+//! turn. If it freed the sum, a few large values would empty the cache.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The items to evict first may be in partitions that other nodes lead. Their leaders hear of a demand with the next heartbeat.
-/// If it is not met after this time, whoever can evicts, in any order.
+/// The next victims may be in partitions that other nodes lead. Those leaders learn of a demand with the next
+/// heartbeat. If it is not met after this time, any leader evicts, regardless of the order.
 const ORDER_TIMEOUT_NS: u64 = 200_000_000;
 
 /// The demands of a node.

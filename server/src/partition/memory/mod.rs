@@ -1,4 +1,4 @@
-//! The memory of a node's partitions: what each may use, and who waits for some.
+//! Memory accounting for a node's partitions: limits, quotas, and entries that wait for memory.
 
 pub(crate) mod allotment;
 pub(crate) mod ceiling;

@@ -1,16 +1,18 @@
-//! Room: how much memory is left on a node and on the nodes with other copies of its partitions, less what is on its way to them.
+//! The memory budget: free memory on this node and on the nodes of its peer replicas, less the entries in flight to
+//! them.
 //!
 //! ```text
-//! proposer --asks--> Room: limit - (items + logs + clients) - what is proposed and not applied yet
+//! proposer --asks--> this node: limit - (items + logs + clients) - entries proposed and not applied yet
 //!             |
-//!             +----> Partition: the free memory that each other copy reported with its last acknowledgement
-//!                               - what was proposed just now, which they may not have counted yet
+//!             +----> partition: the free memory that each peer replica reported with its last acknowledgement
+//!                               - entries proposed just now, which they may not have counted yet
 //! ```
-//! An entry that may need memory is proposed only when the leader's node, and every copy that reported lately, has room for it.
-//! Otherwise it waits, while evictions (which need no room) go ahead of it. Evictions keep a reserve free. An entry that needs
-//! more registers a [`Demand`], which is also reported to the leaders of the other copies on this node.
+//! An entry that may allocate is proposed only if it fits on the leader's node and on every replica that reported
+//! recently. Otherwise it waits, and evictions (which need no memory) go ahead of it. Eviction keeps a reserve free. An
+//! entry that needs more registers a [`Demand`], which is also reported to the leaders of the other replicas on this
+//! node.
 //!
-//! A limit that is set below what is used does not hold at once: see [`Ceiling`].
+//! A limit that is set below current usage takes effect gradually: see [`Ceiling`].
 
 use super::allotment::Allotments;
 use super::ceiling::{Ceiling, next_step};
@@ -22,26 +24,26 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
-/// A group's log is cut past this size, however large the partition is.
+/// The compaction threshold of a group's log, however large the partition is.
 const LOG_BYTES_MAX: usize = 5 * 1024 * 1024;
-/// The same for the smallest partitions, if memory has no limit.
+/// The compaction threshold for the smallest partitions, if memory has no limit.
 const LOG_BYTES_SMALL: usize = 512 * 1024;
-/// The same with the lowest limit.
+/// The compaction threshold under the lowest memory limit.
 const LOG_BYTES_MIN: usize = 36 * 1024;
-/// A log may take 1/8 of the size of its partition: a long log can save a copy that lags from needing a snapshot of the whole
-/// partition.
+/// A log may take 1/8 of the size of its partition: a long log can save a replica that lags from needing a snapshot of
+/// the whole partition.
 const LOG_PARTITION_SHARE: usize = 8;
-/// All logs together may take 1/16 of the limit before they are cut.
+/// All logs together may take 1/16 of the limit before they are compacted.
 const LOG_SHARE: usize = 16;
-/// Bounds of the bytes that fill a log entry. On a fast network, one log carries hundreds of megabytes a second in entries of the
-/// upper size, and a third of that in entries of 64 KiB.
+/// Bounds of the bytes that fill a log entry. On a fast network, one log carries hundreds of megabytes a second in
+/// entries of the upper size, and a third of that in entries of 64 KiB.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 const ENTRY_BYTES_MIN: usize = 64 * 1024;
-/// Where memory has a limit, an entry is full with this part of the reserve.
+/// With a memory limit, an entry is full at 1/8 of the reserve.
 const ENTRY_RESERVE_SHARE: usize = 8;
-/// Entries that another copy still needs are kept in a log up to the second size. If memory has a limit, that is up to 1/8 of it, but
-/// at least the first size: a copy that has stalled must not push out what is cached. Without a limit, it is up to a quarter of the
-/// partition, but no more than the third size.
+/// How much log is retained for replicas that still need it: normally the second size. With a memory limit, it is 1/8
+/// of the limit, between the first size and the second: a stalled replica must not push out cached items. Without a
+/// limit, it is a quarter of the partition, between the second size and the third.
 const LOG_BYTES_FOR_COPIES_MIN: usize = 16 * 1024 * 1024;
 const LOG_BYTES_FOR_COPIES: usize = 256 * 1024 * 1024;
 const LOG_BYTES_FOR_COPIES_MAX: usize = 1024 * 1024 * 1024;
@@ -49,37 +51,36 @@ const LOG_BYTES_FOR_COPIES_MAX: usize = 1024 * 1024 * 1024;
 const FLAT_BYTES: usize = 160;
 /// Resident memory may exceed the limit by 1/64 of it before the excess counts as used.
 const SLACK_SHARE: usize = 64;
-/// The least excess that is allowed, so that a small node does not evict for odds and ends.
+/// The minimum slack, so that a small node does not evict because of noise.
 const SLACK_BYTES_MIN: usize = 2 * 1024 * 1024;
-/// The excess counts up to 1/4 of the limit: beyond that, evicting more frees nothing that anybody waits for.
+/// The excess counts up to 1/4 of the limit: beyond that, more eviction does not help.
 const HELD_SHARE_MAX: usize = 4;
-/// The excess that counts changes by at most 1/64 of the limit per measurement, since freed memory returns to the system only a
-/// moment later.
+/// The excess that counts changes by at most 1/64 of the limit per measurement, since freed memory returns to the
+/// system only a moment later.
 const HELD_SHARE_STEP: usize = 64;
-/// How many measurements in a row may find too much before it counts: the allocator gives memory back within four.
+/// Consecutive measurements that may show an excess before it counts. The allocator returns memory within four.
 const TOO_LARGE_MAX: usize = 6;
-/// An entry that costs more than this has a long command: small commands alone do not make one so large.
+/// An entry that costs more than this contains a large command: small commands never add up to it.
 const LONG_COST_BYTES: usize = 256 * 1024;
-/// Incomplete commands and those queued for EXEC cause evictions for up to 1/4 of the limit only: a client may be sending a value
-/// that is larger than the limit, for which evictions could never make room. When such a command is carried out, room is made for
-/// all of it.
+/// Incomplete commands and those queued for EXEC cause evictions for at most 1/4 of the limit: a client may be sending
+/// a value larger than the limit, which would never fit. When the command is executed, its full size counts.
 const CLIENTS_SHARE_MAX: usize = 4;
-/// It may take two of these windows until the other copies count what was proposed.
+/// Other replicas may take two of these windows to account for a proposed entry.
 const WINDOW_NS: u64 = 25_000_000;
 
-/// The memory of a node that counts against its limit.
+/// A node's memory budget: its limit, and everything that counts against it.
 #[derive(Default)]
 pub struct Room {
     partitions: Vec<Arc<Partition>>,
     limit_bytes: AtomicUsize,
     ceiling: Ceiling,
-    /// What single databases may use.
+    /// Per-database quotas.
     pub(crate) allotments: Allotments,
     demands: Arc<Demands>,
     /// Memory that is neither items nor logs, such as buffers of clients.
     overhead_bytes: AtomicUsize,
     clients_bytes: Arc<AtomicUsize>,
-    /// Freed memory that the allocator has not given back, as far as it makes the process too large.
+    /// Freed memory that the allocator has not returned to the system, as far as it exceeds the slack.
     held_bytes: AtomicUsize,
     /// How many measurements in a row found too much resident memory.
     too_large: AtomicUsize,
@@ -90,15 +91,15 @@ pub struct Room {
     evicts: AtomicBool,
     /// Boot time at which there was last nothing to evict.
     nothing_ns: AtomicU64,
-    /// Wakes upkeep to evict.
+    /// Wakes maintenance to evict.
     pressed: Notify,
-    /// Whether the disk has no room for the log of changes, if there is one.
+    /// Whether the disk is too full for the WAL, if there is one.
     is_log_full: OnceLock<Arc<AtomicBool>>,
-    /// Whether no other node logs what this one changes.
+    /// Whether this node's WAL is the only one that records its writes.
     logs_alone: AtomicBool,
 }
 
-/// Cost of what was proposed in this window and the one before.
+/// Cost of the entries proposed in this window and the one before.
 #[derive(Debug, Default)]
 struct Recent {
     window: u64,
@@ -123,17 +124,17 @@ impl Recent {
 }
 
 impl Room {
-    /// Room of a node with these partitions, without a limit.
+    /// The memory budget of a node with these partitions, initially unlimited.
     pub fn new(partitions: &[Arc<Partition>]) -> Arc<Self> {
         Arc::new(Self { partitions: partitions.to_vec(), ..Self::default() })
     }
 
-    /// Has writes refused while `is_log_full` is set and [no other node](Room::set_logs_alone) could log them.
+    /// Refuses writes while `is_log_full` is set and [no other node](Room::set_logs_alone) could log them.
     pub fn watch_disk(&self, is_log_full: Arc<AtomicBool>) {
         let _ = self.is_log_full.set(is_log_full);
     }
 
-    /// Says whether no other node logs what this one changes.
+    /// Sets whether this node's WAL is the only one that records its writes.
     pub fn set_logs_alone(&self, alone: bool) {
         self.logs_alone.store(alone, Ordering::Relaxed);
     }
@@ -145,7 +146,8 @@ impl Room {
             && self.logs_alone.load(Ordering::Relaxed)
     }
 
-    /// Sets the limit; 0 means none. If more is in use and the policy allows evictions, the surplus is evicted in slices.
+    /// Sets the limit; 0 means none. If more is in use and the policy allows evictions, the surplus is evicted in
+    /// slices.
     pub fn set_limit_bytes(&self, bytes: usize) {
         let before = self.limit_bytes.swap(bytes, Ordering::Relaxed);
         let is_lowered = bytes != 0 && (before == 0 || bytes < before);
@@ -160,7 +162,7 @@ impl Room {
         self.limit_bytes.load(Ordering::Relaxed)
     }
 
-    /// What may be used now: the limit, or more while a surplus is being evicted.
+    /// The effective limit: the configured one, or more while a surplus is being evicted.
     fn allowed_bytes(&self) -> usize {
         match self.limit_bytes() {
             0 => usize::MAX,
@@ -174,17 +176,17 @@ impl Room {
         self.used_bytes() + bytes <= self.allowed_bytes()
     }
 
-    /// Lowers the ceiling by a slice, so that the surplus above it is to be evicted. Returns false if the limit itself holds now.
+    /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the limit itself applies.
     pub(in crate::partition) fn lower_ceiling(&self) -> bool {
         self.ceiling.lower(next_step(self.used_bytes(), self.reserve_bytes()), self.limit_bytes())
     }
 
-    /// To be called if nothing more can be evicted: from now on the limit itself holds.
+    /// Makes the limit itself apply. Call this when nothing more can be evicted.
     pub(in crate::partition) fn drop_ceiling(&self) {
         self.ceiling.set(0);
     }
 
-    /// Counter that clients with much memory update themselves, so that it counts at once.
+    /// The counter that clients with large buffers update directly, so that these count at once.
     pub fn clients(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.clients_bytes)
     }
@@ -194,12 +196,14 @@ impl Room {
         self.overhead_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Takes a measurement of the process's resident memory, less what it has without any items. What exceeds the allowance
-    /// counts as used, so that evictions make up for memory that the allocator cannot give back: when the sizes of values have
-    /// changed, pages remain that hold a single old value. Returns true if so much is resident that freed memory should be given
-    /// back to the system at once. That takes some measurements, so only what stays counts.
+    /// Records the process's resident memory, less its baseline without items. The excess over limit and slack counts
+    /// as used, so that eviction makes up for fragmentation: after value sizes have changed, pages remain that hold a
+    /// single old value.
+    ///
+    /// Returns true if freed memory should be returned to the system at once. That takes a few measurements, so only a
+    /// lasting excess counts.
     pub fn hear_resident_bytes(&self, resident: usize) -> bool {
-        // While a surplus is being evicted, the ceiling is the allowance.
+        // While a surplus is being evicted, the ceiling stands in for the limit.
         let limit = self.limit_bytes();
         let allowed = if limit == 0 { 0 } else { self.allowed_bytes() };
         let held = self.held_bytes.load(Ordering::Relaxed);
@@ -207,8 +211,9 @@ impl Room {
         let uncounted = self.clients_bytes.load(Ordering::Relaxed).saturating_sub(self.clients_counted());
         let resident = resident.saturating_sub(uncounted);
         let slack = (limit / SLACK_SHARE).max(SLACK_BYTES_MIN);
-        // Between the two bounds nothing changes. Evictions free a page only when they empty it, so resident memory follows late
-        // and not in proportion. With a single bound, much was evicted for little, over and over again.
+        // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
+        // resident memory follows late and not in proportion. A single bound caused repeated bursts of useless
+        // eviction.
         let (least, most) = (allowed + slack / 2, allowed + slack);
         let step = limit / HELD_SHARE_STEP;
         let too_large = if resident > most { self.too_large.load(Ordering::Relaxed) + 1 } else { 0 };
@@ -238,7 +243,8 @@ impl Room {
             + self.held_bytes.load(Ordering::Relaxed)
     }
 
-    /// What counts of the memory of clients that have much: if the policy allows evictions, a part of the limit at most.
+    /// The counted part of large client buffers. If the policy allows eviction, it is capped at a fraction of the
+    /// limit.
     fn clients_counted(&self) -> usize {
         let all = self.clients_bytes.load(Ordering::Relaxed);
         match self.limit_bytes() {
@@ -248,13 +254,13 @@ impl Room {
         }
     }
 
-    /// Whether clients alone have more than the limit.
+    /// Whether client buffers alone exceed the limit.
     pub(in crate::partition) fn is_full_of_clients(&self) -> bool {
         self.is_beyond_limit(self.clients_bytes.load(Ordering::Relaxed))
     }
 
-    /// Bytes that are neither used nor reserved for entries; `u64::MAX` without a limit. Copies report this with every
-    /// acknowledgement.
+    /// Bytes that are neither used nor reserved for entries; `u64::MAX` without a limit. Replicas report this with
+    /// every acknowledgement.
     pub fn free_bytes(&self) -> u64 {
         if self.limit_bytes() == 0 {
             return u64::MAX;
@@ -268,8 +274,8 @@ impl Room {
         self.demands.most_bytes()
     }
 
-    /// Bytes to keep free below the limit, so that writes need not wait for evictions, and for what copies have not counted yet.
-    /// If only other nodes have a limit, the memory in use here stands in for it.
+    /// Bytes to keep free below the limit, so that writes need not wait for eviction, and to cover entries that
+    /// replicas have not accounted for yet. If only other nodes have a limit, this node's usage stands in for it.
     pub fn reserve_bytes(&self) -> usize {
         let limit = match self.limit_bytes() {
             0 => self.used_bytes(),
@@ -289,7 +295,7 @@ impl Room {
         self.partitions.iter().all(|partition| partition.is_alone())
     }
 
-    /// The size past which a group's log is cut, if its partition holds `partition_bytes`.
+    /// The compaction threshold of a group's log, if its partition holds `partition_bytes`.
     pub fn log_bytes_max(&self, partition_bytes: usize) -> usize {
         let worthwhile = (partition_bytes / LOG_PARTITION_SHARE).clamp(LOG_BYTES_SMALL, LOG_BYTES_MAX);
         match self.limit_bytes() {
@@ -298,7 +304,7 @@ impl Room {
         }
     }
 
-    /// The size past which a group's log is cut although another copy needs it.
+    /// The size past which a group's log is compacted even if another replica needs it.
     pub(crate) fn log_bytes_for_copies_max(&self, partition_bytes: usize) -> usize {
         match self.limit_bytes() {
             0 => (partition_bytes / 4).clamp(LOG_BYTES_FOR_COPIES, LOG_BYTES_FOR_COPIES_MAX),
@@ -306,7 +312,8 @@ impl Room {
         }
     }
 
-    /// By how much a group's log grows for a node that may be restarting: while that saves much work, and costs no items.
+    /// How much extra log is retained for a node that may be restarting: only while that saves a large snapshot and
+    /// evicts no items.
     pub(crate) fn log_bytes_for_absent_max(&self, partition_bytes: usize) -> usize {
         match self.free_bytes() > 2 * self.reserve_bytes() as u64 {
             true => (partition_bytes / 4).min(self.log_bytes_for_copies_max(partition_bytes)),
@@ -314,7 +321,7 @@ impl Room {
         }
     }
 
-    /// The size from which on a log entry takes no more commands: small enough that each finds room soon.
+    /// The size at which a log entry takes no more commands: small enough that each entry soon fits the budget.
     pub(crate) fn entry_bytes_max(&self, now_ns: u64) -> usize {
         match self.is_limited(now_ns) {
             true => (self.reserve_bytes() / ENTRY_RESERVE_SHARE).clamp(ENTRY_BYTES_MIN, ENTRY_BYTES_MAX),
@@ -332,18 +339,18 @@ impl Room {
         self.evicts.load(Ordering::Relaxed)
     }
 
-    /// Asks for evictions.
+    /// Requests eviction.
     pub(crate) fn press(&self) {
         self.pressed.notify_one();
     }
 
-    /// Resolves when somebody asked for evictions.
+    /// Resolves when eviction is requested.
     pub async fn pressed(&self) {
         self.pressed.notified().await;
     }
 
-    /// How many bytes must be freed to restore the reserve, or to make room for the largest waiting entry: on this node, or at
-    /// another copy of a partition that this node leads, whichever lacks more.
+    /// How many bytes must be freed to restore the reserve or to fit the largest waiting entry: on this node, or at
+    /// another replica of a partition that this node leads, whichever lacks more.
     pub(in crate::partition) fn shortfall_bytes(&self, now_ns: u64) -> usize {
         if self.is_limited(now_ns) {
             self.short_of(self.reserve_bytes(), self.demand_bytes(), |copy| copy.demand, now_ns)
@@ -352,12 +359,13 @@ impl Room {
         }
     }
 
-    /// The same for half the reserve, and for demands that have waited for long. For these whoever can evicts, in any order.
+    /// The urgent shortfall: for half the reserve, and for overdue demands. Any leader evicts for it, regardless of the
+    /// order.
     pub(in crate::partition) fn urgent_bytes(&self, now_ns: u64) -> usize {
         self.short_of(self.reserve_bytes() / 2, self.demands.urgent_bytes(now_ns), |_| 0, now_ns)
     }
 
-    /// Whether this node has a limit, or another node with a copy of a partition that is led here.
+    /// Whether this node has a limit, or another node with a replica of a partition that is led here.
     pub(crate) fn is_limited(&self, now_ns: u64) -> bool {
         self.limit_bytes() != 0 || self.copies_free_bytes(now_ns).is_some()
     }
@@ -381,8 +389,9 @@ impl Room {
         short
     }
 
-    /// What an entry of `bytes` in `commands` may cost each copy: among the items and, until the log is cut, in the log. There a
-    /// very long entry counts as a quarter of the limit at most, since it is alone there and the log is cut at once.
+    /// The memory that an entry of `bytes` in `commands` may cost each replica: as items and, until compaction, in the
+    /// log. In the log, a very large entry counts as at most a quarter of the limit, since it is alone there and is
+    /// compacted at once.
     pub(crate) fn cost(&self, bytes: usize, commands: u32) -> usize {
         let logged = match self.limit_bytes() {
             0 => bytes,
@@ -396,7 +405,7 @@ impl Room {
         self.limit_bytes() != 0 && bytes > self.limit_bytes()
     }
 
-    /// Whether entries wait for memory, here or at another copy of a partition that this node leads.
+    /// Whether entries wait for memory, here or at another replica of a partition that this node leads.
     pub(in crate::partition) fn is_waited_for(&self, now_ns: u64) -> bool {
         let mut waits = self.demand_bytes() > 0;
         for partition in &self.partitions {
@@ -420,8 +429,8 @@ impl Room {
         self.nothing_ns.load(Ordering::Relaxed) > since_ns
     }
 
-    /// Reserves memory for an entry of `partition` at boot time `now_ns`, if there is enough here and at the other copies. The
-    /// caller gives it back when the entry is applied.
+    /// Reserves memory for an entry of `partition` at boot time `now_ns`, if there is enough here and at the other
+    /// replicas. The caller gives it back when the entry is applied.
     pub(crate) fn take(&self, partition: &Partition, cost: usize, now_ns: u64) -> bool {
         if self.free_bytes() < cost as u64 {
             return false;
@@ -438,7 +447,7 @@ impl Room {
         true
     }
 
-    /// Reserves memory for an entry that is proposed whether there is room or not.
+    /// Reserves memory for an entry that is proposed even if it does not fit.
     pub(crate) fn take_anyway(&self, cost: usize) {
         self.in_flight_bytes.fetch_add(cost, Ordering::Relaxed);
     }
@@ -446,14 +455,14 @@ impl Room {
     /// Gives back the memory reserved for an entry, which is applied here, or never will be.
     pub(crate) fn give_back(&self, cost: usize) {
         if cost > LONG_COST_BYTES {
-            // The copies count it by now. If it counted here as well, others would wait although there is room.
+            // The replicas account for it by now. Counting it here as well would make other entries wait needlessly.
             self.recent.lock().forget(cost);
         }
         self.in_flight_bytes.fetch_sub(cost, Ordering::Relaxed);
     }
 }
 
-/// The part of a limit that evictions keep free, on a node that `is_alone` and elsewhere.
+/// The part of a limit that eviction keeps free. It is smaller on a node that `is_alone`.
 pub(in crate::partition) fn reserve_of(limit: usize, is_alone: bool) -> usize {
     if is_alone { (limit / 256).min(1024 * 1024) } else { (limit / 32).min(8 * 1024 * 1024) }
 }
@@ -497,7 +506,7 @@ mod tests {
         room.give_back(600);
         assert!(room.take(&partition, 600, 0));
         room.give_back(600);
-        // Another copy has less, and counts what it is sent only later.
+        // Another replica has less, and counts what it is sent only later.
         partition.note_reported_memory(NodeNo(2), ReportedMemory { free: 900, demand: 0 }, WINDOW_NS);
         partition.note_reported_memory(NodeNo(3), ReportedMemory { free: 300, demand: 0 }, WINDOW_NS);
         assert!(!room.take(&partition, 301, WINDOW_NS));
@@ -505,7 +514,7 @@ mod tests {
         room.give_back(200);
         assert!(!room.take(&partition, 200, 2 * WINDOW_NS));
         assert!(room.take(&partition, 200, 3 * WINDOW_NS));
-        // A copy that has gone silent holds up nobody.
+        // An unresponsive replica blocks no writes.
         assert!(room.take(&partition, 500, 1_000 * WINDOW_NS));
     }
 
@@ -572,7 +581,7 @@ mod tests {
         let limit = 64 << 20;
         room.set_limit_bytes(limit);
         room.clients().store(2 * limit, Ordering::Relaxed);
-        assert_eq!(room.used_bytes(), 2 * limit, "nothing can go for it");
+        assert_eq!(room.used_bytes(), 2 * limit, "nothing can be evicted for it");
         room.set_evicts(true);
         assert_eq!(room.used_bytes(), limit / CLIENTS_SHARE_MAX);
         assert!(room.is_full_of_clients());

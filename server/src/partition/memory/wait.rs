@@ -1,5 +1,5 @@
-//! Decides how long an entry waits for memory: as long as evictions free some. It is refused if nothing can be evicted, or if
-//! evictions do not free enough.
+//! Decides how long an entry waits for memory: as long as evictions free some. It is refused if nothing can be evicted,
+//! or if evictions do not free enough.
 
 use super::demand::Demand;
 use super::room::Room;
@@ -7,7 +7,7 @@ use crate::partition::Partition;
 
 /// How long an entry waits while evictions make no progress.
 const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
-/// The same if nothing is left to evict: memory may still come from logs that are cut.
+/// The timeout if nothing is left to evict: log compaction may still free memory.
 const HOPELESS_NS: u64 = PROGRESS_TIMEOUT_NS / 4;
 /// Progress means that free memory has grown by at least 1/16 of what the entry needs.
 const PROGRESS_SHARE: u64 = 16;
@@ -22,7 +22,7 @@ pub(crate) struct MemoryWait {
     since_ns: u64,
 }
 
-/// What becomes of an entry that needs memory.
+/// The decision on an entry that needs memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It may be proposed. This many bytes are reserved for it, to be given back when it is applied.
@@ -34,7 +34,8 @@ pub(crate) enum Verdict {
 }
 
 impl Room {
-    /// Decides on an entry of `bytes` in `commands` for `partition`. `memory_wait` keeps the state of its wait between calls.
+    /// Decides on an entry of `bytes` in `commands` for `partition`. `memory_wait` keeps the state of its wait between
+    /// calls.
     pub(crate) fn judge(
         &self,
         partition: &Partition,
@@ -55,7 +56,7 @@ impl Room {
         let free = partition.copies_free_bytes(now_ns).map_or(here, |copies| copies.min(here));
         let waits = match memory_wait {
             Some(waits) if waits.cost == cost => waits,
-            // Shares have joined the entry or left it since the last call.
+            // Sub-batches have joined the entry or left it since the last call.
             _ => {
                 let (most_free, since_ns) =
                     memory_wait.as_ref().map_or((free, now_ns), |it| (it.most_free, it.since_ns));
@@ -70,7 +71,7 @@ impl Room {
             return Verdict::Waits;
         }
         *memory_wait = None;
-        // `cost` includes the log's part, which is free again once the log is cut. So it is enough if the items have room.
+        // `cost` includes the log's part, which compaction frees again. So it is enough if the items fit.
         if free >= bytes as u64 {
             self.take_anyway(cost);
             return Verdict::Goes(cost);
@@ -126,11 +127,11 @@ mod tests {
         room.found_nothing(1);
         assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Waits, "that was seen before it came");
         room.found_nothing(2);
-        assert_eq!(judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be cut");
+        assert_eq!(judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be compacted");
         assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Refused);
         assert_eq!(judge(MIB, 5), Verdict::Waits);
         assert_eq!(judge(MIB, 5 + PROGRESS_TIMEOUT_NS), Verdict::Refused);
-        // There is enough room for the item; the log will be cut.
+        // The item fits; the log will be compacted.
         room.set_overhead_bytes(39 * MIB);
         assert_eq!(judge(60 * MIB, 6), Verdict::Waits);
         assert!(matches!(judge(60 * MIB, 6 + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));

@@ -1,4 +1,4 @@
-//! Chooses what is evicted, and evicts it.
+//! Chooses eviction victims, and evicts them.
 
 use super::rank::{Rank, Survey, Turn, first_rank};
 use super::{SLICE_ITEMS, Upkeep};
@@ -12,40 +12,40 @@ use crate::planted::{Bug, planted};
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
 
-/// Most items that one entry evicts. A partition has one such entry in flight, so it evicts this many per round trip, and writes
-/// wait for one such entry at most.
+/// Most items that one entry evicts. A partition has one such entry in flight, so it evicts this many per round trip,
+/// and writes wait for one such entry at most.
 const ENTRY_EVICTIONS_MAX: usize = 256;
 
 /// Evictions free at least this many bytes, so that not all partitions are searched for every single item.
 const EVICTED_MIN_BYTES: usize = 2048;
 
-/// How exactly the order of items is known between partitions if another node evicts from one of them, or an eviction is in
-/// flight. (Reads at another node become known by hints, which leave every 100 ms.)
+/// How exactly the order of items is known between partitions if another node evicts from one of them, or an eviction
+/// is in flight. (Reads at another node become known by hints, which leave every 100 ms.)
 const ORDER_SLACK_MS: u64 = 100;
 
-/// Whose memory is short.
+/// The limit that eviction has to restore.
 #[derive(Clone, Copy)]
 pub(crate) enum Short<'a> {
-    /// That of this node, or of one with another copy.
+    /// The limit of this node, or of a node with a peer replica.
     Node,
-    /// That of a database with a limit, in which a command of so many bytes needs room besides.
+    /// A database's quota, and the bytes that a command needs in it.
     Database(&'a Allotment, usize),
 }
 
 /// The result of evictions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// There is room.
+    /// Enough memory is free.
     Done,
-    /// There will be: evictions are in flight, or left to other nodes.
+    /// Evictions are in flight, or left to other nodes.
     Pending,
-    /// There is no room, and nothing is left that may be evicted.
+    /// Memory is short, and nothing is left to evict.
     Nothing,
 }
 
 impl Upkeep {
-    /// Evicts from the partitions that this node may evict from, until the reserve is free again and there is room for the
-    /// largest waiting entry.
+    /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
+    /// waiting entry fits.
     pub(crate) fn evict(&self) -> Progress {
         for policy in self.policies_in_turn() {
             let progress = self.evict_from_lot(Lot::Under(policy), policy, Short::Node);
@@ -57,7 +57,8 @@ impl Upkeep {
         Progress::Nothing
     }
 
-    /// The policies that evict something. When the node is full, databases whose keys may all go give theirs first: they are caches.
+    /// The policies that evict, in the order in which they are tried. Databases with an `allkeys` policy go first: they
+    /// are caches.
     pub(super) fn policies_in_turn(&self) -> SmallVec<[EvictionPolicy; 4]> {
         let mut policies: SmallVec<[EvictionPolicy; 4]> = SmallVec::new();
         let own = self.room.allotments.all();
@@ -96,20 +97,20 @@ impl Upkeep {
         }
     }
 
-    /// The result if this node has nothing more to evict: `Pending` if its copies of partitions that other nodes lead have items
-    /// that those may evict.
+    /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
     fn look_elsewhere(&self, lot: Lot, policy: EvictionPolicy) -> Progress {
         let mut others = self.partitions.iter().filter(|partition| {
-            // Long work on it will end and may free some.
+            // The offloaded work will end, and may free memory.
             let Some(mut state) = partition.enter() else { return true };
             !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some()
         });
         if others.next().is_some() { Progress::Pending } else { Progress::Nothing }
     }
 
-    /// For the policies that compare samples (random, LFU): evicts from partitions chosen at random, weighted by size. Items are
-    /// spread over partitions by their hash, so the worst item in a sample of one partition is as good a choice as that of all.
-    /// If a partition is chosen that another node leads, eviction is left to its leader, unless it is urgent.
+    /// For the policies that compare samples (random, LFU): evicts from partitions chosen at random, weighted by size.
+    /// Items are spread over partitions by their hash, so the worst item in a sample of one partition is as good a
+    /// choice as that of all. If a partition is chosen that another node leads, eviction is left to its leader, unless
+    /// it is urgent.
     fn evict_samples(&self, (lot, policy): (Lot, EvictionPolicy), short: Short<'_>) -> Progress {
         let mut pending = (0..self.partitions.len()).any(|index| self.is_busy(index));
         // Bytes that entries in flight and other nodes are going to free.
@@ -163,10 +164,11 @@ impl Upkeep {
         }
     }
 
-    /// Evicts the first items in order over all copies of this node. Items in partitions that other nodes lead are left to their
-    /// leaders, which learn from acknowledgements how much room there is here. If it is urgent, they are passed over.
+    /// Evicts the first items in order across all replicas on this node. Items in partitions that other nodes lead are
+    /// left to their leaders, which learn this node's free memory from acknowledgements. If eviction is urgent, those
+    /// items are skipped.
     fn evict_in_order(&self, (lot, policy): (Lot, EvictionPolicy), short: Short<'_>) -> Progress {
-        // What is proposed frees memory only when it is applied.
+        // A proposed eviction frees memory only when it is applied.
         let (mut proposed, mut pending) = (0, false);
         loop {
             let now_ns = (self.world.boot_ns)();
@@ -176,8 +178,8 @@ impl Upkeep {
             }
             let urgent = self.urgent_bytes(short, now_ns) > proposed;
             let wanted = missing.max(EVICTED_MIN_BYTES);
-            // Looks at twice a partition's average part of what is wanted. If one has more to evict, it is looked at again in the
-            // next round.
+            // Examine twice each partition's average part of the bytes wanted. A partition with more victims is
+            // examined again in the next round.
             let part = (2 * wanted / self.partitions.len().max(1)).max(1);
             let mut survey = Survey::default();
             for (index, partition) in self.partitions.iter().enumerate() {
@@ -209,8 +211,9 @@ impl Upkeep {
         }
     }
 
-    /// This node's part of `bytes` that all leaders of its copies are asked to free, in proportion to the data that it leads. If
-    /// no more than the reserve is missing, each leader may free all of it: that is little, and done sooner.
+    /// This node's part of `bytes` that all leaders of its replicas are asked to free, in proportion to the data that
+    /// it leads. If no more than the reserve is missing, each leader may free all of it: that is little, and done
+    /// sooner.
     fn share_of(&self, bytes: usize, short: Short<'_>) -> usize {
         let reserve = match short {
             Short::Node => self.room.reserve_bytes(),
@@ -228,7 +231,7 @@ impl Upkeep {
         (bytes as u128 * led as u128 / all as u128) as usize
     }
 
-    /// The memory that a partition holds of what is short.
+    /// A partition's usage of the exceeded limit.
     fn held_bytes(&self, index: usize, short: Short<'_>) -> usize {
         match short {
             Short::Node => self.partitions[index].memory_bytes(),
@@ -236,8 +239,8 @@ impl Upkeep {
         }
     }
 
-    /// Evicts from one partition: at most `keys_max` items or about `bytes_max` bytes, and none that comes after `until` in
-    /// order.
+    /// Evicts from one partition: at most `keys_max` items or about `bytes_max` bytes, and none that comes after
+    /// `until` in order.
     fn evict_from(
         &self,
         index: usize,
@@ -287,7 +290,7 @@ impl Upkeep {
     }
 }
 
-/// Whether this node evicts from a copy with that role.
+/// Whether this node evicts from a replica with that role.
 fn evicts_here(role: Role) -> bool {
     matches!(role, Role::Solo | Role::Leader) || planted(Bug::FollowerEvicts) && matches!(role, Role::Follower(_))
 }
@@ -306,8 +309,8 @@ fn average_bytes(state: &PartitionState, lot: Lot) -> usize {
     }
 }
 
-/// Adds the items that a partition evicts first to the survey: enough to free `wanted` bytes, but no more than are evicted in one
-/// step.
+/// Adds the items that a partition evicts first to the survey: enough to free `wanted` bytes, but no more than are
+/// evicted in one step.
 fn look_at(
     survey: &mut Survey,
     index: usize,
@@ -330,7 +333,7 @@ fn look_at(
     });
 }
 
-/// What was evicted from one partition.
+/// The result of evicting from one partition.
 #[derive(Debug, Clone, Copy, Default)]
 struct Evicted {
     /// Number of items that are removed, or will be.

@@ -1,7 +1,7 @@
-//! Upkeep of a node's partitions: expired items are removed ("reaped"), and memory is kept under its limit by eviction.
+//! Maintenance of a node's partitions: removes expired items, and evicts to keep memory under its limit.
 //!
-//! A copy never decides on this by itself: a solo partition is changed under its lock, a replicated one by entries (REAP, EVICT)
-//! that its leader proposes. So all copies stay alike.
+//! A replica never decides this by itself: a solo partition is changed under its lock, a replicated one by entries
+//! (REAP, EVICT) that its leader proposes. So all replicas stay identical.
 
 mod eviction;
 pub(crate) mod rank;
@@ -35,7 +35,7 @@ const SLICE_ITEMS: usize = 64;
 /// How long a surplus is evicted before connections are served again.
 const SHRINK_NS: u64 = 2_000_000;
 
-/// How often expired items are looked for, and how often if somebody wants to hear of each.
+/// Interval between scans for expired items: normally, and while expiry notifications are wanted.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 const PROMPT_PERIOD: Duration = Duration::from_millis(5);
 
@@ -50,7 +50,7 @@ pub struct Upkeep {
     /// Boot time until which nothing is proposed to a partition because it has refused; 0 if it has not.
     rest_until_ns: Vec<AtomicU64>,
     policy: RwLock<(EvictionPolicy, LfuParameters)>,
-    /// What the keyspaces were set to.
+    /// The settings last applied to the keyspaces.
     kept: Mutex<(Policies, LfuParameters)>,
     /// Whether items are removed as soon as they expire.
     prompt: AtomicBool,
@@ -66,21 +66,21 @@ pub struct Upkeep {
 /// Whether a write may go on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// There is room.
+    /// The write fits.
     Room,
-    /// There will be: evictions are under way.
+    /// The write must wait for evictions in progress.
     Wait,
-    /// There is none and nothing may be evicted.
+    /// The write does not fit, and nothing can be evicted.
     Refused,
 }
 
 impl Upkeep {
-    /// Upkeep of these partitions, without a limit; what it removes is counted into `stats`.
+    /// Maintenance of these partitions, initially without a limit. Removals are counted in `stats`.
     pub fn new(partitions: Arc<[Arc<Partition>]>, room: Arc<Room>, stats: Arc<Stats>) -> Arc<Self> {
         Self::within(World::default(), partitions, room, stats)
     }
 
-    /// The same in another world.
+    /// [`Upkeep::new`] with the given env.
     pub fn within(world: World, partitions: Arc<[Arc<Partition>]>, room: Arc<Room>, stats: Arc<Stats>) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             in_flight: partitions.iter().map(|_| InFlight::default()).collect(),
@@ -107,12 +107,13 @@ impl Upkeep {
         self.pause.get().is_some_and(|pause| pause.holds(true))
     }
 
-    /// Whether CLIENT PAUSE keeps keys from being evicted. A write from before the pause still gets the memory that it waits for.
+    /// Whether CLIENT PAUSE keeps keys from being evicted. A write from before the pause still gets the memory that it
+    /// waits for.
     fn is_eviction_paused(&self) -> bool {
         self.is_paused() && !self.room.is_waited_for((self.world.boot_ns)())
     }
 
-    /// Sets what single databases may use, and their policies. To be followed by [`Upkeep::configure`].
+    /// Sets the per-database quotas and policies. Call [`Upkeep::configure`] afterwards.
     pub fn allot(&self, quotas: &[Quota]) {
         if !self.room.allotments.set(quotas, self.partitions.len()) {
             return;
@@ -128,8 +129,8 @@ impl Upkeep {
     pub fn configure(&self, limit_bytes: usize, policy: EvictionPolicy, lfu: LfuParameters) {
         *self.policy.write() = (policy, lfu);
         self.room.set_evicts(!self.policies_in_turn().is_empty());
-        // While there is a limit, the keyspaces must have an order of eviction, otherwise all writes would be refused. So a limit
-        // is removed before the order is, and set after it.
+        // While there is a limit, the keyspaces must have an order of eviction, otherwise all writes would be refused.
+        // So a limit is removed before the order is, and set after it.
         if limit_bytes == 0 {
             self.room.set_limit_bytes(0);
         }
@@ -138,8 +139,8 @@ impl Upkeep {
         self.room.press();
     }
 
-    /// Sets the keyspaces to keep what the policy needs. Without a limit they need not keep the order of recency, which costs a
-    /// node under load about a tenth of its time.
+    /// Makes the keyspaces maintain the order that the policy needs. Without a limit they skip the LRU order, which
+    /// costs a loaded node about a tenth of its CPU time.
     fn keep(&self, limited: bool) {
         let (policy, lfu) = *self.policy.read();
         let needed = |policy: EvictionPolicy, limited: bool| {
@@ -178,13 +179,13 @@ impl Upkeep {
         self.room.used_bytes()
     }
 
-    /// Decides on a write that may need memory. Evicts from solo partitions at once if necessary. Must be called without holding
-    /// a partition's lock.
+    /// Decides on a write that may need memory. Evicts from solo partitions at once if necessary. Must be called
+    /// without holding a partition's lock.
     pub fn admit(&self) -> Admission {
         self.admit_bytes(0)
     }
 
-    /// The same for a write of `bytes` to a solo partition.
+    /// [`Upkeep::admit`] for a write of `bytes` to a solo partition.
     pub fn admit_long(&self, bytes: usize) -> Admission {
         let _demand = self.room.demand(bytes, (self.world.boot_ns)());
         self.admit_bytes(bytes)
@@ -203,7 +204,8 @@ impl Upkeep {
         }
     }
 
-    /// Decides on a write of `bytes` to a database, as far as that has a limit of its own. Evicts as [`Upkeep::admit`] does.
+    /// Decides on a write of `bytes` to a database, as far as that has a limit of its own. Evicts as [`Upkeep::admit`]
+    /// does.
     #[inline]
     pub fn admit_to(&self, database: DatabaseNo, bytes: usize) -> Admission {
         if self.room.allotments.has_limits() { self.admit_within(database, bytes) } else { Admission::Room }
@@ -235,7 +237,7 @@ impl Upkeep {
         self.room.allotments.has_limits() && self.room.allotments.all().iter().any(is_beyond)
     }
 
-    /// Whether a database is known to have room, without evicting anything. Takes no partition's lock.
+    /// Whether a database is known to have free memory without eviction. Takes no partition's lock.
     #[inline]
     pub fn has_room_in(&self, database: DatabaseNo) -> bool {
         !self.room.allotments.has_limits()
@@ -247,7 +249,7 @@ impl Upkeep {
                 .all(|one| one.quota.database != database || self.shortfall_bytes(Short::Database(one, 0), 0) == 0)
     }
 
-    /// What each database that has a quota uses of it.
+    /// Each quota with its used bytes.
     pub fn used_of_quotas(&self) -> Vec<(Quota, usize)> {
         self.room.allotments.all().iter().map(|one| (one.quota, one.used_bytes())).collect()
     }
@@ -267,7 +269,7 @@ impl Upkeep {
         &self.room
     }
 
-    /// Whether there is room without evicting anything. Takes no partition's lock, so the caller may hold one.
+    /// Whether there is free memory without eviction. Takes no partition's lock, so the caller may hold one.
     pub fn has_room(&self) -> bool {
         self.limit_bytes() == 0 || self.room.shortfall_bytes((self.world.boot_ns)()) == 0
     }
@@ -284,8 +286,8 @@ impl Upkeep {
         self.in_flight[index].is_any()
     }
 
-    /// Proposes the internal command `spec` for `keys`, one command per database. The partition counts as busy until the outcome
-    /// is known. `next` is the rank of the item that will be evicted first after them.
+    /// Proposes the internal command `spec` for `keys`, one command per database. The partition counts as busy until
+    /// the outcome is known. `next` is the rank of the item that will be evicted first after them.
     fn propose(
         &self,
         index: usize,
@@ -316,8 +318,8 @@ impl Upkeep {
             let applied = matches!(outcome, Ok(ShareOutcome::Applied(_)));
             if let Ok(ShareOutcome::Applied(replies)) = outcome {
                 for reply in 0..replies.len() {
-                    // The reply has integers: the number of items removed and, for REAP, the number of fields removed from other
-                    // items.
+                    // The reply has integers: the number of items removed and, for REAP, the number of fields removed
+                    // from other items.
                     let mut removed = integers(replies.get(reply));
                     let mut count = |counter: &AtomicU64| {
                         counter.fetch_add(removed.next().unwrap_or(0), Ordering::Relaxed);
@@ -331,8 +333,8 @@ impl Upkeep {
                 }
             }
             if !applied && !planted(Bug::RefusedIsRetriedAtOnce) {
-                // A leader that is partitioned, or is handing over, refuses at once: without a pause, this would be proposed
-                // again and again.
+                // A leader that is partitioned, or is handing over, refuses at once: without a pause, this would be
+                // proposed again and again.
                 this.rest_until_ns[index].store((this.world.boot_ns)() + REFUSED_REST_NS, Ordering::Release);
             }
             this.in_flight[index].end();
@@ -340,7 +342,8 @@ impl Upkeep {
         }));
     }
 
-    /// Has items removed within a few milliseconds of their deadline, for those who want to hear of it, or within a tenth of a second.
+    /// Sets whether items are removed within a few milliseconds of their deadline, for timely notifications, or within
+    /// a tenth of a second.
     pub fn expire_promptly(&self, prompt: bool) {
         self.prompt.store(prompt, Ordering::Relaxed);
         self.room.press();
@@ -360,8 +363,8 @@ impl Upkeep {
         }
     }
 
-    /// Evicts a slice of the surplus that a lowered limit has left. Returns true if more is left, so that connections are served
-    /// in between.
+    /// Evicts a slice of the surplus that a lowered limit has left. Returns true if more is left, so that connections
+    /// are served in between.
     fn shrink(&self) -> bool {
         let until_ns = (self.world.boot_ns)() + SHRINK_NS;
         while self.room.lower_ceiling() {
@@ -395,7 +398,7 @@ impl Upkeep {
         more
     }
 
-    /// Reaps and evicts once; true where there is more to do.
+    /// Runs one pass of expiry and eviction. Returns true if there is more to do.
     pub fn look(&self) -> bool {
         if self.is_eviction_paused() {
             return false;
@@ -407,8 +410,8 @@ impl Upkeep {
             more |= self.shrink();
             more |= self.admit() == Admission::Wait;
         } else if self.room.is_limited(now_ns) {
-            // This node has no limit, but others do that have copies of partitions led here. The order is then kept until the
-            // settings change: such a node may be silent for a moment and come back.
+            // This node has no limit, but others do that have replicas of partitions led here. The order is then kept
+            // until the settings change: such a node may be silent for a moment and come back.
             self.keep(true);
             if self.room.shortfall_bytes(now_ns) > 0 {
                 more |= self.evict() == Progress::Pending;
@@ -417,7 +420,7 @@ impl Upkeep {
         more || self.room.is_waited_for(now_ns)
     }
 
-    /// Removes a slice of the expired items of every partition; true if more are due.
+    /// Removes a slice of the expired items of every partition. Returns true if more have expired.
     fn reap(&self) -> bool {
         let now = self.world.unix_ms();
         let mut more = false;

@@ -1,4 +1,4 @@
-//! The order in which items are evicted, over all partitions with a copy on a node, whether it leads them or not.
+//! The order in which items are evicted, over all partitions with a replica on a node, whether it leads them or not.
 
 use crate::clock::{Tick, UnixMs, ms_of, tick_of};
 use crate::keyspace::{EvictionOrder, EvictionPolicy, Lot};
@@ -31,7 +31,7 @@ impl Rank {
     }
 }
 
-/// The rank of what a partition evicts first of a lot, which has this policy; `None` if there is nothing.
+/// The rank of a partition's next victim in `lot`, whose policy is given; `None` if there is none.
 pub(super) fn first_rank(state: &mut PartitionGuard<'_>, lot: Lot, policy: EvictionPolicy) -> Option<Rank> {
     let mut rank = None;
     state.keyspace.victims_of(lot, &mut |victim| {
@@ -41,8 +41,8 @@ pub(super) fn first_rank(state: &mut PartitionGuard<'_>, lot: Lot, policy: Evict
     rank
 }
 
-/// For how long the item that a partition evicts next has not been used, in databases without a policy of their own. `None` unless
-/// items go in the order of their last use.
+/// The idle time of a partition's next victim, in databases without a policy of their own. `None` unless the policy is
+/// LRU.
 pub(crate) fn unused(state: &mut PartitionGuard<'_>, now: Tick) -> Option<Duration> {
     let policy = state.keyspace.policies().common;
     if policy.order() != Some(EvictionOrder::Recency) {
@@ -56,11 +56,11 @@ pub(crate) fn unused(state: &mut PartitionGuard<'_>, now: Tick) -> Option<Durati
     last.map(|last| Duration::from_millis(ms_of(now.saturating_sub(last))))
 }
 
-/// How long an eviction in flight is taken into account when others are chosen, in nanoseconds. A group without a quorum must not
-/// stop all evictions.
+/// How long an eviction in flight is taken into account when others are chosen, in nanoseconds. A group without a
+/// quorum must not stop all evictions.
 const IN_FLIGHT_COUNTS_NS: u64 = 200_000_000;
 
-/// An entry of upkeep (evictions, expired items) that was proposed to a partition and is not finished.
+/// An entry of maintenance (evictions, expired items) that was proposed to a partition and is not finished.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
     /// Boot time at which it was proposed, and the rank of the item that will be first after it.
@@ -87,18 +87,18 @@ impl InFlight {
     }
 }
 
-/// The first items of all partitions of a node in the order of eviction.
+/// The eviction candidates of all partitions of a node.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     /// Items that this node may evict: rank, index of the partition, and bytes that are freed.
     first: Vec<(Rank, usize, usize)>,
-    /// The first rank in these partitions that was not looked at.
+    /// The lowest rank in these partitions that was not examined.
     rest: Option<Rank>,
     /// The first rank in partitions that this node may not evict from, or not now.
     elsewhere: Option<Rank>,
 }
 
-/// What one partition is to evict.
+/// The evictions assigned to one partition.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Turn {
     /// Index of the partition.
@@ -124,11 +124,11 @@ impl Survey {
         self.elsewhere = [self.elsewhere, rank].into_iter().flatten().min();
     }
 
-    /// Chooses what to evict to free `bytes`, in order over all partitions. Returns `None` if items elsewhere go first, and an
-    /// empty list if there are no candidates.
+    /// Chooses what to evict to free `bytes`, in order over all partitions. Returns `None` if items elsewhere go first,
+    /// and an empty list if there are no candidates.
     ///
-    /// The order between items here and elsewhere is known only to within `slack_ms`. Of the items in that range no more than
-    /// `share` bytes are evicted, since all nodes free memory at the same time for the one that needs it.
+    /// The order between items here and elsewhere is known only to within `slack_ms`. Of the items in that range no
+    /// more than `share` bytes are evicted, since all nodes free memory at the same time for the one that needs it.
     pub(crate) fn turns(mut self, bytes: usize, share: usize, slack_ms: u64) -> Option<Vec<Turn>> {
         let end = [self.elsewhere.map(|rank| rank.after_ms(slack_ms)), self.rest].into_iter().flatten().min();
         self.first.sort_unstable();
@@ -186,8 +186,8 @@ mod tests {
         let mut seen = survey();
         seen.elsewhere(Some(Rank::Access(tick_of(290))));
         assert_eq!(seen.turns(1000, 1000, 100), None);
-        // Items that are certainly first are all evicted; of those that may come after the ones elsewhere, only this node's
-        // share.
+        // Items that are certainly first are all evicted; of those that may come after the ones elsewhere, only this
+        // node's part.
         for (elsewhere_ms, count) in [(400, 1), (460, 2), (600, 5)] {
             let mut seen = survey();
             seen.elsewhere(Some(Rank::Access(tick_of(elsewhere_ms))));

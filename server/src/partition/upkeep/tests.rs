@@ -1,4 +1,4 @@
-//! Databases with limits and policies of their own, on a node without other copies.
+//! Databases with limits and policies of their own, on a node without other replicas.
 
 use super::*;
 use crate::ids::PartitionId;
@@ -97,7 +97,7 @@ fn a_database_pushes_out_only_its_own_oldest_keys() {
     let gone = node.gone(1);
     assert!((1_500..2_500).contains(&gone) && (2_200..2_800).contains(&refused), "{gone} gone, {refused} refused");
     assert!(node.used_of(1) > cache / 8 * 7, "no more goes than has to");
-    // Where keys are deleted, there is room again.
+    // Deleting keys frees memory again.
     node.partitions.iter().for_each(|partition| {
         let mut state = partition.lock();
         state.keyspace.select(DatabaseNo(2));

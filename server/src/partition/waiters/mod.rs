@@ -4,16 +4,19 @@
 //!  wait --attempt: null--> queue of each key <--touched-- keyspace <-- any mutation
 //!                             |  in order of arrival
 //!                             +--> solo:   attempts run under the lock hold that touched the key
-//!                             +--> leader: a round of attempts, one share, proposed by the steward
+//!                             +--> leader: a round of attempts, one sub-batch, proposed by the unblock task
 //! ```
-//! The queues are part of the partition's state, so that an attempt and entering the queue are one step. They are served when the
-//! lock is released (by [`Partition::lock`]'s guard): after a command, a transaction or an entry, never in the middle of one. A
-//! leader has one round of attempts under way at a time, in one share and in order of arrival; keys that are touched meanwhile
-//! lead to the next round. So no command overtakes another, and if another client was faster, a command keeps its place. Only the
-//! copy that serves decides whether a command was served: one that is refused before an attempt was proposed certainly was not.
+//! The queues are part of the partition's state, so an attempt and entering the queue are one atomic step. They are
+//! served when the lock is released (by [`Partition::lock`]'s guard): after a command, a transaction or an entry, never
+//! in the middle of one.
 //!
-//! What is taken for a client whose node has died is lost. So before a round, the steward asks the nodes that its commands came from.
-//! Commands of a node that does not answer are passed over until it does.
+//! A leader has one round of attempts in flight at a time, as one sub-batch in order of arrival; keys that are touched
+//! meanwhile trigger the next round. So no command overtakes another, and a command keeps its place if another client
+//! was faster. Only the serving replica decides whether a command was served: one that is refused before an attempt was
+//! proposed certainly was not.
+//!
+//! An element popped for a client whose node has died is lost. So before a round, the unblock task probes the origin
+//! nodes of its commands, and skips the commands of a node until that node answers.
 
 mod queue;
 mod ripening;
@@ -45,21 +48,21 @@ use tokio::sync::oneshot;
 /// The id that XREAD takes for "the last entry at this moment".
 const INSTANT: &[u8] = b"$";
 
-/// What `$` means is known within this time, unless there is no leader.
+/// `$` is resolved within this time, unless there is no leader.
 const PROMPT_MS: u64 = 50;
 
-/// Asks the node that a command came from whether it still answers.
+/// Probes whether a command's origin node still answers.
 pub type AskNode = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// A key that somebody waits for, and its database.
+/// A key that a command is blocked on, and its database.
 type Awaited = (DatabaseNo, Arc<[u8]>);
 
-/// A command that may have to wait, with what its arguments say about the wait.
+/// A blocking command, with its keys and timeout.
 #[derive(Clone)]
 pub struct Wanted {
     /// The command, as [`block`] encodes it.
     block: Bytes,
-    /// Its receipt, if another node has sent it.
+    /// Its request id, if another node has sent it.
     receipt: Option<Receipt>,
     blocking: &'static Blocking,
     /// The database of its keys.
@@ -70,19 +73,19 @@ pub struct Wanted {
     version: ProtocolVersion,
     writes: bool,
     grows: bool,
-    /// Whether it has `$` arguments that were not replaced yet by the ids that they mean.
+    /// Whether it has unresolved `$` arguments.
     unsettled: bool,
-    /// When it came, if this node knows that.
+    /// Its arrival time, if this node knows it.
     came: Option<clock::UnixMs>,
-    /// The node that its client is connected to, if that is another one.
+    /// Its origin node, if the client is connected to another node.
     home: Option<(NodeNo, AskNode)>,
 }
 
 impl Wanted {
-    /// Reads a block of one command. Returns `None` if that is not a command that may wait.
+    /// Decodes an encoded batch of one command. Returns `None` if that is not a blocking command.
     ///
     /// # Errors
-    /// What the command's own check finds wrong with the arguments.
+    /// If the command's arguments are invalid.
     pub fn read(mut block: Bytes) -> Result<Option<Self>, CommandError> {
         let mut receipt = None;
         if let Ok(Some(first)) = BlockReader::new(&block).next_command()
@@ -103,7 +106,7 @@ impl Wanted {
         let keys = command.args.between(from, to).iter().filter(|key| seen.insert(*key)).map(Arc::from).collect();
         let (CommandOptions { version, database, .. }, flags) = (command.options, command.spec.flags);
         let (writes, grows) = (flags.contains(Flags::WRITE), flags.contains(Flags::DENYOOM));
-        // It may also be a key with this name: then settling changes nothing.
+        // `$` may also be the name of a key; resolving then changes nothing.
         let unsettled = blocking.settle.is_some() && command.args.iter().any(|arg| arg == INSTANT);
         Ok(Some(Self {
             block,
@@ -121,17 +124,17 @@ impl Wanted {
         }))
     }
 
-    /// Says when the command came. If no leader is there to say what `$` means, entries may be added before one is.
+    /// Records the command's arrival time. While there is no leader to resolve `$`, stream entries may be added.
     pub fn came_at(&mut self, now: clock::UnixMs) {
         self.came = Some(now);
     }
 
-    /// Says that its client is connected to another node, which is asked before anything is taken for it.
+    /// Records the remote origin node, which is probed before anything is popped for the command.
     pub fn came_from(&mut self, node: NodeNo, ask: AskNode) {
         self.home = Some((node, ask));
     }
 
-    /// How long it waits.
+    /// The command's timeout.
     pub fn wait(&self) -> WaitFor {
         self.wait
     }
@@ -168,8 +171,8 @@ impl Wanted {
         self.put(meant, now);
     }
 
-    /// The command that asks the leader what the `$` arguments mean, to be sent before this command waits there. `None` if there
-    /// is nothing to ask.
+    /// The command that asks the leader to resolve the `$` arguments, to be sent before this command blocks there.
+    /// `None` if there are none.
     pub fn question(&self) -> Option<Bytes> {
         let mut reader = BlockReader::new(&self.block);
         let command = reader.next_command().ok().flatten().filter(|_| self.unsettled)?;
@@ -186,8 +189,8 @@ impl Wanted {
         Some(out.freeze())
     }
 
-    /// Takes the leader's reply to [`Wanted::question`]. A leader of an earlier version does not know that command: then each
-    /// leader settles the arguments again.
+    /// Applies the leader's reply to [`Wanted::question`]. A leader of an earlier version does not know that command;
+    /// each leader then resolves the arguments again.
     pub fn answered(&mut self, reply: &[u8], now: clock::UnixMs) {
         self.unsettled = false;
         let Ok(elements) = scan::elements(reply) else { return };
@@ -202,7 +205,7 @@ impl Wanted {
         self.put(meant.unwrap_or_default(), now);
     }
 
-    /// Writes the settled arguments into the command, each at its position.
+    /// Writes the resolved arguments into the command, each at its position.
     fn put(&mut self, mut meant: Vec<(usize, Vec<u8>)>, now: clock::UnixMs) {
         self.unsettled = false;
         if let (Some(came), Some(settle)) = (self.came, self.blocking.settle)
@@ -251,31 +254,31 @@ fn one_reply(bytes: Bytes) -> Replies {
     Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() }
 }
 
-/// How a wait begins.
+/// The result of a blocking command's first attempt.
 pub enum Begun {
-    /// It need not wait; this is its reply.
+    /// The command need not block; this is its reply.
     Done(Replies),
-    /// It has a place in the queues.
+    /// The command is blocked.
     Waits(Ticket),
-    /// It cannot wait here; certainly nothing was done.
+    /// The command cannot block here; certainly nothing was done.
     Refused(Refusal),
-    /// Long work is under way: try again after [`Partition::turn`].
+    /// Offloaded work is in progress: try again after [`Partition::turn`].
     Later,
 }
 
-/// A command's place in the queues of a partition. Dropping it gives up the place, so that nothing is taken for a client that is
-/// gone.
+/// A command's place in the queues of a partition. Dropping it gives up the place, so that nothing is popped for a
+/// disconnected client.
 pub struct Ticket {
     partition: Arc<Partition>,
     id: u64,
     outcome: oneshot::Receiver<ShareOutcome>,
-    /// Whether time alone may give it something.
+    /// Whether the passing of time alone may unblock it.
     ripens: bool,
 }
 
 impl Ticket {
-    /// Waits for the outcome until `over` (the timeout) or `stop` resolves; what `stop` returned is returned as well. The outcome
-    /// is then a null reply, unless an attempt is under way, whose outcome decides.
+    /// Waits for the outcome until `over` (the timeout) or `stop` resolves; what `stop` returned is returned as well.
+    /// The outcome is then a null reply, unless an attempt is in flight, whose outcome decides.
     pub async fn outcome<T>(
         mut self,
         over: impl Future<Output = ()>,
@@ -309,8 +312,9 @@ impl Drop for Ticket {
 }
 
 impl Partition {
-    /// Attempts a command, and puts it into the queues of its keys if it has to wait. `boot_ns` must have been read after the
-    /// command was. `$` arguments are replaced by the ids that they mean now, so that they mean the same at another node.
+    /// Attempts a command, and puts it into the queues of its keys if it has to wait. `boot_ns` must have been read
+    /// after the command was. `$` arguments are replaced by the ids that they mean now, so that they mean the same at
+    /// another node.
     pub fn wait(self: &Arc<Self>, wanted: &mut Wanted, now: clock::UnixMs, boot_ns: u64) -> Begun {
         let Some(mut guard) = self.enter() else { return Begun::Later };
         let state = &mut *guard;
@@ -341,7 +345,7 @@ impl Partition {
                 return Begun::Done(one_reply(reply));
             }
         } else {
-            // Under the lease it is known that there is nothing; without it, only a proposal can tell.
+            // Under the lease, an empty key is known to be empty; without it, only a proposal can decide.
             pending = !alone || wanted.is_worth(state, now);
         }
         let (done, outcome) = oneshot::channel();
@@ -354,7 +358,7 @@ impl Partition {
         Begun::Waits(Ticket { partition: Arc::clone(self), id, outcome, ripens })
     }
 
-    /// [`Partition::wait`], repeated until no long work is in the way. `moment` returns wall clock and boot time.
+    /// [`Partition::wait`], repeated until no offloaded work is in the way. `moment` returns wall clock and boot time.
     pub async fn wait_in_turn(
         self: &Arc<Self>,
         wanted: &mut Wanted,
@@ -373,18 +377,19 @@ impl Partition {
         }
     }
 
-    /// Removes a command from the queues since it will not wait any longer. Returns `None` if it may have been served: then its
-    /// outcome follows.
+    /// Removes a command from the queues since it will not wait any longer. Returns `None` if it may have been served:
+    /// then its outcome follows.
     async fn withdraw(&self, id: u64) -> Option<ShareOutcome> {
         let mut guard = self.locked().await;
         let state = &mut *guard;
-        // Without the lease, another leader may have filled the list: only one more attempt can tell.
+        // Without the lease, another leader may have filled the list: only one more attempt can decide.
         let boot_ns = (state.waiters.world.boot_ns)();
         let sure = state.role != Role::Leader || self.lease_holds(boot_ns);
         state.waiters.withdraw(id, sure, &mut state.keyspace)
     }
 
-    /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is deleted.
+    /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is
+    /// deleted.
     pub fn blocking_keys(&self) -> (usize, usize) {
         self.see(PartitionState::blocking_keys, |seen| seen.blocking_keys)
     }
@@ -404,8 +409,8 @@ impl PartitionState {
         (self.waiters.len(), self.waiters.bytes())
     }
 
-    /// Serves blocked commands, or has them served. Called before the lock is released, and between commands that run under one
-    /// hold of it.
+    /// Serves blocked commands, or wakes the unblock task. Called before the lock is released, and between commands
+    /// that run under one hold of it.
     #[inline]
     pub fn look_after_waiters(&mut self) {
         if !self.waiters.is_empty() {
@@ -431,7 +436,8 @@ impl PartitionState {
         }
     }
 
-    /// Serves the commands whose keys were touched. That may touch other keys, so it goes on until none is touched any more.
+    /// Serves the commands whose keys were touched. That may touch other keys, so it goes on until none is touched any
+    /// more.
     fn serve_alone(&mut self) {
         while self.keyspace.has_touched() {
             let now = self.waiters.world.unix_ms().max(self.clock);
@@ -465,7 +471,7 @@ impl PartitionState {
         }
     }
 
-    /// Tells a keyspace that has replaced another which keys are waited for.
+    /// Registers the awaited keys with a keyspace that has replaced the old one.
     pub(super) fn expect_again(&mut self) {
         for (database, key) in self.waiters.keys() {
             self.keyspace.select(*database);

@@ -1,4 +1,4 @@
-//! The queues: which commands wait for which key, in order of arrival.
+//! The queues of blocked commands: one for each key, in order of arrival.
 
 use super::{AskNode, Awaited, Wanted, one_reply};
 use crate::commands::blocking::{self, WorthFn};
@@ -16,17 +16,17 @@ use tokio::sync::{Notify, oneshot};
 /// Bytes that a command in the queues takes besides its own and its keys'.
 const WAITER_BYTES: usize = 320;
 
-/// A command that waits.
+/// A blocked command.
 struct Waiter {
     wanted: Arc<Wanted>,
     done: oneshot::Sender<ShareOutcome>,
-    /// An attempt is due, whatever its keys hold.
+    /// An attempt is pending, whatever its keys hold.
     pending: bool,
-    /// An attempt is under way.
+    /// An attempt is in flight.
     under_way: bool,
-    /// Its time is over: if the next attempt yields null, that is the reply.
+    /// It has timed out: if the next attempt yields null, that is the reply.
     last: bool,
-    /// There was nothing for it at some moment since it came. Only then may its time end.
+    /// An attempt has found nothing since it arrived. Only then may it time out.
     was_in_vain: bool,
     /// Its client does not wait for the outcome any more.
     gone: bool,
@@ -44,25 +44,25 @@ fn line(queue: &mut Queue, worth: WorthFn) -> &mut BTreeSet<u64> {
     &mut queue[at].1
 }
 
-/// The commands that wait at a partition.
+/// The blocked commands of a partition.
 #[derive(Default)]
 pub struct Waiters {
     /// Ids grow: their order is the order of arrival.
     next_id: u64,
     waiting: BTreeMap<u64, Waiter>,
     queues: HashMap<Awaited, Queue>,
-    /// Commands for which an attempt is due, whatever their keys hold.
+    /// Commands with a pending attempt, whatever their keys hold.
     pending: BTreeSet<u64>,
     /// Those of them that have had no attempt yet.
     fresh: BTreeSet<u64>,
     bytes: usize,
-    /// Whether a round of attempts is under way.
+    /// Whether a round of attempts is in progress.
     round: bool,
-    /// Nodes that did not answer when they were asked. Nothing is taken for their clients.
+    /// Nodes that did not answer a probe. Nothing is popped for their clients.
     silent: BTreeSet<NodeNo>,
-    /// Keys that the next round has to look at, since nothing was taken from them after all.
+    /// Keys that the next round must check again, because their attempts were cancelled.
     untaken: Vec<Awaited>,
-    /// Wakes the steward, where there is one.
+    /// Wakes the unblock task, where there is one.
     steward: Option<Arc<Notify>>,
     pub(crate) world: World,
 }
@@ -90,7 +90,8 @@ impl Waiters {
         self.queues.keys()
     }
 
-    /// How many of them are waited for by a command that is worth an attempt even if the key does not exist (XREADGROUP).
+    /// How many of them are waited for by a command that is worth an attempt even if the key does not exist
+    /// (XREADGROUP).
     pub fn keys_that_may_go(&self) -> usize {
         self.queues.values().filter(|queue| queue.iter().any(|(worth, _)| worth(None) > 0)).count()
     }
@@ -104,7 +105,7 @@ impl Waiters {
         keyspace: &mut Keyspace,
     ) -> u64 {
         if let Some((home, _)) = wanted.home.as_ref().filter(|(home, _)| self.silent.contains(home)) {
-            // So its node is there.
+            // A new command shows that its node is reachable.
             self.is_heard(*home);
         }
         let id = self.next_id;
@@ -165,7 +166,7 @@ impl Waiters {
         }
     }
 
-    /// Removes the commands with these receipts, since their node has given them up. An attempt that is under way is the last one.
+    /// Removes the commands whose request ids their node has abandoned. An attempt in flight is the last one.
     pub fn shut_out(&mut self, is_given_up: impl Fn(Receipt) -> bool, keyspace: &mut Keyspace) {
         let is_given_up = |waiter: &Waiter| waiter.wanted.receipt.is_some_and(&is_given_up);
         let ids: Vec<u64> = self.waiting.iter().filter(|(_, waiter)| is_given_up(waiter)).map(|(id, _)| *id).collect();
@@ -177,9 +178,9 @@ impl Waiters {
         }
     }
 
-    /// Removes a command whose time is over, and returns the outcome if that was possible. It is not if the command has its outcome
-    /// already, or if an attempt is under way or due. Nor is it if this copy is not `sure` of its state: then one more attempt
-    /// must tell.
+    /// Removes a command that has timed out, and returns its outcome. Returns `None` if the command already has an
+    /// outcome, if an attempt is in flight or pending, or if this replica is not `sure` of its state: one more attempt
+    /// then decides.
     pub fn withdraw(&mut self, id: u64, sure: bool, keyspace: &mut Keyspace) -> Option<ShareOutcome> {
         let waiter = self.waiting.get_mut(&id)?;
         let nothing = ShareOutcome::Applied(waiter.wanted.nothing());
@@ -199,7 +200,7 @@ impl Waiters {
         if !planted(Bug::WhoGaveUpIsServed) {
             self.take(id, keyspace);
         }
-        // There may be something for it. If its node is there after all, that asks again.
+        // The key may have elements. If the origin node is alive after all, it retries.
         Some(if is_passed_over { ShareOutcome::Refused(Refusal::Unreachable) } else { nothing })
     }
 
@@ -215,8 +216,8 @@ impl Waiters {
         line.range(from..).next().copied()
     }
 
-    /// The command with this id. `None` if an attempt for it is under way, its client does not wait any more, or its node does not
-    /// answer.
+    /// The command with this id. `None` if an attempt for it is in progress, its client does not wait any more, or its
+    /// node does not answer.
     pub fn wanted(&self, id: u64) -> Option<Arc<Wanted>> {
         let waiter = self.waiting.get(&id)?;
         let waits = !waiter.done.is_closed() || planted(Bug::WhoGaveUpIsServed);
@@ -225,17 +226,17 @@ impl Waiters {
         (!waiter.under_way && waits && !is_passed_over).then(|| Arc::clone(&waiter.wanted))
     }
 
-    /// Whether any attempt is due that can be made now, whatever the keys hold.
+    /// Whether any pending attempt can be made now.
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() && (self.silent.is_empty() || self.pending.iter().any(|id| self.wanted(*id).is_some()))
     }
 
-    /// The commands for which one is due, in order of arrival.
+    /// The commands with a pending attempt, in order of arrival.
     pub fn pending(&self) -> impl Iterator<Item = u64> {
         self.pending.iter().copied()
     }
 
-    /// Refuses all commands without an attempt under way: certainly nothing was done for them here.
+    /// Refuses all commands without an attempt in progress: certainly nothing was done for them here.
     pub fn dismiss(&mut self, refusal: Refusal, keyspace: &mut Keyspace) {
         let idle: Vec<u64> = self.waiting.iter().filter(|(_, waiter)| !waiter.under_way).map(|(id, _)| *id).collect();
         for id in idle {
@@ -256,7 +257,7 @@ impl Waiters {
         !self.round
     }
 
-    /// Notes that attempts for these commands are under way.
+    /// Notes that attempts for these commands are in progress.
     pub fn begin_round(&mut self, ids: &[u64]) {
         self.round = true;
         for id in ids {
@@ -291,19 +292,21 @@ impl Waiters {
         }
     }
 
-    /// Whether any of these commands has ended while a round was being prepared: its time is over, or its client has gone.
+    /// Whether any of these commands has ended while a round was being prepared: its time is over, or its client has
+    /// gone.
     pub fn has_any_ended(&self, ids: &[u64]) -> bool {
         ids.iter().filter_map(|id| self.waiting.get(id)).any(|waiter| waiter.last && waiter.was_in_vain || waiter.gone)
     }
 
-    /// Calls a round off before it was proposed, since some of its commands have ended, or these nodes do not answer. The others are due
-    /// again. `sure`: whether this copy knows that nobody else has served the keys.
+    /// Cancels a round before it is proposed, because some of its commands have ended or the `silent` nodes do not
+    /// answer. The other commands become pending again. `sure`: whether this replica knows that no other leader has
+    /// served the keys.
     pub fn call_off(&mut self, ids: &[u64], silent: &[NodeNo], sure: bool, keyspace: &mut Keyspace) {
         self.round = false;
         self.silent.extend(silent);
         let (waiting, now_silent) = (&self.waiting, &self.silent);
         let home = |id: &u64| Some(waiting.get(id)?.wanted.home.as_ref()?.0);
-        // Those of a silent node are due when it answers. Until then nobody looks at them.
+        // The commands of an unresponsive node are skipped until it answers.
         self.pending.retain(|id| home(id).is_none_or(|no| !now_silent.contains(&no)));
         for id in ids {
             let Some(waiter) = self.waiting.get_mut(id) else { continue };
@@ -319,7 +322,7 @@ impl Waiters {
             if waiter.gone {
                 drop(self.take(*id, keyspace));
             } else if has_ended {
-                // Its time was over meanwhile, and nothing was done for it. See `withdraw`.
+                // It timed out meanwhile, and nothing was done for it. See `withdraw`.
                 let outcome = match is_silent {
                     true => ShareOutcome::Refused(Refusal::Unreachable),
                     false => ShareOutcome::Applied(waiter.wanted.nothing()),
@@ -329,17 +332,18 @@ impl Waiters {
         }
     }
 
-    /// The keys that a round was to take something from, and did not.
+    /// Takes the keys whose attempts were cancelled.
     pub fn take_untaken(&mut self) -> Vec<Awaited> {
         std::mem::take(&mut self.untaken)
     }
 
-    /// Whether any command of a node waits.
+    /// Whether any command from this node is blocked here.
     pub fn has_any_of(&self, node: NodeNo) -> bool {
         self.waiting.values().any(|waiter| waiter.wanted.home.as_ref().is_some_and(|(no, _)| *no == node))
     }
 
-    /// From now on a node answers again, or has nobody here. Attempts are due for all of its commands, since elements may have come.
+    /// Marks a node as responsive, because it answered or has no commands here. All its commands get an attempt, since
+    /// elements may have arrived.
     pub fn is_heard(&mut self, node: NodeNo) {
         self.silent.remove(&node);
         for (id, waiter) in &mut self.waiting {
@@ -351,7 +355,7 @@ impl Waiters {
         self.wake();
     }
 
-    /// Takes the outcome of a round of attempts.
+    /// Applies the outcome of a round of attempts.
     pub fn end_round(&mut self, ids: &[u64], outcome: ShareOutcome, keyspace: &mut Keyspace) {
         self.round = false;
         for (at, id) in ids.iter().enumerate() {
@@ -372,11 +376,12 @@ impl Waiters {
                     Some(ShareOutcome::Refused(Refusal::OutOfMemory))
                 }
                 ShareOutcome::Refused(Refusal::DiskFull) => Some(ShareOutcome::Refused(Refusal::DiskFull)),
-                // Nothing was appended, and the time is over: whoever waits looks for another leader, but not for ever.
+                // Nothing was appended, and the command has timed out: the origin node looks for another leader, for a
+                // limited time.
                 ShareOutcome::Refused(refusal) if waiter.last && *refusal != Refusal::OutOfMemory => {
                     Some(ShareOutcome::Refused(*refusal))
                 }
-                // Another attempt is due, here or at the node that `dismiss` sends them to.
+                // Another attempt is needed, here or at the node that `dismiss` sends them to.
                 ShareOutcome::Refused(_) => {
                     waiter.pending = true;
                     self.pending.insert(*id);
@@ -395,7 +400,7 @@ impl Waiters {
         }
     }
 
-    /// If there is no steward yet, returns what wakes the new one.
+    /// Registers an unblock task if there is none, and returns its wake-up signal.
     pub fn appoint(&mut self) -> Option<Arc<Notify>> {
         if self.steward.is_some() {
             return None;
@@ -405,12 +410,12 @@ impl Waiters {
         Some(wake)
     }
 
-    /// Notes that the steward ends.
+    /// Notes that the unblock task ends.
     pub fn retire(&mut self) {
         self.steward = None;
     }
 
-    /// Wakes the steward, if there is one.
+    /// Wakes the unblock task, if there is one.
     pub fn wake(&self) {
         if let Some(wake) = &self.steward {
             wake.notify_one();

@@ -1,4 +1,4 @@
-//! Attempts that time alone makes worthwhile: XREADGROUP with CLAIM takes entries once they have lain idle for long enough.
+//! Timed attempts for blocked commands: XREADGROUP with CLAIM takes entries once they have been idle for long enough.
 
 use super::one_reply;
 use crate::clock;
@@ -9,12 +9,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// After an attempt, and while one is under way, the command is looked at again after this time.
+/// Interval at which the command is checked after an attempt, and while one is in flight.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
-/// The longest time between two looks.
+/// The longest time between two checks.
 const LOOK_PERIOD_MAX: Duration = Duration::from_secs(3600);
 
-/// Makes attempts for the command with this id whenever time has brought something for it.
+/// Makes an attempt for the command with this id whenever the passing of time may unblock it.
 pub(super) async fn attend(partition: &Arc<Partition>, id: u64) -> Infallible {
     loop {
         let (pause, world) = {
@@ -29,7 +29,7 @@ pub(super) async fn attend(partition: &Arc<Partition>, id: u64) -> Infallible {
 }
 
 impl PartitionState {
-    /// Makes an attempt for a command if one is worthwhile now. Returns when to look at it again; `None`: never.
+    /// Makes an attempt for a command if one is worthwhile now. Returns when to check again; `None` for never.
     fn ripen(&mut self, id: u64) -> Option<Duration> {
         let Some(wanted) = self.waiters.wanted(id) else { return Some(LOOK_PERIOD) };
         let ripens = wanted.blocking.ripens?;

@@ -1,4 +1,4 @@
-//! The steward: a task that proposes attempts for the commands blocked at a leader. It lives while there are any.
+//! The unblock task, which proposes attempts for the commands blocked at a leader. It runs while there are any.
 
 use super::AskNode;
 use super::queue::Waiters;
@@ -18,14 +18,16 @@ use tokio::sync::{Notify, oneshot};
 
 /// Most attempts in a round.
 const ROUND_COMMANDS_MAX: usize = 256;
-/// Pause after a round was refused, so that it is not proposed again and again while this copy still counts as the leader.
+/// Pause after a round was refused, so that it is not proposed again and again while this replica still counts as the
+/// leader.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a node may take to answer before its clients are passed over, and the pause before it is asked again.
+/// How long a node may take to answer before its clients are skipped, and the pause before it is asked again.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const SILENCE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Starts the steward of `partition` if there is none, and wakes it. `waiters` belongs to that partition, whose lock is held.
+/// Starts the unblock task of `partition` if there is none, and wakes it. `waiters` belongs to that partition, whose
+/// lock is held.
 pub(crate) fn attend(partition: &Arc<Partition>, waiters: &mut Waiters) {
     if let Some(wake) = waiters.appoint() {
         let world = waiters.world;
@@ -34,7 +36,7 @@ pub(crate) fn attend(partition: &Arc<Partition>, waiters: &mut Waiters) {
     waiters.wake();
 }
 
-/// What the steward does next.
+/// The unblock task's next action.
 enum Step {
     /// End: no command is blocked.
     Go,
@@ -43,7 +45,7 @@ enum Step {
     /// Propose these attempts.
     Round {
         ids: Vec<u64>,
-        /// Nodes that have to answer before.
+        /// Origin nodes that must answer a probe first.
         homes: Vec<(NodeNo, AskNode)>,
         share: Share,
         outcome: oneshot::Receiver<ShareOutcome>,
@@ -76,7 +78,8 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, world: World) {
     }
 }
 
-/// Asks the nodes that commands came from. If one does not answer, or has said that a client has gone, the round is called off.
+/// Probes the origin nodes of a round. Cancels the round if a node does not answer, or has reported that a client is
+/// gone.
 async fn is_still_wanted(partition: &Arc<Partition>, ids: &[u64], homes: &[(NodeNo, AskNode)], world: World) -> bool {
     let silent = silent(homes, world).await;
     let nodes: Vec<NodeNo> = silent.iter().map(|(no, _)| *no).collect();
@@ -95,14 +98,14 @@ async fn is_still_wanted(partition: &Arc<Partition>, ids: &[u64], homes: &[(Node
     false
 }
 
-/// Those of the nodes that do not answer.
+/// Probes the nodes, and returns those that do not answer.
 async fn silent(homes: &[(NodeNo, AskNode)], world: World) -> Vec<(NodeNo, AskNode)> {
     let asked = homes.iter().map(|(_, ask)| world.timeout(ANSWER_TIMEOUT, ask()));
     let answers = join_all(asked).await;
     homes.iter().zip(answers).filter(|(_, answer)| *answer != Some(true)).map(|(home, _)| home.clone()).collect()
 }
 
-/// Asks a node until it answers, or nobody of its clients waits any more.
+/// Probes a node until it answers, or none of its clients is blocked here any more.
 async fn until_heard(partition: Arc<Partition>, node: NodeNo, ask: AskNode, world: World) {
     loop {
         (world.sleep)(SILENCE_PAUSE).await;
@@ -184,7 +187,7 @@ impl PartitionState {
             }
             bytes.extend_from_slice(&wanted.block);
             grows |= wanted.grows;
-            // One that has just come needs no question.
+            // A command that has just arrived needs no probe.
             if let Some(home) = wanted.home.as_ref().filter(|_| !self.waiters.is_first(id))
                 && !homes.iter().any(|(no, _)| *no == home.0)
             {
@@ -204,7 +207,8 @@ impl PartitionState {
             scripts: false,
             watch: None,
             by: 0,
-            // By this term another node that has lost the answer knows whether its client may still be served (`partition::receipts`).
+            // With this term, an origin node that has lost the response can decide whether its client may still be
+            // served (`partition::receipts`).
             term_max: if signed { self.term } else { ANY_TERM },
             done,
         };

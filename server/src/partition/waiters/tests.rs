@@ -1,4 +1,5 @@
-//! Blocked commands at a solo partition, compared with a naive model. `raft::waiters_tests` has those at the leader of a group.
+//! Blocked commands at a solo partition, compared with a naive model. `raft::waiters_tests` has those at the leader of
+//! a group.
 
 use super::*;
 use crate::commands::maintenance::receipt::Answer;
@@ -68,7 +69,7 @@ async fn what_lies_idle_is_claimed_in_time() {
     let patient = ticket(&partition, &claims("3600000"));
     let claimed = text(ticket(&partition, &claims("200")).outcome(never(), never()).await.0);
     assert!(claimed.contains("1-0"), "{claimed}");
-    // Who waits for longer is not served by time, but by whoever gives the entry back.
+    // A command with a longer idle threshold is unblocked not by time, but by the client that releases the entry.
     let release = async {
         run(&partition, &["xnack", "s", "g", "fail", "ids", "1", "1"]);
         std::future::pending::<()>().await;
@@ -203,7 +204,7 @@ fn a_keyspace_that_takes_the_place_of_another_is_listened_to() {
     assert_eq!(text((&mut waits.outcome).now_or_never().unwrap().unwrap()), element("a", "x"));
 }
 
-/// While a round of attempts is prepared, the time of some commands ends. Those that have had no attempt yet get one all the same.
+/// Some commands time out while a round is being prepared. Those that have had no attempt yet still get one.
 #[test]
 fn nobody_is_sent_away_without_an_attempt() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
@@ -239,7 +240,8 @@ fn who_has_no_time_left_does_not_wait_for_a_majority() {
     assert!(waits.try_recv().is_err() && waiters.pending().eq([patient]));
 }
 
-/// A node that has lost its link to the leader gives up what waits there, and may wait there again under another receipt.
+/// A node that has lost its link to the leader abandons its blocked commands, and may block there again under a new
+/// request id.
 #[test]
 fn who_is_given_up_gets_no_attempt() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
@@ -276,7 +278,7 @@ fn what_is_served_counts_as_looked_up() {
     assert_eq!(lookups(), (2, 1));
 }
 
-/// While there is no leader, others may add entries before anybody can say what `$` means. They are not missed.
+/// While there is no leader to resolve `$`, other clients may add entries. They are not missed.
 #[test]
 fn an_instant_without_a_leader_is_told_by_the_clock() {
     let next = partition(Role::Solo);
@@ -297,7 +299,7 @@ fn an_instant_without_a_leader_is_told_by_the_clock() {
     assert_eq!(read(1600), "");
 }
 
-/// The meaning of `$` is settled once, by the first leader that is asked.
+/// `$` is resolved once, by the first leader that is asked.
 #[test]
 fn an_instant_is_settled_once() {
     let first = partition(Role::Solo);
