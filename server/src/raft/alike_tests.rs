@@ -1,4 +1,4 @@
-//! Copies of a partition hold the same, whatever each of them decides by itself.
+//! The replicas of a partition stay identical, even where each makes its own choices.
 
 use super::tests::{TokioGroup, Wire, apply, change_voters, copy, start, until};
 use super::*;
@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Snapshots contain every database, whatever is swapped and emptied while one is under way, and all copies end up the same.
+/// Snapshots contain every database, whatever is swapped and emptied while one is in progress, and all replicas end up
+/// the same.
 #[tokio::test]
 async fn copies_hold_the_same_databases() {
     let wire = Arc::new(Wire::default());
@@ -74,8 +75,8 @@ async fn copies_hold_the_same_databases() {
     }
 }
 
-/// Every copy chooses by itself what SPOP removes, and all choose the same, including those that got the collection in a
-/// snapshot.
+/// Every replica chooses by itself what SPOP removes, and all choose the same, including those that got the collection
+/// in a snapshot.
 #[tokio::test]
 async fn copies_of_collections_choose_alike() {
     let wire = Arc::new(Wire::default());
@@ -113,8 +114,8 @@ async fn copies_of_collections_choose_alike() {
     }
 }
 
-/// An entry is applied with the size thresholds of its leader, whatever each node has set. So copies hold the same in the same
-/// order, even after a node with other thresholds has become the leader.
+/// An entry is applied with the size thresholds of its leader, whatever each node has set. So replicas hold the same in
+/// the same order, even after a node with other thresholds has become the leader.
 #[tokio::test]
 async fn copies_are_alike_under_the_thresholds_of_their_leader() {
     let wire = Arc::new(Wire::default());

@@ -1,9 +1,9 @@
-//! Sends a leader's requests to one follower, in order. Where an answer takes long, more requests follow before it has come
+//! Pipelines a leader's AppendEntries requests to one follower. On a high-latency link, several are in flight
 //! (`raft::flights`).
 //!
-//! They arrive in order, but the follower's tasks may take up a later one first. It is refused then, since the entries before it are
-//! missing. openraft must not hear of that: it would take the follower for one that has lost its log. So the request is sent again,
-//! with all that followed it.
+//! Requests arrive in order, but the follower's tasks may handle a later one first, and reject it because the preceding
+//! entries are missing. openraft must not see that conflict: it would conclude that the follower has lost its log. So
+//! the request is sent again, with all that followed it.
 
 use super::flights::Flights;
 use super::types::GroupTypes;
@@ -22,16 +22,15 @@ use std::time::Duration;
 type Answer<RT> = Result<AppendEntriesResponse<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>;
 type Outcome<RT> = Result<StreamAppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>;
 
-/// The way to one follower.
+/// The transport to one follower.
 pub(super) trait Way<RT: AsyncRuntime>: Sync {
     fn encode(&self, request: AppendEntriesRequest<GroupTypes<RT>>) -> Bytes;
-    /// Sends a request behind others, of which so many bytes have no answer yet.
+    /// Sends a request behind `unanswered_bytes` of earlier requests.
     fn send(&self, body: Bytes, unanswered_bytes: usize, timeout: Duration) -> BoxFuture<'_, Answer<RT>>;
     fn boot_ns(&self) -> u64;
 }
 
-/// While more bytes than this have no answer, nothing follows them. With two milliseconds to the follower and back, a gigabyte a
-/// second can be on its way.
+/// The most bytes in flight. With a round trip of two milliseconds, this carries a gigabyte a second.
 const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A request that is not answered yet.
@@ -40,7 +39,7 @@ struct Sent {
     prev: Option<LogId>,
     last: Option<LogId>,
     begun_ns: u64,
-    /// Whether it was refused once for having overtaken another one.
+    /// Whether it was already rejected once for overtaking another request.
     again: bool,
 }
 
@@ -51,7 +50,7 @@ struct Pipeline<'s, RT: AsyncRuntime, W> {
     flights: &'s Flights,
     sent: VecDeque<Sent>,
     answers: FuturesOrdered<BoxFuture<'s, Answer<RT>>>,
-    /// The end of the last request that the follower has taken.
+    /// The last log id of the latest request that the follower accepted.
     taken: Option<LogId>,
     ended: bool,
 }
@@ -115,14 +114,14 @@ impl<RT: AsyncRuntime, W: Way<RT>> Pipeline<'_, RT, W> {
         self.flights.begin();
     }
 
-    /// Takes the answer to the first request that has none. `None` if that request is sent again.
+    /// Handles the response to the oldest request in flight. `None` if that request is sent again.
     fn take(&mut self, answer: Answer<RT>) -> Option<Outcome<RT>> {
         let sent = self.sent.front_mut()?;
         let overtook = self.taken.is_some() && self.taken == sent.prev;
         if let (Ok(AppendEntriesResponse::Conflict), true) = (&answer, overtook) {
             if sent.again {
                 self.stop();
-                let why = "the copy refuses entries after those that it has taken";
+                let why = "the replica rejects entries that follow those it has accepted";
                 return Some(Err(Unreachable::from_string(why).into()));
             }
             sent.again = true;
@@ -139,7 +138,7 @@ impl<RT: AsyncRuntime, W: Way<RT>> Pipeline<'_, RT, W> {
         let outcome = answer.map(|answer| answer.into_stream_result(prev, last));
         match &outcome {
             Ok(Ok(taken)) if *taken == last => self.taken = last,
-            // What follows would be refused.
+            // The follower would reject the requests that follow.
             _ => self.stop(),
         }
         Some(outcome)
@@ -178,7 +177,7 @@ mod tests {
     /// A follower with a log of numbers, to which messages come in the order that `order` says.
     struct Follower {
         log: Mutex<u64>,
-        /// The messages on their way, by rank.
+        /// The messages in flight, by rank.
         under_way: Mutex<BTreeMap<u64, Message>>,
         order: Vec<u64>,
         sent: Mutex<u64>,
@@ -196,7 +195,7 @@ mod tests {
             *sent - 1
         }
 
-        /// The messages that are on their way arrive, the one with the lowest rank first.
+        /// The messages that are in flight arrive, the one with the lowest rank first.
         fn hear(&self) {
             let messages = std::mem::take(&mut *self.under_way.lock());
             for (prev, last, answer) in messages.into_values() {
@@ -244,7 +243,7 @@ mod tests {
         AppendEntriesRequest { vote, prev_log_id: Some(id(prev)), leader_commit: None, entries }
     }
 
-    /// A way on which an answer takes ten milliseconds.
+    /// A link with a round trip of ten milliseconds.
     fn long_way() -> Flights {
         let flights = Flights::default();
         flights.begin();
@@ -253,7 +252,7 @@ mod tests {
     }
 
     proptest! {
-        /// However messages overtake each other, the follower gets all of them, and openraft hears of no conflict.
+        /// However messages are reordered, the follower gets all of them, and openraft sees no conflict.
         #[test]
         fn nobody_notices_that_messages_overtook_others(
             lengths in prop::collection::vec(0u64..3, 1..12),
@@ -276,7 +275,7 @@ mod tests {
             prop_assert!(flights.none());
             let lost = taken.iter().position(Result::is_err);
             prop_assert!(taken.iter().flatten().all(Result::is_ok), "{taken:?}");
-            // Only who is overtaken again and again gives up.
+            // The pipeline gives up only after repeated reordering.
             prop_assert!(lost.is_some() || (*follower.log.lock(), taken.len()) == (last, lengths.len()));
         }
     }

@@ -1,7 +1,8 @@
-//! The requests of a leader to one follower, without those that another one makes superfluous.
+//! Coalesces a leader's empty AppendEntries requests to one follower.
 //!
-//! A request without entries only says how far the leader has committed. It waits a moment for one with entries, which says that,
-//! too: under load this saves half of all messages. Nobody sees the delay, since nobody waits for a follower to apply.
+//! A request without entries only carries the commit index. It waits briefly for one with entries, which carries that,
+//! too: under load this saves half of all messages. Clients do not see the delay, since none waits for a follower to
+//! apply.
 
 use super::types::GroupTypes;
 use futures::stream::{BoxStream, unfold};

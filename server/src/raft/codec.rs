@@ -1,7 +1,7 @@
 //! Encoding of Raft messages. Larder has its own, since openraft's formats change between releases.
 //!
-//! Little endian; options and enums begin with a byte. Malformed input leads to an error, never to a panic or to more memory than
-//! its length warrants.
+//! Little endian; options and enums begin with a byte. Malformed input leads to an error, never to a panic or to more
+//! memory than its length warrants.
 
 use crate::partition::entry::{Entry, LeaderId, LogId, Membership, Mutations, Payload, SnapshotMeta, StoredMembership};
 
@@ -50,7 +50,7 @@ impl Reader {
         Ok(self.0.get_u64_le())
     }
 
-    /// A length and that many bytes, which share the message's memory.
+    /// A length and that many bytes, as a slice of the message's buffer.
     pub fn bytes(&mut self) -> Decoded<Bytes> {
         let length = self.u32()? as usize;
         self.need(length)?;
@@ -246,7 +246,7 @@ pub trait WriteMessage: BufMut {
         self.put_membership(meta.last_membership.membership());
     }
 
-    /// What an entry with commands begins with. `limits` are `None` if they are the default.
+    /// Encodes the header of an entry with commands. `limits` are `None` if they are the default.
     fn put_commands_head(
         &mut self,
         (limits, level): (Option<&Limits>, Level),

@@ -1,41 +1,42 @@
-//! Drafts: chooses the waiting shares that go into the next log entry together.
+//! The entry builder: chooses the waiting sub-batches that form the next log entry.
 
 use super::proposer::Inbox;
 use crate::partition::arrange;
 use crate::partition::{Fences, Refusal, Share, ShareOutcome};
 use std::collections::VecDeque;
 
-/// An entry gets no more shares once it has this many commands. It may have more, since a share is never split.
+/// An entry gets no more sub-batches once it has this many commands. It may have more, since a sub-batch is never
+/// split.
 const ENTRY_COMMANDS_MAX: u32 = 1024;
-/// A share that has at least this part of an entry's bytes is an entry by itself.
+/// A sub-batch of at least a quarter of an entry's maximum size gets its own entry.
 const LONG_SHARE: usize = 4;
 
-/// The shares of the next entry.
+/// The sub-batches of the next entry.
 #[derive(Default)]
 pub(super) struct Draft {
     pub shares: Vec<Share>,
     pub commands: u32,
     pub bytes: usize,
-    /// Whether it is one share that fills an entry by itself.
+    /// Whether it is one sub-batch that fills an entry by itself.
     pub is_long: bool,
 }
 
-/// Shares that were taken out of the inbox and are not proposed yet.
+/// Sub-batches that were taken out of the inbox and are not proposed yet.
 #[derive(Default)]
 pub(super) struct Queue {
-    /// The next entry, which may only leave while no other one is on its way.
+    /// The next entry, which may only leave while no other one is in flight.
     deferred: Option<Draft>,
-    /// An entry gets no more shares once it has this many bytes.
+    /// An entry gets no more sub-batches once it has this many bytes.
     entry_bytes_max: usize,
     waiting: VecDeque<Share>,
-    /// Shares that fill an entry by themselves. The others go on while one of these waits for memory.
+    /// Sub-batches that fill an entry by themselves. The others proceed while one of these waits for memory.
     long: VecDeque<Share>,
-    /// Shares that wait for memory of one database until the next round.
+    /// Sub-batches that wait for memory of one database until the next round.
     held_back: Vec<Share>,
-    /// Whether the first of the long shares, or of the others, waits for memory in this round.
+    /// Whether the first of the long sub-batches, or of the others, waits for memory in this round.
     long_waits: bool,
     short_waits: bool,
-    /// Whether the last entry was one that frees memory. Then it is the others' turn, since evictions may follow each other for a
+    /// Whether the last entry freed memory. Other sub-batches then go next, since evictions may follow each other for a
     /// long time.
     freed: bool,
 }
@@ -50,8 +51,8 @@ impl Queue {
         share.block.len() >= self.entry_bytes_max / LONG_SHARE
     }
 
-    /// Takes the shares of the next entry. Shares that free memory go before the others, but take turns with them if both can be
-    /// proposed.
+    /// Takes the sub-batches of the next entry. Sub-batches that free memory go before the others, but take turns with
+    /// them if both can be proposed.
     pub(super) fn next(&mut self, inbox: &Inbox) -> Option<Draft> {
         if let Some(draft) = self.deferred.take() {
             return Some(draft);
@@ -66,7 +67,7 @@ impl Queue {
             .or_else(|| self.next_of_others(inbox))
     }
 
-    /// A long share, or one under WATCH, makes an entry alone; the others go together, as many as an entry holds.
+    /// A long sub-batch, or one under WATCH, makes an entry alone; the others go together, as many as an entry holds.
     fn next_of_others(&mut self, inbox: &Inbox) -> Option<Draft> {
         if !self.long_waits
             && let Some(share) = self.long.pop_front()
@@ -97,12 +98,12 @@ impl Queue {
         (!draft.shares.is_empty()).then_some(draft)
     }
 
-    /// Keeps a draft that has to leave alone. Nothing overtakes it, or it might never do so.
+    /// Keeps an entry that must be the only one in flight. Nothing overtakes it, or it could starve.
     pub(super) fn defer(&mut self, draft: Draft) {
         self.deferred = Some(draft);
     }
 
-    /// Puts back a draft that has to wait for memory. In this round only the other kind of shares (long ones or not) goes on.
+    /// Puts back an entry that must wait for memory. In this round only the other size class of sub-batches proceeds.
     pub(super) fn put_back(&mut self, draft: Draft) {
         if draft.is_long {
             self.long_waits = true;
@@ -113,7 +114,7 @@ impl Queue {
         }
     }
 
-    /// Lets shares that wait for memory be tried again.
+    /// Lets sub-batches that wait for memory be tried again.
     pub(super) fn begin_round(&mut self) {
         (self.long_waits, self.short_waits) = (false, false);
         for share in std::mem::take(&mut self.held_back).into_iter().rev() {
@@ -125,7 +126,7 @@ impl Queue {
         }
     }
 
-    /// Takes the shares that `must_wait` out of a draft, for this round. Returns whether there are any.
+    /// Removes the sub-batches that `must_wait` from the entry, for this round. Returns whether there were any.
     pub(super) fn hold_back(&mut self, draft: &mut Draft, must_wait: impl Fn(&Share) -> bool) -> bool {
         let before = self.held_back.len();
         if draft.shares.iter().any(&must_wait) {
@@ -142,7 +143,7 @@ impl Queue {
         self.held_back.len() > before
     }
 
-    /// Refuses the shares of a draft that may need memory, and puts the others back.
+    /// Refuses the entry's sub-batches that may allocate, and puts the others back.
     pub(super) fn refuse_growth(&mut self, draft: Draft) {
         let (grow, rest): (Vec<_>, Vec<_>) = draft.shares.into_iter().partition(|share| share.grows);
         for share in grow {
@@ -151,7 +152,7 @@ impl Queue {
         rest.into_iter().rev().for_each(|share| self.waiting.push_front(share));
     }
 
-    /// Refuses all shares, since this copy no longer proposes.
+    /// Refuses all sub-batches, since this replica no longer proposes.
     pub(super) fn refuse_all(self) {
         self.deferred.into_iter().for_each(Draft::refuse);
         for share in self.waiting.into_iter().chain(self.long).chain(self.held_back) {
@@ -173,18 +174,18 @@ impl Draft {
         self.shares.push(share);
     }
 
-    /// Whether it may only leave while no other entry is on its way: it has scripts, or something was watched.
+    /// Whether it must be the only entry in flight: it has scripts, or a transaction under WATCH.
     pub(super) fn goes_alone(&self) -> bool {
         self.shares.iter().any(|share| share.scripts || share.watch.is_some())
     }
 
-    /// Whether it is the order to bring the partition to another layout.
+    /// Whether it orders a merge or a split.
     pub(super) fn is_order(&self) -> bool {
         let first = self.shares.first().filter(|share| share.watch.is_some());
         first.is_some_and(|share| arrange::layout_in(&share.block).is_some())
     }
 
-    /// Refuses the shares that may not be appended in `term` any more, or whose node has given them up.
+    /// Refuses the sub-batches that may no longer be appended in `term`, or that are fenced.
     pub(super) fn refuse_outdated(&mut self, term: u64, fences: &Fences) {
         self.refuse_unless(|share| share.term_max >= term && !fences.shut_out_any_of(share), Refusal::NotLeader(None));
     }
@@ -204,21 +205,21 @@ impl Draft {
         }
     }
 
-    /// Refuses all shares, since this copy does not lead.
+    /// Refuses all sub-batches, since this replica does not lead.
     pub(super) fn refuse(self) {
         for share in self.shares {
             let _ = share.done.send(ShareOutcome::Refused(Refusal::NotLeader(None)));
         }
     }
 
-    /// Answers that nobody knows what became of the shares.
+    /// Answers all sub-batches with an unknown outcome.
     pub(super) fn give_up(&mut self) {
         for share in self.shares.drain(..) {
             let _ = share.done.send(ShareOutcome::Uncertain);
         }
     }
 
-    /// Whether any of the shares may need memory.
+    /// Whether any of the sub-batches may need memory.
     pub(super) fn grows(&self) -> bool {
         self.shares.iter().any(|share| share.grows)
     }
@@ -268,7 +269,7 @@ mod tests {
         inbox.push(share(12));
         let draft = queue.next(&inbox).unwrap();
         assert_eq!(draft.bytes, 12);
-        // While it waits for memory, shares that free some need not take turns.
+        // While it waits for memory, sub-batches that free some need not take turns.
         queue.put_back(draft);
         assert_eq!(next(&mut queue, &inbox), Some(vec![3]));
         assert_eq!(next(&mut queue, &inbox), None);

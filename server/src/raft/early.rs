@@ -9,7 +9,8 @@ use bytes::{Bytes, BytesMut};
 use larder_protocol::{Args, ReplyBuffer};
 use tokio::sync::oneshot;
 
-/// With [`Bug::AnswerBeforeQuorum`] or [`Bug::PopBeforeQuorum`], answers shares that are only about to be proposed.
+/// With [`Bug::AnswerBeforeQuorum`] or [`Bug::PopBeforeQuorum`], answers sub-batches that are only about to be
+/// proposed.
 #[inline]
 pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [oneshot::Sender<ShareOutcome>]) {
     if !planted(Bug::AnswerBeforeQuorum) && !planted(Bug::PopBeforeQuorum) {
@@ -17,7 +18,7 @@ pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [onesho
     }
     for (at, (block, done)) in blocks.iter().zip(done).enumerate() {
         let reply = match planted(Bug::PopBeforeQuorum) {
-            // Nothing in the entry comes before its first share, so that one's reply is known.
+            // Nothing in the entry comes before its first sub-batch, so that one's reply is known.
             true if at == 0 => popped(partition, block),
             true => None,
             false => set(block),
@@ -30,7 +31,7 @@ pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [onesho
     }
 }
 
-/// The reply to a share that is a single SET.
+/// The reply to a sub-batch that is a single SET.
 fn set(block: &[u8]) -> Option<Bytes> {
     let mut reader = BlockReader::new(block);
     let is_set = reader.next_command().ok()??.spec.name == "set";
@@ -38,7 +39,7 @@ fn set(block: &[u8]) -> Option<Bytes> {
     (is_set && !more).then(|| Bytes::from_static(b"+OK\r\n"))
 }
 
-/// The reply to a share that is a single LPOP or BLPOP of one element, if there is an element.
+/// The reply to a sub-batch that is a single LPOP or BLPOP of one element, if there is an element.
 fn popped(partition: &Partition, block: &[u8]) -> Option<Bytes> {
     let mut reader = BlockReader::new(block);
     let command = reader.next_command().ok()??;

@@ -1,20 +1,20 @@
-//! How many log entries of a group may be on their way at once (decision 0017).
+//! The in-flight window: how many log entries of a group may be in flight at once (decision 0017).
 //!
-//! On a fast network one is best: what comes meanwhile fills the next one. Where the way to the other copies and back, or to the disk,
-//! takes long, a write would wait for nearly as long again before it leaves. So there may be more entries there, yet no more a second
-//! than a fast network carries.
+//! On a fast network one is best: writes that arrive meanwhile fill the next entry. With a slow round trip to the
+//! replicas or the disk, a write would wait nearly a whole round trip before it is sent. So the window grows with
+//! latency, but never allows more entries a second than a fast network carries.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// For each time that an entry takes so long, there may be one on its way.
+/// The window grows by one entry for each multiple of this latency.
 const SHORT_WAY_NS: u64 = 500_000;
-/// The most entries on their way.
+/// The most entries in flight.
 pub(super) const ENTRIES_MAX: u32 = 8;
-/// For how long the fastest entry counts, at least.
+/// The minimum time for which a latency sample is remembered.
 const WINDOW_NS: u64 = 2_000_000_000;
 
-/// The entries of a group that are on their way.
+/// The entries of a group that are in flight.
 #[derive(Debug)]
 pub(super) struct Flights {
     under_way: AtomicU32,
@@ -22,7 +22,7 @@ pub(super) struct Flights {
     fastest: Mutex<Fastest>,
 }
 
-/// How long the fastest entries took: a busy processor holds up most entries, but not all.
+/// The minimum latency of recent entries: a busy CPU delays most entries, but not all.
 #[derive(Debug)]
 struct Fastest {
     window_begun_ns: u64,
@@ -38,27 +38,27 @@ impl Default for Flights {
 }
 
 impl Flights {
-    /// Whether no entry is on its way.
+    /// Whether no entry is in flight.
     pub fn none(&self) -> bool {
         self.under_way.load(Ordering::Acquire) == 0
     }
 
-    /// Whether another entry may leave.
+    /// Whether the window allows another entry.
     pub fn has_room(&self) -> bool {
         self.under_way.load(Ordering::Acquire) < self.entries_max.load(Ordering::Relaxed)
     }
 
-    /// An entry leaves.
+    /// Counts an entry as in flight.
     pub fn begin(&self) {
         self.under_way.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// The entry that was to leave stays here.
+    /// Undoes `begin` for an entry that was not sent.
     pub fn cancel(&self) {
         self.under_way.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// An entry that left at `begun_ns` is finished, whatever became of it.
+    /// Finishes an entry that was sent at `begun_ns`, whatever its outcome, and resizes the window.
     pub fn end(&self, begun_ns: u64, now_ns: u64) {
         let fastest_ns = self.fastest.lock().note(now_ns.saturating_sub(begun_ns), now_ns);
         let entries = (fastest_ns / SHORT_WAY_NS).clamp(1, ENTRIES_MAX.into()) as u32;
@@ -84,7 +84,7 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// How many entries may be on their way after one that took so long.
+    /// The window size after an entry with this latency.
     fn after(flights: &Flights, now_ns: &mut u64, took_ns: u64) -> u32 {
         let begun_ns = *now_ns;
         *now_ns += took_ns;

@@ -1,4 +1,4 @@
-//! Keeps leadership where it is while it must not change hands.
+//! Mutual exclusion between leadership transfers and speculative execution.
 
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -7,7 +7,8 @@ use tokio::sync::{Mutex, MutexGuard};
 pub(super) struct Handover(Mutex<u64>);
 
 impl Handover {
-    /// To be called before leadership of `term` is handed over. The transfer has to be requested before the guard is dropped.
+    /// To be called before leadership of `term` is handed over. The transfer has to be requested before the guard is
+    /// dropped.
     pub async fn begin(&self, term: u64) -> MutexGuard<'_, u64> {
         let mut last = self.0.lock().await;
         *last = term.max(*last);
@@ -28,7 +29,7 @@ mod tests {
     #[tokio::test]
     async fn leadership_is_not_handed_over_in_the_middle() {
         let handover = Handover::default();
-        let stays = handover.prevent(3).await.expect("nobody hands it over");
+        let stays = handover.prevent(3).await.expect("no transfer is in progress");
         assert!(handover.0.try_lock().is_err());
         drop(stays);
         drop(handover.begin(3).await);

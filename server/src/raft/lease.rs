@@ -1,8 +1,8 @@
-//! The leader's lease: until when it may answer reads without asking the other copies.
+//! The leader's lease: until when it may answer reads without asking the other replicas.
 //!
-//! A quorum that acknowledged the leader at time t elects no other before t + `election_timeout_max`, by its own clocks. Clocks
-//! are assumed to run at rates within 20 % of each other, so reads are safe until t + 0.8 x that timeout. openraft knows t in
-//! monotonic time; the lease is measured in boot time, which counts suspension.
+//! A quorum that acknowledged the leader at time t elects no other before t + `election_timeout_max`, by its own
+//! clocks. Clocks are assumed to run at rates within 20 % of each other, so reads are safe until t + 0.8 x that
+//! timeout. openraft knows t in monotonic time; the lease is measured in boot time, which counts suspension.
 
 use super::group::Timing;
 use super::machine::Machine;
@@ -18,9 +18,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 /// Computes the lease of one group, and knows when it must not be renewed.
 #[derive(Debug, Default)]
 pub(super) struct LeaseSampler {
-    /// Number of membership changes under way. While it is above zero, the lease is not renewed.
+    /// Number of membership changes in progress. While it is above zero, the lease is not renewed.
     held: AtomicUsize,
-    /// The last term in which a transfer of leadership was requested. The lease is not renewed in it, or in an earlier one.
+    /// The last term in which a transfer of leadership was requested. The lease is not renewed in it, or in an earlier
+    /// one.
     barred_term: AtomicU64,
     /// Boot time of the machine's last suspension. Acknowledgements from before it do not count.
     jumped_ns: AtomicU64,
@@ -71,7 +72,7 @@ impl LeaseSampler {
         }
         let span_ns = timing.election_ms.1 * if planted(Bug::LeaseTooLong) { 2_500_000 } else { 800_000 };
         let acked_ns = match leader.last_quorum_acked() {
-            // There is nobody to acknowledge: the only voter is its own quorum. openraft still knows when others last answered.
+            // The sole voter is its own quorum. openraft still reports when former voters last answered.
             _ if is_sole_voter::<RT>(raft, leader_id) => boot_ns,
             Some(at) => boot_ns.saturating_sub(at.elapsed().as_nanos() as u64),
             None => return 0,
@@ -83,7 +84,7 @@ impl LeaseSampler {
     }
 }
 
-/// Whether the copy has applied an entry of its own leadership, and so everything that was committed before it.
+/// Whether the replica has applied an entry of its own leadership, and so everything that was committed before it.
 fn applied_own_entry(partition: &Partition, leader_id: LeaderId) -> bool {
     partition.last_applied().is_some_and(|id| id.leader_id == leader_id)
 }

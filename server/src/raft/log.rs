@@ -1,8 +1,8 @@
 //! A group's log, which is kept in memory.
 //!
-//! Its bytes count against the node's memory limit. A checkpoint stores it with the vote ([`RaftState`]), and with `appendonly` a
-//! [`Recorder`] writes each entry and vote to the write-ahead log before it counts. A replica that has lost either comes back under a
-//! new Raft id (see [`CopyId`]).
+//! Its bytes count against the node's memory limit. A checkpoint stores it with the vote ([`RaftState`]), and with
+//! `appendonly` a [`Recorder`] writes each entry and vote to the write-ahead log before it counts. A replica that has
+//! lost either comes back under a new Raft id (see [`CopyId`]).
 
 use super::recorder::Recorder;
 use super::ring::Ring;
@@ -23,13 +23,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Bytes of entries that go to a follower in one message, unless one entry is longer.
+/// The most bytes of entries in one message to a follower, unless a single entry is longer.
 const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// How often a wait for the disk looks whether the replica is being stopped.
+/// How often a wait for the disk checks whether the replica is being stopped.
 const CLOSE_LOOK_PERIOD: Duration = Duration::from_millis(200);
 
-/// The log of one copy. Clones share it.
+/// The log of one replica. Clones refer to the same log.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLog {
     inner: Arc<Inner>,
@@ -38,7 +38,7 @@ pub struct MemoryLog {
 #[derive(Debug, Default)]
 struct Inner {
     state: Mutex<State>,
-    /// Bytes of the entries. The partition shares this counter.
+    /// Bytes of the entries. The partition reads this counter, too.
     bytes: Arc<AtomicUsize>,
     recorder: Option<Recorder>,
     is_closed: AtomicBool,
@@ -58,9 +58,9 @@ struct State {
     /// Entries without a gap; the first has index `purged + 1`.
     entries: VecDeque<Entry>,
     committed: Option<LogId>,
-    /// What the write-ahead log was last told of `committed`.
+    /// The commit id last recorded in the WAL.
     hinted: Option<LogId>,
-    /// Memory of the entries' short blocks.
+    /// Memory of the entries' short encoded batches.
     ring: Ring,
 }
 
@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-/// The size that an entry is counted with: its blocks and a flat amount for the rest.
+/// The size that an entry is counted with: its encoded batches and a flat amount for the rest.
 pub(super) fn entry_bytes(entry: &Entry) -> usize {
     const FLAT: usize = 160;
     FLAT + if let Payload::Normal(mutations) = &entry.payload { mutations.bytes() } else { 0 }
@@ -90,7 +90,7 @@ impl MemoryLog {
         Self { inner: Arc::new(Inner { state: Mutex::default(), bytes: account, recorder, is_closed: false.into() }) }
     }
 
-    /// A log that begins after `purged`, as if everything up to there had been applied and cut.
+    /// A log that starts after `purged`, as if everything up to there had been applied and compacted.
     pub fn starting_after(purged: LogId, account: Arc<AtomicUsize>, recorder: Option<Recorder>) -> Self {
         let log = Self::new(account, recorder);
         log.inner.state.lock().purged = Some(purged);
@@ -107,8 +107,8 @@ impl MemoryLog {
         log
     }
 
-    /// The state to store with items that end with the entry `applied`; with `has_applied`, also the entries up to that one. `None`
-    /// if entries after it were cut: a snapshot is about to replace the items.
+    /// The state to checkpoint with items that end at the entry `applied`; with `has_applied`, it includes the entries
+    /// up to that one. `None` if later entries were purged: a snapshot is about to replace the items.
     pub(super) fn capture(
         &self,
         copy: CopyId,
@@ -136,14 +136,15 @@ impl MemoryLog {
             && state.vote.is_none_or(|vote| vote.leader_id <= request.vote.leader_id)
     }
 
-    /// Writes the vote and the membership with which the replica begins. Unless it `continues` what is on the disk, it begins empty.
+    /// Records the vote and the membership with which the replica starts. Unless it `continues` the state on disk, it
+    /// starts empty.
     pub(super) fn record_start(&self, membership: &StoredMembership, continues: bool) {
         if let Some(recorder) = &self.inner.recorder {
             recorder.start(self.inner.state.lock().vote, membership, continues);
         }
     }
 
-    /// Tells the write-ahead log what is committed, so that a replay holds few entries back.
+    /// Records the commit id in the WAL, so that a replay holds few entries back.
     pub(super) fn record_commit(&self) {
         let Some(recorder) = &self.inner.recorder else { return };
         let mut state = self.inner.state.lock();
@@ -174,21 +175,22 @@ impl MemoryLog {
         self.inner.bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes note that the copy has got the items of another one, as they were after this entry.
+    /// Records in the WAL that the replica has installed a snapshot that ends at this entry.
     pub(super) fn skip_to(&self, last: Option<LogId>) {
         if let Some(recorder) = &self.inner.recorder {
             recorder.gap(last);
         }
     }
 
-    /// The id of the entry with this index, and whether `is_sought` holds for any later one. `None` unless all later ones are here.
+    /// The id of the entry with this index, and whether `is_sought` holds for any later one. `None` unless all later
+    /// ones are here.
     pub(super) fn look_from(&self, index: u64, is_sought: impl Fn(&Entry) -> bool) -> Option<(LogId, bool)> {
         let state = self.inner.state.lock();
         let id = state.id_at(index)?;
         Some((id, state.entries.range((index + 1 - state.first()) as usize..).any(is_sought)))
     }
 
-    /// Index of the last entry to cut so that at most `bytes` of the log stay.
+    /// Index of the last entry to purge so that at most `bytes` of the log stay.
     pub(super) fn surplus(&self, bytes: usize) -> u64 {
         let state = self.inner.state.lock();
         let mut surplus = self.bytes().saturating_sub(bytes);
@@ -200,7 +202,7 @@ impl MemoryLog {
         (state.first() + state.entries.iter().take_while(goes).count() as u64).saturating_sub(1)
     }
 
-    /// Log ids of the last entry that was cut, and of the last one of all.
+    /// Log ids of the last purged entry and of the last entry.
     pub(super) fn ends(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.inner.state.lock();
         (state.purged, state.entries.back().map(|entry| entry.log_id).or(state.purged))
@@ -277,7 +279,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
         if let Some(recorder) = &self.inner.recorder {
             recorder.vote(vote);
         }
-        // openraft takes what it wrote earlier for written, too, once this returns.
+        // Once this returns, openraft assumes that all earlier writes are durable, too.
         self.until_written::<RT>().await
     }
 

@@ -1,7 +1,7 @@
 //! A group's state machine, which applies log entries to the partition and hands out and installs snapshots.
 //!
-//! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the partition's lock,
-//! so a share is atomic, and a reader sees either all of an entry or nothing.
+//! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the
+//! partition's lock, so a sub-batch is atomic, and a reader sees either all of an entry or nothing.
 
 use super::refill::Refill;
 use super::types::GroupTypes;
@@ -20,24 +20,24 @@ use std::sync::{Arc, Weak};
 
 /// A snapshot: what openraft hands from the state machine to the network and back.
 pub enum SnapshotData {
-    /// Only says that the log up to here may be cut; made by `build_snapshot`, never sent.
+    /// Only marks that the log up to here may be compacted; made by `build_snapshot`, never sent.
     Marker,
-    /// On the sender: the items as they were when the view was opened.
+    /// On the sender: the items as they were when the snapshot reader was opened.
     View(View),
-    /// On the receiver: the items that arrived, the partition's clock when the snapshot was taken, and the entry after it whose
-    /// changes are already among the items.
+    /// On the receiver: the items that arrived, the partition's clock when the snapshot was taken, and the entry after
+    /// it whose changes are already among the items.
     Staged(Box<Keyspace>, UnixMs, Option<EarlyEntry>),
-    /// Another view of this partition is being sent; try again later.
+    /// The partition already has an open snapshot reader; try again later.
     Busy,
 }
 
-/// The state machine of one copy.
+/// The state machine of one replica.
 #[derive(Clone)]
 pub struct Machine {
     partition: Arc<Partition>,
     /// The wall clock.
     tick: fn() -> Tick,
-    /// Shared by all clones: shows when openraft has dropped the last one.
+    /// Held by all clones: shows when openraft has dropped the last one.
     alive: Arc<()>,
     pub(super) refill: Arc<Refill>,
 }
@@ -52,7 +52,7 @@ impl Machine {
         &self.partition
     }
 
-    /// Cannot be upgraded any more once all clones are dropped, so that nothing more is applied.
+    /// A handle that stops upgrading once all clones are dropped, after which nothing more is applied.
     pub(super) fn life(&self) -> Weak<()> {
         Arc::downgrade(&self.alive)
     }
@@ -124,11 +124,11 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, u64, (), SnapshotData>>> {
         let mut state = self.partition.locked().await;
         if state.applied.is_none() {
-            // A copy that has applied nothing never leads, so nobody needs a snapshot of it.
+            // A replica that has applied nothing never leads, so no snapshot of it is needed.
             return Ok(None);
         }
         let meta = Self::meta(&state);
-        // To wait until a script's entry is committed could take for ever: the receiver may be the one who is needed for that.
+        // Waiting for a script's entry to commit could take forever: the commit may need the snapshot's receiver.
         if state.view_index.is_some() || (state.has_uncommitted() && state.level < Level::EARLY_CHANGES) {
             self.partition.want_view(Purpose::Sending);
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));

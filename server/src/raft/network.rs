@@ -1,7 +1,8 @@
-//! Sends a group's messages to its other copies, and receives snapshots. [`GroupRpc`] carries the bytes between nodes.
+//! Sends a group's messages to its other replicas, and receives snapshots. [`GroupRpc`] carries the bytes between
+//! nodes.
 //!
-//! A request is `partition: u16, generation: u32, from: copy, to: copy, kind: u8, payload`; a reply is `status: u8, payload`. A
-//! copy refuses requests that are addressed to another generation or incarnation.
+//! A request is `partition: u16, generation: u32, from: copy, to: copy, kind: u8, payload`; a reply is
+//! `status: u8, payload`. A replica refuses requests that are addressed to another generation or incarnation.
 
 use super::append_pipeline::{Way, send_all};
 use super::append_stream::merge_empty;
@@ -36,14 +37,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// When this part of the log that is kept for a copy is full, the copy is sent as fast as it can be, and writers are slowed down.
+/// Once a quarter of the log retention budget is used, the snapshot is sent at full speed and writers are throttled.
 const LOG_SHARE_FREE: usize = 4;
-/// Items that change while a snapshot is sent are saved as they were (pre-images). If more bytes than this wait to be sent, the
-/// transfer starts again.
+/// Items that change while a snapshot is sent are saved as they were (pre-images). If more bytes than this wait to be
+/// sent, the transfer starts again.
 const VIEW_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A pause between pieces is looked at so often, since somebody may have begun to wait for the end.
+/// Interval at which a pause between parts checks whether a checkpoint is waiting for the snapshot reader.
 const PAUSE_STEP: Duration = Duration::from_millis(100);
-/// How long one piece may take to be acknowledged.
+/// How long one part may take to be acknowledged.
 pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The other node was not reached, or did not answer in time.
@@ -56,8 +57,8 @@ pub trait GroupRpc: Send + Sync + 'static {
     /// Sends `body` and waits for the answer.
     fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
 
-    /// Like `call`, but the request may be delayed for a moment, to be sent together with others to that node, such as the
-    /// heartbeats of other groups. The delay is a small part of the timeout.
+    /// Like `call`, but the request may be delayed for a moment, to be sent together with others to that node, such as
+    /// the heartbeats of other groups. The delay is a small part of the timeout.
     fn call_batched(
         &self,
         to: NodeNo,
@@ -83,7 +84,7 @@ pub trait GroupRpc: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy)]
 pub struct Lane {
     pub partition: PartitionId,
-    /// Bytes of those requests before that have no answer yet. They lengthen the timeout.
+    /// Bytes of earlier requests that are still unanswered. They lengthen the timeout.
     pub unanswered_bytes: usize,
 }
 
@@ -98,13 +99,13 @@ pub(super) enum Kind {
     SnapshotPiece = 6,
     SnapshotEnd = 7,
     Recency = 8,
-    /// Asks for the items of the copy that it is sent to.
+    /// Requests a resync.
     Items = 9,
-    /// Ends a snapshot that was asked for.
+    /// Ends the snapshot of a resync.
     ItemsEnd = 10,
-    /// Asks whether the disk of the copy lacks its items.
+    /// Asks whether the disk of the replica lacks its items.
     Unsaved = 11,
-    /// Asks a leader whether its log goes on from what a node has saved.
+    /// Asks a leader whether its log continues a node's checkpoint.
     Return = 12,
     /// Asks what the receiver knows of the sender's votes and acknowledgements.
     Witness = 13,
@@ -133,9 +134,9 @@ impl Kind {
     }
 }
 
-/// Status of a reply: the request was carried out, a payload follows.
+/// Status of a reply: the request was executed, a payload follows.
 pub(super) const STATUS_OK: u8 = 0;
-/// Status of a reply: this node does not hold the copy that was addressed, or cannot serve now.
+/// Status of a reply: this node does not hold the replica that was addressed, or cannot serve now.
 pub(super) const STATUS_REFUSED: u8 = 1;
 
 /// Sender and destination of a message.
@@ -165,7 +166,7 @@ impl Address {
     }
 }
 
-/// Makes the clients through which one copy reaches the others.
+/// Makes the clients through which one replica reaches the others.
 pub(super) struct Network<RT> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
@@ -194,18 +195,18 @@ impl<RT> Network<RT> {
         }
     }
 
-    /// Sends a snapshot to a copy that has asked for it.
+    /// Sends a snapshot to a replica that requested a resync.
     pub(super) async fn give_items(self, to: CopyId, meta: SnapshotMeta, view: View)
     where
         RT: AsyncRuntime,
     {
         let client = self.client(to.pack(), false);
-        // The highest bit tells this number from those of the snapshots that openraft sends, which count up from 1.
+        // The highest bit distinguishes this number from those of openraft's snapshots, which count up from 1.
         let transfer = 1 << 63 | (self.host.world.boot_ns)();
         let Some(last) = meta.last_log_id else { return };
         let vote = Vote { leader_id: last.leader_id, committed: true };
         if let Err(error) = client.send_view((transfer, Kind::ItemsEnd), vote, meta, view).await {
-            tracing::debug!(partition = self.partition.id().0, to = %to.node, %error, "items were not sent");
+            tracing::debug!(partition = self.partition.id().0, to = %to.node, %error, "the snapshot for a resync was not sent");
         }
     }
 }
@@ -222,17 +223,17 @@ impl<RT: AsyncRuntime> RaftNetworkFactory<GroupTypes<RT>> for Network<RT> {
     }
 }
 
-/// Sends messages to one other copy.
+/// Sends messages to one other replica.
 pub(super) struct CopyClient<RT> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
     address: Address,
-    /// Whether it sends heartbeats, which may be delayed for batching. The lease counts from the moment at which openraft decided
-    /// to send one, before any delay: so a delay makes a lease shorter, never longer.
+    /// Whether it sends heartbeats, which may be delayed for batching. The lease counts from the moment at which
+    /// openraft decided to send one, before any delay: so a delay makes a lease shorter, never longer.
     batched: bool,
     /// Number of the last snapshot transfer.
     transfer: u64,
-    /// The requests with entries that are on their way.
+    /// The requests with entries that are in flight.
     flights: Flights,
     runtime: PhantomData<fn() -> RT>,
 }
@@ -257,7 +258,7 @@ fn read_status<RT: AsyncRuntime>(reply: Result<Bytes, PeerUnreachable>) -> Resul
     let mut reply = Reader(reply.map_err(unreachable)?);
     match reply.u8() {
         Ok(STATUS_OK) => Ok(reply),
-        _ => Err(unreachable("the other node refuses: it does not hold this copy now")),
+        _ => Err(unreachable("the other node refuses: it does not hold this replica now")),
     }
 }
 
@@ -271,7 +272,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
         self.call_long(kind, timeout, 256, write).await
     }
 
-    /// The same for a message of about `bytes` bytes.
+    /// `call` for a message of about `bytes` bytes.
     async fn call_long(
         &self,
         kind: Kind,
@@ -304,7 +305,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
             out.put_vote(&vote);
             out.put_snapshot_meta(&meta);
             out.put_u64_le(view.clock());
-            // Programs of the first level expect a partition's own keys, and no more bytes.
+            // Nodes of the first feature level expect a partition's own keys, and no further bytes.
             if view.shape() != Shape::FIRST || view.early().is_some() {
                 let Shape { extent, layout, regions } = view.shape();
                 out.put_u8(extent as u8);
@@ -343,8 +344,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
             let (log_bytes, all_bytes) = (self.partition.log_bytes(), self.partition.memory_bytes());
             let log_bytes_max = self.host.room.log_bytes_for_copies_max(all_bytes);
             let log_grows = log_bytes > log_bytes_max / LOG_SHARE_FREE;
-            // Items that a copy lacks because an entry was lost are few and urgent. And a transfer that does not keep up with the
-            // changes would have to start again.
+            // Resyncs are rare and urgent. And a transfer that does not keep up with the writes would have to restart.
             let is_hurried = end == Kind::ItemsEnd
                 || view.backlog_bytes() > VIEW_BACKLOG_BYTES_MAX / 4
                 || log_grows
@@ -361,7 +361,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
             if log_grows {
                 let share_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
                 let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(share_left.min(1e6));
-                // A part stays free for what is written while the copy catches up.
+                // Leave headroom for the writes that arrive while the replica catches up.
                 sending.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);
             } else {
                 sending.release();
@@ -413,14 +413,14 @@ impl<RT: AsyncRuntime> Way<RT> for CopyClient<RT> {
             let mut answer = answer?;
             let response = answer.append_response().map_err(unreachable)?;
             let free = answer.u64().map_err(unreachable)?;
-            // Copies of the first version do not send a demand.
+            // Replicas of the first version do not send a demand.
             let demand = answer.u64().unwrap_or(0) as usize;
             self.partition.note_reported_memory(
                 self.address.to.node,
                 ReportedMemory { free, demand },
                 (self.host.world.boot_ns)(),
             );
-            // Version 0.2 does not say.
+            // Version 0.2 does not send this flag.
             self.host.full_disks.note(self.address.to.node, answer.u8().is_ok_and(|is_full| is_full != 0));
             if demand > 0 {
                 self.host.room.press();
@@ -515,7 +515,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for CopyClient<RT> {
     }
 }
 
-/// For [`Bug::EntryDiffersByCopy`]: reverses the order of the shares.
+/// For [`Bug::EntryDiffersByCopy`]: reverses the order of the sub-batches.
 fn turn_round(entry: &mut Entry) {
     let Payload::Normal(mutations) = &mut entry.payload else { return };
     let Mutations { tick, seed, expects, ref limits, level, ref blocks } = **mutations;

@@ -1,14 +1,14 @@
-//! Limits how fast a node sends copies to others, so that clients notice little of it.
+//! Throttles outgoing snapshots to protect client latency.
 //!
-//! Copies that a partition lacks may take more than those that only move, and have a budget of their own, so that they wait for
-//! nobody.
+//! Repairs (snapshots for partitions that lack replicas) may go faster than rebalancing, and have a separate budget, so
+//! that they never wait for it.
 //!
-//! Unless an operator sets a rate, copies that are missing are sent as fast as can be. One that only moves rests between its pieces,
-//! for longer the longer the last piece took. So it takes what clients leave: where processors are busy, pieces take longer, and get
-//! smaller, too ([`pieces`](super::pieces)). Then all copies that a node sends or gets share that time.
+//! Unless an operator sets a rate, repairs run at full speed, and rebalancing pauses between parts in proportion to the
+//! time that the last part took. So it uses only spare capacity: on busy CPUs, parts take longer and also get smaller
+//! ([`pieces`](super::pieces)). That time is then divided among all snapshots that the node sends or receives.
 //!
-//! While a copy is sent, the log is kept for it. Writers are slowed down if the log would grow too long before the copy is there:
-//! otherwise the log would be cut, and the copy would have to be sent again, for ever.
+//! The log is retained while a snapshot is sent. Writers are throttled if it would outgrow its budget before the
+//! transfer ends: otherwise it would be compacted, and the snapshot would have to be sent again, forever.
 
 use super::pieces::Urgency;
 use crate::ids::PartitionId;
@@ -17,33 +17,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Copies that are missing may take so many times the rate.
+/// Repairs may use this multiple of the configured rate.
 pub const MISSING_SHARE: u64 = 4;
-/// Without a rate, a copy that moves rests for so many times as long as its last piece took, but no longer than this.
+/// Without a rate, rebalancing pauses for this multiple of the last part's duration, up to `REST_NS_MAX`.
 const RESTS: u64 = 3;
 const REST_NS_MAX: u64 = 50_000_000;
 /// The longest pause of writers after a log entry.
 const WRITERS_REST_MAX: Duration = Duration::from_millis(100);
-/// A piece is sent after this time at the latest: the receiver gives up a sender that is silent.
+/// The longest pause between parts: the receiver drops a transfer that stalls.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// Bytes a second; 0: what clients leave.
+    /// Bytes a second; 0 to use spare capacity.
     rate: AtomicU64,
-    /// Partitions that have all their copies.
+    /// Partitions that have all their replicas.
     complete: Mutex<BTreeSet<PartitionId>>,
-    /// Boot times at which the budgets are used up: for copies that move, and for those that are missing.
+    /// Boot times until which the budgets are spent: for rebalancing, and for repairs.
     spent_ns: [Mutex<u64>; 2],
     /// Bytes a second by which the logs of some partitions may grow.
     log_rates: Mutex<BTreeMap<PartitionId, u64>>,
     /// Whether `log_rates` has any, which saves taking its lock.
     slows_writers: AtomicBool,
-    /// How many copies this node is sending.
+    /// Number of snapshots that this node is sending.
     sending: AtomicUsize,
 }
 
-/// A copy that is being sent. It says how fast the log of its partition may grow; any rate is allowed again when this is dropped.
+/// An outgoing snapshot. It may limit the growth of its partition's log, until it is dropped.
 pub(super) struct Sending<'a> {
     pace: &'a Pace,
     partition: PartitionId,
@@ -75,7 +75,7 @@ impl Drop for Sending<'_> {
 }
 
 impl Pace {
-    /// Sets the rate in bytes a second, and which partitions have all their copies.
+    /// Sets the rate in bytes a second, and which partitions have all their replicas.
     pub fn set(&self, rate: u64, complete: BTreeSet<PartitionId>) {
         self.rate.store(rate, Ordering::Relaxed);
         *self.complete.lock() = complete;
@@ -86,12 +86,12 @@ impl Pace {
         Sending { pace: self, partition }
     }
 
-    /// How many copies this node is sending.
+    /// Number of snapshots that this node is sending.
     pub(super) fn sending(&self) -> usize {
         self.sending.load(Ordering::Relaxed)
     }
 
-    /// How long writers have to rest after an entry of `bytes`.
+    /// How long writers must pause after an entry of `bytes`.
     #[inline]
     pub(super) fn writers_rest(&self, partition: PartitionId, bytes: usize) -> Duration {
         if !self.slows_writers.load(Ordering::Relaxed) {
@@ -101,8 +101,8 @@ impl Pace {
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64).min(WRITERS_REST_MAX))
     }
 
-    /// How a partition is sent, and how long to wait after `bytes` of it, whose sending began at `begun_ns`. `sharers` copies
-    /// share what clients leave.
+    /// The urgency of a partition's snapshot, and the pause after a part of `bytes` that started at `begun_ns`. Spare
+    /// capacity is divided among `sharers` transfers.
     pub(super) fn pause(
         &self,
         partition: PartitionId,
@@ -124,8 +124,8 @@ impl Pace {
         let rate = if is_missing { rate.saturating_mul(MISSING_SHARE) } else { rate };
         let cost_ns = (bytes as u128 * 1_000_000_000 / u128::from(rate)) as u64;
         let mut spent_ns = self.spent_ns[usize::from(is_missing)].lock();
-        // Nobody pays for a piece that was late for another reason, and nothing is saved up. Nor does a pause that was cut short
-        // leave a debt.
+        // A part that was late for another reason is not charged, and unused budget does not accumulate. A shortened
+        // pause leaves no debt.
         let latest_ns = now_ns + PAUSE_MAX.as_nanos() as u64;
         *spent_ns = ((*spent_ns).max(now_ns) + cost_ns).min(latest_ns);
         (Urgency::Rated, Duration::from_nanos(*spent_ns - now_ns))
@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
         assert_eq!(pause(lacks, 1000, 0), 250);
         assert_eq!(pause(moves, 1000, 9 * SECOND_NS), 1000, "nothing was saved up");
-        assert_eq!(pause(moves, 1_000_000, 9 * SECOND_NS), 5000, "the receiver must hear something");
+        assert_eq!(pause(moves, 1_000_000, 9 * SECOND_NS), 5000, "the receiver must not time out");
     }
 
     #[test]

@@ -1,35 +1,35 @@
-//! How much of a copy is sent at once.
+//! Chooses the size of snapshot parts.
 //!
-//! While a piece is read or stored, clients of that core wait. So pieces of a copy that only moves are small while others want the
-//! processors or the network. That shows in the time that a piece takes, compared with the quickest one of its size, which makes it
-//! independent of the distance between the nodes.
+//! While a part is read or stored, the clients of that core wait. So rebalancing uses small parts while the CPUs or the
+//! network are busy. Load is detected by comparing a part's duration with the fastest one of its size, which is
+//! independent of the latency between the nodes.
 
 /// About a thousand small items, so that neither end is busy with it for longer than a millisecond.
 const USUAL_BYTES: usize = 64 * 1024;
-/// Pieces of urgent copies grow up to this size, as long as they are read within `READ_NS`.
+/// Parts of urgent transfers grow up to this size, as long as they are read within `READ_NS`.
 const URGENT_BYTES_MAX: usize = 1024 * 1024;
 const READ_NS: u64 = 300_000;
-/// The sizes for a copy that takes what clients leave.
+/// The part sizes of a transfer that uses spare capacity.
 const YIELDING_BYTES: [usize; 3] = [24 * 1024, 48 * 1024, 96 * 1024];
-/// After so many pieces in a row that were not held up, the next size is tried.
+/// Consecutive undelayed parts after which the next size is tried.
 const QUICK_IN_A_ROW: u32 = 8;
 
-/// How a copy is sent.
+/// The priority of a snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// As fast as can be.
+    /// At full speed.
     Urgent,
     /// At the rate that an operator has set.
     Rated,
-    /// With what clients leave.
+    /// With spare capacity only.
     Yielding,
 }
 
-/// The pieces of one transfer.
+/// The parts of one transfer.
 #[derive(Debug)]
 pub(super) struct Pieces {
     bytes: usize,
-    /// For each of [`YIELDING_BYTES`], the shortest time that a piece has taken.
+    /// For each of [`YIELDING_BYTES`], the shortest time that a part has taken.
     quickest_ns: [u64; 3],
     quick_in_a_row: u32,
 }
@@ -39,17 +39,17 @@ impl Pieces {
         Self { bytes: USUAL_BYTES, quickest_ns: [u64::MAX; 3], quick_in_a_row: 0 }
     }
 
-    /// The size of the next piece.
+    /// The size of the next part.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether the last pieces were held up by others.
+    /// Whether other load has delayed the last parts.
     pub fn are_held_up(&self) -> bool {
         self.bytes == YIELDING_BYTES[0]
     }
 
-    /// Takes note of how long a piece took to be read, and until it was acknowledged.
+    /// Records how long a part took to be read, and until it was acknowledged.
     pub fn sent(&mut self, urgency: Urgency, read_ns: u64, took_ns: u64) {
         self.bytes = match urgency {
             Urgency::Urgent if read_ns < READ_NS / 2 => (2 * self.bytes).min(URGENT_BYTES_MAX),
@@ -76,7 +76,7 @@ impl Pieces {
 mod tests {
     use super::*;
 
-    /// The size in KiB after so many pieces, which take these times by turns.
+    /// The size in KiB after `count` parts, which take these times by turns.
     fn after(pieces: &mut Pieces, urgency: Urgency, count: usize, took_us: &[u64]) -> usize {
         took_us.iter().cycle().take(count).for_each(|took_us| pieces.sent(urgency, 50_000, took_us * 1000));
         pieces.bytes() / 1024

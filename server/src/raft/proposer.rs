@@ -1,11 +1,12 @@
-//! Group commit: the waiting shares of all connections go into one log entry. (A share is one connection's commands for one
-//! partition in a batch.)
+//! Group commit: the waiting sub-batches of all connections go into one log entry. (A sub-batch is one connection's
+//! commands for one partition in a batch.)
 //!
 //! ```text
-//! connections --Share--> inbox --(one entry after another)--> Raft --apply--> each share's `done`
+//! connections --sub-batch--> inbox --(one entry after another)--> Raft --apply--> each sub-batch's `done`
 //! ```
-//! A log entry costs about the same however much it holds, so entries are made as full as the load allows: while one is in
-//! flight, shares gather in the inbox. Only where an entry takes long to arrive are there several in flight (`raft::flights`).
+//! A log entry costs about the same however much it holds, so entries are made as full as the load allows: while one is
+//! in flight, sub-batches gather in the inbox. Only where an entry takes long to arrive are there several in flight
+//! (`raft::flights`).
 
 use super::draft::Queue;
 use super::early;
@@ -34,20 +35,20 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How often the proposer yields to other tasks before it makes an entry, so that connections with commands ready can add their
-/// shares. On an idle core that takes no time; on a busy one it gathers more.
+/// How often the proposer yields to other tasks before it makes an entry, so that connections with commands ready can
+/// add their sub-batches. On an idle core that takes no time; on a busy one it gathers more.
 const GATHERING_TURNS: usize = 3;
-/// How often writes that wait for memory are tried again.
+/// Retry interval for writes that wait for memory.
 const ROOM_LOOK_PERIOD: Duration = Duration::from_millis(2);
 
-/// After so many looks, an entry that is in no log counts as lost.
+/// Consecutive checks after which an entry that is not in the log counts as lost.
 const LOOKS_UNTIL_LOST: u32 = 50;
 
-/// Where shares wait for their entry. Any thread may push.
+/// Where sub-batches wait for their entry. Any thread may push.
 #[derive(Default)]
 pub struct Inbox {
     shares: SegQueue<Share>,
-    /// Shares that free memory, which others may be waiting for.
+    /// Sub-batches that free memory, which others may be waiting for.
     first: SegQueue<Share>,
     wake: Notify,
     flights: Flights,
@@ -76,12 +77,12 @@ impl Proposals for Inbox {
 }
 
 impl Inbox {
-    /// Takes the next share that goes ahead of the others.
+    /// Takes the next sub-batch that goes ahead of the others.
     pub(super) fn next_first(&self) -> Option<Share> {
         self.first.pop()
     }
 
-    /// Takes the next of the other shares.
+    /// Takes the next of the other sub-batches.
     pub(super) fn next(&self) -> Option<Share> {
         self.shares.pop()
     }
@@ -93,7 +94,7 @@ impl Inbox {
         }
     }
 
-    /// An entry that left at `begun_ns` is finished, whatever became of it.
+    /// Finishes an entry that was sent at `begun_ns`, whatever its outcome.
     fn finish_entry(&self, begun_ns: u64, now_ns: u64) {
         self.flights.end(begun_ns, now_ns);
         self.wake.notify_one();
@@ -105,8 +106,8 @@ impl Inbox {
         proposed.push(Arc::downgrade(waiting));
     }
 
-    /// To be called if the leader has not heard from a quorum for long. openraft keeps appended entries for as long as it leads,
-    /// so their outcome is reported as unknown now. Shares that were not appended are refused.
+    /// Fails all pending writes, after a long time without a quorum. openraft keeps appended entries for as long as it
+    /// leads, so their outcome is reported as unknown now. Sub-batches that were not appended are refused.
     pub fn give_up(&self) {
         for waiting in self.proposed.lock().iter().filter_map(Weak::upgrade) {
             waiting.answer_all(|| ShareOutcome::Uncertain);
@@ -147,13 +148,13 @@ pub(super) struct Proposer<RT: AsyncRuntime> {
     pub seed: u64,
 }
 
-/// An entry whose commands were carried out before it was proposed.
+/// A speculatively executed entry that has been proposed.
 struct CarriedOut {
     leader: LeaderId,
     mutations: Arc<Mutations>,
     /// Set if it was certainly not appended.
     refused: Arc<AtomicBool>,
-    /// How many times in a row it was in no log.
+    /// Consecutive checks that did not find it in the log.
     looks: u32,
 }
 
@@ -166,9 +167,9 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
     let mut clock = EntryClock { last: 0, at: RT::Instant::now() };
     let mut number = 0u64;
     let mut queue = Queue::default();
-    // The waits for memory of ordinary shares (first) and of a long one.
+    // The waits for memory of ordinary sub-batches (first) and of a long one.
     let mut memory_wait: [Option<MemoryWait>; 2] = [None, None];
-    // The last entry whose commands were carried out first.
+    // The last speculatively executed entry.
     let mut carried_out: Option<CarriedOut> = None;
     while !inbox.closed.load(Ordering::Acquire) {
         let (mut short, mut early) = (false, false);
@@ -182,15 +183,15 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
         while inbox.flights.has_room() {
             let leader = raft.server_metrics().borrow_watched().vote.leader_id;
             carried_out.take_if(|before| before.leader != leader);
-            // While there is such an entry, no other one leaves, so this waits until it is finished.
+            // No other entry may be proposed while a speculative one is in flight.
             if carried_out.is_some() && !inbox.flights.none() {
                 break;
             }
             if let Some(before) = &mut carried_out
                 && before.refused.load(Ordering::Acquire)
             {
-                // A leader that has lost its quorum for a while refuses entries, and may still go on in the same term. Until this
-                // one is in the log, nothing else may be.
+                // A leader that has lost its quorum for a while refuses entries, and may still go on in the same term.
+                // Until this one is in the log, nothing else may be.
                 RT::sleep(ROOM_LOOK_PERIOD).await;
                 before.refused.store(false, Ordering::Release);
                 before.looks = 0;
@@ -212,7 +213,8 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                     (!state.has_uncommitted(), state.applied)
                 };
                 if !is_settled {
-                    // Nobody says what became of the entry. If the log has been at its end for a while, it is not there.
+                    // openraft has reported no outcome. If the whole log stays applied for a while, the entry is not in
+                    // it.
                     let last = raft.data_metrics().borrow_watched().last_log;
                     before.looks = if last == applied { before.looks + 1 } else { 0 };
                     before.refused.store(before.looks > LOOKS_UNTIL_LOST, Ordering::Release);
@@ -231,7 +233,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
             if draft.shares.is_empty() {
                 continue;
             }
-            // A database that has outrun its evictions holds up no other one.
+            // A database that has outrun its evictions must not block the others.
             if draft.grows() && queue.hold_back(&mut draft, |share| room.allotments.hold_back(&share.block, boot_ns()))
             {
                 short = true;
@@ -239,7 +241,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                     continue;
                 }
             }
-            // What is judged or carried out before it enters the log has to know all that comes before it.
+            // WATCH checks and speculative execution must see all earlier entries applied.
             if !inbox.flights.none() && (draft.goes_alone() || partition.locked().await.keeps_events()) {
                 queue.defer(draft);
                 break;
@@ -278,7 +280,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                     queue.refuse_growth(draft);
                     continue;
                 }
-                // A script runs all the same, since it may be one that frees memory.
+                // A script runs nevertheless, since it may be one that frees memory.
                 Verdict::Refused => {
                     is_full = true;
                     let cost = room.cost(draft.bytes, draft.commands);
@@ -297,12 +299,12 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                 }
                 (state.clock, *state.keyspace.limits(), state.level, state.keeps_events())
             };
-            // Key events are stored in the same entry, so the commands have to run before it is proposed.
+            // Keyspace notifications are stored in the same entry, so the commands have to run before it is proposed.
             let goes_first = scripts || keeps_events && !draft.is_order();
             let limits = (limits != Limits::DEFAULT).then(|| Box::new(limits));
             let tick = clock.next(applied_clock, tick());
             let mut mutations = Mutations { tick, seed: seed ^ number, expects, limits, level, blocks: Vec::new() };
-            // Held until the entry is on its way.
+            // Held until the entry is in flight.
             let mut _stays = None;
             let mut is_carried_out = goes_first;
             if goes_first {
@@ -317,7 +319,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                 match first {
                     Ok(First::Propose(changes)) => mutations.blocks = changes,
                     Err(error) => {
-                        tracing::error!(partition = partition.id().0, %error, "a script has ended in the middle");
+                        tracing::error!(partition = partition.id().0, %error, "speculative execution of a script was aborted");
                         draft.give_up();
                         is_carried_out = false;
                     }

@@ -1,4 +1,4 @@
-//! Receives snapshots from other copies, piece by piece.
+//! Receives snapshots from other replicas, part by part.
 
 use super::codec::{Malformed, Reader};
 use super::machine::SnapshotData;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// A snapshot that has arrived completely, and the vote of its sender.
 type Arrived = (Vote, Snapshot<LeaderId, u64, (), SnapshotData>);
 
-/// Receives snapshots for one copy, one transfer at a time.
+/// Receives snapshots for one replica, one transfer at a time.
 pub(super) struct Receiver {
     incoming: Option<Incoming>,
     /// Bytes a second at which the last large snapshot came, and the boot time of its end.
@@ -25,10 +25,10 @@ pub(super) struct Receiver {
 
 /// Smaller snapshots say nothing about the speed of the network.
 const SPEED_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// Nor do those that came longer ago: the load may be another one now.
+/// Nor do older ones: the load may have changed.
 const SPEED_AGE_MAX_NS: u64 = 10_000_000_000;
 
-/// A transfer is dropped after this long without a piece. By then its sender has given up, however long the piece is.
+/// A transfer is dropped after this long without a part. By then its sender has given up, however long the part is.
 const INCOMING_SILENCE_MAX_NS: u64 = 6 * PIECE_TIMEOUT.as_nanos() as u64;
 
 /// A snapshot that is arriving.
@@ -54,7 +54,7 @@ impl Incoming {
         self.keyspace.memory_bytes() as u64
     }
 
-    /// Bytes a second so far, once that says anything.
+    /// Bytes a second so far, once enough has arrived to measure it.
     fn speed(&self) -> Option<u64> {
         let (bytes, took_ns) = (self.bytes(), self.heard_ns.saturating_sub(self.begun_ns));
         (bytes >= SPEED_BYTES_MIN).then(|| (u128::from(bytes) * 1_000_000_000 / u128::from(took_ns.max(1))) as u64)
@@ -66,7 +66,8 @@ impl Receiver {
         Self { incoming: None, last: None }
     }
 
-    /// Begins a transfer; one that was going on is dropped. Returns false if this node is already receiving another snapshot.
+    /// Begins a transfer; one that was going on is dropped. Returns false if this node is already receiving another
+    /// snapshot.
     pub(super) fn begin(
         &mut self,
         from: CopyId,
@@ -112,7 +113,7 @@ impl Receiver {
         Ok(true)
     }
 
-    /// Takes a piece. Returns false if it does not continue the current transfer.
+    /// Takes a part. Returns false if it does not continue the current transfer.
     pub(super) fn piece(
         &mut self,
         from: CopyId,
@@ -160,7 +161,7 @@ impl Receiver {
         self.incoming.take_if(is_silent);
     }
 
-    /// Bytes in memory of the snapshot that is arriving, if one is, and its speed or that of one that has just come; 0 if that is not known.
+    /// The memory used by the incoming snapshot, if any, and its speed or that of a recent one (0 if unknown).
     pub(super) fn arrivals(&self, now_ns: u64) -> (Option<u64>, u64) {
         let last = self.last.filter(|(_, ended_ns)| now_ns.saturating_sub(*ended_ns) < SPEED_AGE_MAX_NS);
         let speed = self.incoming.as_ref().and_then(Incoming::speed).or(last.map(|(speed, _)| speed));

@@ -1,4 +1,4 @@
-//! What copies write to the log on the node's disk (`journal`), and how it is read.
+//! Encodes and decodes the WAL records of replicas (`journal`).
 
 use super::codec::{Decoded, Malformed, Reader, WriteMessage};
 use super::types::Vote;
@@ -14,27 +14,27 @@ use std::fmt;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// How far a copy had come: its generation, and term, leader and index of its last entry.
+/// A replica's position: its generation, and the term, leader and index of its last entry.
 pub type Progress = (u32, (u64, u64, u64));
 
 /// The items that a generation begins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// None.
+    /// No items.
     Empty(Shape),
-    /// What this node had when a copy of it had come this far.
+    /// The items of this node's earlier replica at this position.
     Earlier(Progress),
-    /// Others, which are not in the log.
+    /// Items from another source, which the WAL does not contain.
     Elsewhere,
 }
 
-/// A record, as the copies mean it.
+/// A decoded WAL record.
 pub(super) enum Change {
     Entry(Entry),
     Truncate,
-    /// The id stands for all that happened before.
+    /// The start of a generation. The id stands for all earlier history.
     Begin(LogId, Origin),
-    /// With the leader of the last entry among the items that have come.
+    /// A snapshot was installed. Holds the leader of its last entry.
     Gap(Option<LeaderId>),
     Start {
         copy: CopyId,
@@ -47,7 +47,7 @@ pub(super) enum Change {
     Commit(LogId),
 }
 
-/// Writes what happens to the log of one copy.
+/// Writes one replica's Raft log and votes to the WAL.
 #[derive(Clone)]
 pub struct Recorder {
     journal: Arc<Journal>,
@@ -72,7 +72,7 @@ pub fn progress(generation: u32, applied: Option<LogId>) -> Progress {
 }
 
 impl Origin {
-    /// What the copy of this generation had after the entry with this id.
+    /// The items of this generation's replica after the entry `applied`.
     pub fn earlier(generation: u32, applied: Option<LogId>) -> Self {
         Self::Earlier(progress(generation, applied))
     }
@@ -94,12 +94,12 @@ impl Recorder {
         self.record(RecordKind::Entry, entry.log_id.index, body.freeze())
     }
 
-    /// Writes entries, and calls `done` when they count.
+    /// Writes entries, and calls `done` when they are as durable as the sync mode requires.
     pub(super) fn append(&self, entries: Vec<Record<Bytes>>, done: Done) {
         self.journal.append(entries, Some(done));
     }
 
-    /// Resolves when all records so far count.
+    /// Resolves when all records so far are as durable as the sync mode requires.
     pub(super) async fn until_written(&self) {
         let (told, written) = oneshot::channel();
         let done: Done = Box::new(|| {
@@ -131,12 +131,12 @@ impl Recorder {
         self.journal.hint(&self.record(RecordKind::Commit, 0, body.freeze()));
     }
 
-    /// The entries after `index` are void.
+    /// Records a log truncation after `index`.
     pub(super) fn truncate(&self, index: u64) {
         self.journal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
     }
 
-    /// The copy has got the items of another one, as they were after this entry.
+    /// Records that the replica has installed a snapshot that ends at this entry.
     pub(super) fn gap(&self, last: Option<LogId>) {
         self.journal.note_gap(self.partition);
         let mut body = BytesMut::new();
@@ -144,7 +144,7 @@ impl Recorder {
         self.journal.append([self.record(RecordKind::Gap, last.map_or(0, |id| id.index), body.freeze())], None);
     }
 
-    /// This node's copy begins a generation, as the only one.
+    /// Records that this node's replica starts a generation as its only member.
     pub fn begin(&self, origin: Origin) {
         if origin == Origin::Elsewhere {
             self.journal.note_gap(self.partition);
@@ -172,11 +172,11 @@ impl Recorder {
 /// Writes the entries of a partition that is in no group.
 struct SoloWriter {
     recorder: Recorder,
-    /// For the next entry.
+    /// A buffer that is reused for each entry.
     body: BytesMut,
 }
 
-/// Room that is kept for the next entry.
+/// The most buffer capacity that is kept between entries.
 const KEPT_BYTES_MAX: usize = 16 * 1024;
 
 impl Recorder {
@@ -223,7 +223,7 @@ impl EntryWriter for SoloWriter {
 }
 
 impl Change {
-    /// `leader_id` is that of the copy's last entry: a partition without a group is always led by the same copy.
+    /// `leader_id` is that of the replica's last entry: a partition without a group is always led by the same replica.
     pub fn read(record: Record<Vec<u8>>, leader_id: LeaderId) -> Decoded<Self> {
         let mut body = Reader(record.body.into());
         let change = match record.kind {

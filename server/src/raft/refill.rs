@@ -1,15 +1,15 @@
-//! A copy that cannot go on with its items keeps its vote and its log, and gets the items of another copy.
+//! Resync: a replica whose items are unusable keeps its vote and its log, and fetches a snapshot from another replica.
 //!
 //! ```text
-//! state machine: an entry that its items do not fit -> wait ............... -> install -> go on behind the entry
-//! group:                                               ask another copy          ^
-//! the other copy:                                      send a snapshot ----------+
+//! state machine: an entry that its items do not fit -> wait ............... -> install -> continue after the entry
+//! group:                                               ask another replica       ^
+//! the other replica:                                   send a snapshot ----------+
 //! ```
-//! That happens when a script's entry was lost (`partition::scripted`), and when keys should have come from a partition beside this one
-//! that has them no more (`partition::arrange`). If the copy ended instead, its vote would be missing, and an answered write that only it
-//! and one other copy know would be lost with that other copy.
+//! This happens when a script's entry was lost (`partition::scripted`), and when a sibling partition no longer has the
+//! keys of a merge or split (`partition::arrange`). If the replica stopped instead, its vote would be missing, and an
+//! acknowledged write held only by it and one other replica would be lost with that other replica.
 //!
-//! The snapshot does not go through openraft, which takes none of entries that it knows to be committed.
+//! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.
 
 use super::machine::{Machine, SnapshotData};
 use crate::level::Level;
@@ -22,18 +22,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// If nothing comes for this long, another copy is asked.
+/// Timeout after which another replica is asked.
 const SILENCE_MAX_NS: u64 = 500_000_000;
-/// The same if a part of a snapshot has come: the next one may take longer.
+/// The timeout once a snapshot part has arrived: the next one may take longer.
 const PAUSE_MAX_NS: u64 = 5_000_000_000;
-/// How often a copy looks whether all its items are committed before it refuses to send them, and the pause between two looks.
+/// How often a replica checks that its items are all committed before it refuses a resync, and the pause between
+/// checks.
 const LOOKS_MAX: u32 = 200;
 const LOOK_PERIOD: Duration = Duration::from_millis(1);
 
 /// A snapshot that has arrived.
 pub(super) type Given = Snapshot<LeaderId, u64, (), SnapshotData>;
 
-/// What a state machine and its group tell each other about the items that are missing.
+/// The resync state, through which a state machine and its group communicate.
 #[derive(Default)]
 pub(super) struct Refill {
     state: Mutex<State>,
@@ -44,7 +45,7 @@ pub(super) struct Refill {
 struct State {
     /// Index of the entry that the items have to contain.
     wanted: Option<u64>,
-    /// When a copy was asked last, and how often that was done.
+    /// The time of the last request, and the number of requests.
     asked_ns: u64,
     asked: usize,
     arrived: Option<Given>,
@@ -53,13 +54,13 @@ struct State {
     closed: bool,
 }
 
-/// How the state machine goes on.
+/// The result of waiting for a resync.
 enum Outcome {
-    /// With these items.
+    /// The snapshot has arrived.
     Filled(Given),
-    /// Without the entry: a snapshot of the leader is about to take the place of all items.
+    /// The entry is skipped: a snapshot from the leader is about to replace all items.
     Replaced,
-    /// Not at all: the copy has stopped.
+    /// The replica has stopped.
     Stopped,
 }
 
@@ -88,12 +89,12 @@ impl Refill {
         self.changed.notify_one();
     }
 
-    /// Ends the wait: the copy stops.
+    /// Ends the wait: the replica stops.
     pub fn close(&self) {
         self.change(|state| state.closed = true);
     }
 
-    /// Whether openraft is about to install a snapshot. That one counts, so nobody waits for another.
+    /// Sets whether openraft is about to install a snapshot. That one takes precedence, so the resync ends.
     pub fn set_replaced(&self, replaced: bool) {
         self.change(|state| state.replaced = replaced);
     }
@@ -102,8 +103,8 @@ impl Refill {
         self.state.lock().replaced
     }
 
-    /// If it is time to ask another copy, the index of the entry that its items have to contain, and how often others were asked
-    /// before. `heard_ns` is the boot time at which the last part came of a snapshot that is arriving.
+    /// If it is time to ask another replica: the index that its snapshot must contain, and the number of earlier
+    /// requests. `heard_ns` is the boot time of the last part of an incoming snapshot.
     pub fn ask(&self, now_ns: u64, heard_ns: Option<u64>) -> Option<(u64, usize)> {
         let mut state = self.state.lock();
         let index = state.wanted?;
@@ -115,7 +116,7 @@ impl Refill {
         Some((index, state.asked - 1))
     }
 
-    /// Takes what another copy has sent, if it is still wanted.
+    /// Accepts a resync's snapshot, if it is still needed.
     pub fn take(&self, given: Given) {
         let last = given.meta.last_log_id.map_or(0, |id| id.index);
         let mut left = Some(given);
@@ -143,7 +144,7 @@ impl Machine {
         tracing::warn!(
             partition = partition.id().0,
             index,
-            "this copy needs the items of another one, and waits for them"
+            "resync started: this replica needs the items of another one"
         );
         match self.refill.wait(index).await {
             Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, early) }) => {
@@ -154,7 +155,7 @@ impl Machine {
                 state.before_refill = (meta.last_log_id != Some(entry.log_id)).then_some(before);
                 state.count_refill();
                 drop(state);
-                tracing::info!(partition = partition.id().0, "this copy has got its items, and goes on");
+                tracing::info!(partition = partition.id().0, "resync finished: this replica has got its items");
                 true
             }
             Outcome::Replaced => {
@@ -167,8 +168,8 @@ impl Machine {
 }
 
 impl Partition {
-    /// Opens a view of this copy for one that needs its items. `None` if they do not contain the entry with this index, if a view is
-    /// open already, or if something here is not committed for long.
+    /// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
+    /// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
     pub(super) async fn give_items(self: &Arc<Self>, index: u64) -> Option<(SnapshotMeta, View)> {
         for _ in 0..LOOKS_MAX {
             {
@@ -206,7 +207,7 @@ mod tests {
         assert_eq!(refill.ask(0, None), None);
         refill.take(items(9));
         let mut wait = Box::pin(refill.wait(7));
-        assert!((&mut wait).now_or_never().is_none(), "nobody waited for them when they came");
+        assert!((&mut wait).now_or_never().is_none(), "no resync was pending when they came");
         refill.take(items(6));
         assert!((&mut wait).now_or_never().is_none());
         refill.take(items(7));

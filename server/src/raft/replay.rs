@@ -1,7 +1,7 @@
 //! Replays the write-ahead log of a node on top of its checkpoint.
 //!
-//! If replicas are to resume as themselves, entries that are not known to be committed stay in their logs. Otherwise all are applied,
-//! as if the replica had been elected: they may have been acknowledged.
+//! If replicas are to resume as themselves, entries that are not known to be committed stay in their logs. Otherwise
+//! all are applied, as if the replica had been elected: they may have been acknowledged.
 
 use super::log::entry_bytes;
 use super::recorder::{Change, Origin, Progress, progress};
@@ -20,18 +20,18 @@ use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// So many bytes of applied entries are kept for replicas that lag.
+/// Bytes of applied entries that are retained for lagging replicas.
 const APPLIED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Copies without groups, of all partitions of a node.
+/// A WAL replay in progress: one replica for each partition of the node, without Raft groups.
 pub struct Replay {
     partitions: Arc<[Arc<Partition>]>,
     copies: Vec<Copy>,
     /// Whether entries that are not known to be committed stay unapplied.
     keeps_tails: bool,
-    /// For each copy and generation, up to which entry each truncation went, with the number of its record.
+    /// For each partition and generation, its truncations: the record number, and the last index that was kept.
     truncations: BTreeMap<(PartitionId, u32), Vec<(u64, u64)>>,
-    /// Copies whose next entry exchanges keys with others that are not ready.
+    /// Replicas whose next entry exchanges keys with others that are not ready.
     stopped: BTreeSet<PartitionId>,
     /// Number of the next record, in both passes.
     next: u64,
@@ -39,10 +39,10 @@ pub struct Replay {
 
 #[derive(Default)]
 struct Copy {
-    /// Whether there is anything.
+    /// Whether the checkpoint or the WAL has this replica.
     is_here: bool,
     generation: u32,
-    /// Whether it cannot be followed further, since something is missing.
+    /// Whether its replay cannot continue, because of a gap.
     is_broken: bool,
     /// Whether its checkpoint is that of a clean shutdown, so that the log adds nothing.
     is_final: bool,
@@ -55,7 +55,7 @@ struct Copy {
     vote: Option<Vote>,
     /// Index of the last entry that is known to be committed.
     committed: u64,
-    /// Entries that wait until they are committed, or for the copies that they exchange keys with.
+    /// Entries that wait until they are committed, or for the replicas that they exchange keys with.
     waiting: VecDeque<Entry>,
     /// The last entries that were applied, their size, and the entry before them.
     applied: VecDeque<Entry>,
@@ -67,7 +67,7 @@ struct Copy {
 pub struct Replayed {
     pub partition: Arc<Partition>,
     pub progress: Progress,
-    /// Whether it has everything that its log says.
+    /// Whether its WAL was replayed completely.
     pub is_complete: bool,
     pub is_final: bool,
     pub is_logged: bool,
@@ -142,7 +142,7 @@ impl Replay {
         }
     }
 
-    /// First pass: takes note of what a record says about others.
+    /// First pass: collects truncations, which invalidate earlier records.
     pub fn look(&mut self, record: &Record<Vec<u8>>) {
         if record.kind == RecordKind::Truncate {
             let truncations = self.truncations.entry((record.partition, record.generation)).or_default();
@@ -151,7 +151,7 @@ impl Replay {
         self.next += 1;
     }
 
-    /// Whether a record says that its copy has come further than this.
+    /// Whether a record lies beyond this position of its replica.
     pub fn is_beyond(record: &Record<Vec<u8>>, (generation, (term, node_id, index)): Progress) -> bool {
         let own = LeaderId { term, node_id };
         let is_replaced = || matches!(Change::read(record.clone(), own), Ok(Change::Gap(by)) if by > Some(own));
@@ -168,7 +168,7 @@ impl Replay {
         (0..self.copies.len() as u16).try_for_each(|index| self.go_on(PartitionId(index)))
     }
 
-    /// Second pass, over the same records: applies one to the copies.
+    /// Second pass, over the same records: applies one to the replicas.
     ///
     /// # Errors
     /// If it does not decode.
@@ -202,7 +202,7 @@ impl Replay {
                     self.go_on(id)?;
                 }
             }
-            // What the node had before may be as long, and end with entries that a later leader has replaced.
+            // The node's earlier log may be just as long, and end with entries that a later leader has replaced.
             Change::Gap(by) => copy.is_broken |= generation > copy.generation || index > last || by > Some(leader_id),
             Change::Entry(entry) => {
                 let is_void = |truncations: &Vec<(u64, u64)>| {
@@ -254,7 +254,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies what a copy waits with, and then what others do that have waited for it.
+    /// Applies a replica's pending entries, and then those of replicas that waited for it in a merge or split.
     fn go_on(&mut self, id: PartitionId) -> Result<(), BlockError> {
         let mut has_moved = self.apply(id)?;
         while has_moved && !self.stopped.is_empty() {
@@ -266,7 +266,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies what a copy waits with, as far as possible. Returns whether anything was applied.
+    /// Applies a replica's pending entries as far as possible. Returns whether any was applied.
     fn apply(&mut self, id: PartitionId) -> Result<bool, BlockError> {
         let (partition, copy) = (&self.partitions[id.index()], &mut self.copies[id.index()]);
         let keeps_tail = self.keeps_tails && copy.id.is_some();
@@ -278,7 +278,7 @@ impl Replay {
             match partition.apply_rest(std::slice::from_ref(&entry)) {
                 Ok(true) if keeps_tail => copy.keep_applied(entry, last),
                 Ok(true) => {}
-                // If the items have the effects of a lost script, the replica gets those of another one.
+                // If the items have the effects of a lost script, the replica will resync.
                 Ok(false) | Err(BlockError::OtherItems) => {
                     copy.waiting.push_front(entry);
                     self.stopped.insert(id);
@@ -290,12 +290,12 @@ impl Replay {
         Ok(copy.waiting.len() < before)
     }
 
-    /// Whether the log has changes of items that are neither in it nor among those that were saved.
+    /// Whether any replica has a gap: it depends on items that are in neither the WAL nor the checkpoint.
     pub fn has_gap(&self) -> bool {
         self.copies.iter().any(|copy| copy.is_broken)
     }
 
-    /// Whether each copy that there is has all changes of its log, in one layout.
+    /// Whether all replicas are fully replayed, and at the same partition map epoch.
     pub fn is_settled(&self) -> bool {
         let here = || self.partitions.iter().zip(&self.copies).filter(|(_, copy)| copy.is_here);
         let layouts: BTreeSet<_> = here().map(|(partition, _)| partition.lock().keyspace.layout()).collect();
@@ -307,7 +307,7 @@ impl Replay {
             })
     }
 
-    /// Ends the second pass, and returns the replicas that there are.
+    /// Ends the second pass, and returns the replicas that were found.
     ///
     /// # Errors
     /// If an entry does not decode.
@@ -319,8 +319,8 @@ impl Replay {
             }
         }
         let layout = self.partitions.iter().map(|partition| partition.lock().keyspace.layout()).max();
-        // The log may end in the middle of a change of the layout, which is completed here, unless the groups will. Keys are joined when
-        // the first partition comes last, and spread when it comes first, so the partitions are gone through in both orders.
+        // The log may end in the middle of a merge or split, which is completed here unless the groups will. The first
+        // partition goes last in a merge and first in a split, so the partitions are visited in both orders.
         for partition in self.partitions.iter().rev().chain(self.partitions.iter()) {
             if let Some(layout) = layout.filter(|_| !self.keeps_tails)
                 && partition.lock().keyspace.layout() < layout

@@ -102,7 +102,7 @@ fn a_replica_resumes_with_its_vote_and_an_unapplied_tail() {
     assert_eq!((ended.raft, ended.progress), (None, progress(2, Some(log[4].log_id))));
 }
 
-/// A copy that has applied these entries, as the naive model.
+/// A replica that has applied these entries, as the naive model.
 fn applied(entries: &[Entry]) -> Arc<Partition> {
     let partition = Arc::new(Partition::new(PartitionId(1), SEED, Role::Follower(None)));
     partition.lock().applied = Some(first_log_id(ME));
@@ -111,7 +111,7 @@ fn applied(entries: &[Entry]) -> Arc<Partition> {
 }
 
 proptest! {
-    /// Whatever was taken back, and wherever the items were saved, the copy has what its log said at the end.
+    /// Whatever was truncated, and wherever the checkpoint was taken, the replica matches its final log.
     #[test]
     fn the_log_leads_to_what_the_copy_had(
         steps in prop::collection::vec((0u8..6, any::<u8>(), any::<prop::sample::Index>()), 1..40),
@@ -121,7 +121,7 @@ proptest! {
         let (mut term, mut committed) = (1, 0);
         for (kind, value, at) in steps {
             if kind == 0 && log.len() > committed {
-                // Another leader takes back what was not committed.
+                // Another leader truncates uncommitted entries.
                 let keep = committed + at.index(log.len() - committed);
                 log.truncate(keep);
                 records.push(record(RecordKind::Truncate, keep as u64 + 1, None));
@@ -136,7 +136,7 @@ proptest! {
         let expected = applied(&log);
         let last = progress(2, expected.last_applied());
         let digest = expected.lock().keyspace.digest();
-        // What is saved was committed.
+        // A checkpoint contains only committed entries.
         let base = saved.map(|at| {
             let partition = applied(&log[..at.index(committed + 1)]);
             let progress = progress(2, partition.last_applied());
@@ -147,7 +147,7 @@ proptest! {
     }
 }
 
-/// A node may be stopped while the entry of a script is on its way, whose changes it has already.
+/// A node may stop while a script's entry is in flight, with its effects already in the items.
 #[test]
 fn changes_that_were_there_early_are_not_repeated() {
     let log: Vec<Entry> = (2..5).map(|index| entry(1, index, index as u8)).collect();
@@ -165,7 +165,8 @@ fn changes_that_were_there_early_are_not_repeated() {
     );
 }
 
-/// A leader ends with entries that no follower has. After its restart it gets the items of the next leader, whose log is shorter.
+/// A leader ends with entries that no follower has. After its restart it gets the items of the next leader, whose log
+/// is shorter.
 #[test]
 fn entries_of_an_earlier_start_are_not_mixed_with_those_that_replace_them() {
     let old: Vec<Entry> = (2..6).map(|index| entry(1, index, 0)).collect();

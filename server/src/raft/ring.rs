@@ -1,25 +1,26 @@
-//! Memory for the blocks of a log, in chunks that are reused (decision 0017).
+//! Reusable chunks of memory for a log's encoded batches (decision 0017).
 //!
-//! A log allocates and frees memory as fast as writes come, and its entries live for seconds. If this were left to the allocator,
-//! the memory freed by a cut would go back to the system before the log has grown by as much again, and every page would be
-//! faulted in anew: that took a seventh of a cluster's CPU under pipelined writes. So a log copies short blocks into chunks of
-//! its own, and reuses the oldest chunk when no entry needs it any more.
+//! A log allocates and frees memory as fast as writes come, and its entries live for seconds. The allocator would
+//! return the memory freed by compaction to the system before the log has grown back, and every page would be faulted
+//! in again: that took a seventh of a cluster's CPU under pipelined writes. So short batches are copied into the log's
+//! own chunks, and the oldest chunk is reused when no entry needs it any more.
 
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 
 const CHUNK_BYTES: usize = 32 * 1024;
-/// A longer block keeps the memory that it came with.
+/// A longer encoded batch keeps the memory that it came with.
 const COPIED_BYTES_MAX: usize = CHUNK_BYTES / 8;
 
-/// The chunks of one log, the one in use at the back. Each is represented by its free end, which keeps the whole chunk allocated.
+/// The chunks of one log, the one in use at the back. Each is represented by its free end, which keeps the whole chunk
+/// allocated.
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     chunks: VecDeque<BytesMut>,
 }
 
 impl Ring {
-    /// Copies `block` into the ring, unless it is long.
+    /// Moves `block` into the ring's memory, unless it is long.
     pub fn keep(&mut self, block: &mut Bytes) {
         if block.len() > COPIED_BYTES_MAX {
             return;

@@ -1,9 +1,9 @@
-//! openraft's tokio runtime, with ticks that come together and a cheaper watch channel.
+//! openraft's tokio runtime, with aligned timer ticks and a cheaper watch channel.
 //!
-//! openraft gives each group a ticker of its own (every `heartbeat_interval` x 13/64, at a random phase). With a dozen groups, a
-//! node would wake up six hundred times a second and do nothing, which costs more than everything else that an idle node does. So
-//! deadlines are rounded up to a beat that all groups of the process share: one wake-up per core serves all ticks that are due,
-//! the heartbeats of all groups to a peer leave in one message, and the replies come back in one.
+//! openraft gives each group its own ticker (every `heartbeat_interval` x 13/64, at a random phase). With a dozen
+//! groups, a node would wake up six hundred times a second for nothing, which costs more than everything else that an
+//! idle node does. So deadlines are rounded up to a process-wide timer tick: one wake-up per core serves all groups,
+//! their heartbeats to a peer leave in one message, and the replies come back in one.
 
 use super::watch::FlagWatch;
 use crate::clock;
@@ -15,11 +15,13 @@ use openraft::impls::TokioRuntime;
 use std::future::Future;
 use std::time::Duration;
 
-/// Time between ticks: half a heartbeat interval. Elections are timed to this resolution. Two nodes rarely become candidates at
-/// the same instant, since the timeout has a random part and the beats of each process have a phase of their own.
+/// Time between ticks: half a heartbeat interval. Elections are timed to this resolution. Two nodes rarely become
+/// candidates at the same instant, since the timeout has a random part and the timer ticks of each process have a phase
+/// of their own.
 const TICK_PERIOD: Duration = Duration::from_millis(50);
 
-/// openraft's tokio runtime, except that `sleep_until` wakes up on a beat. openraft uses it for its ticks and nothing else.
+/// openraft's tokio runtime, except that `sleep_until` wakes up on the process-wide timer tick. openraft uses it for
+/// its own ticks and nothing else.
 #[derive(Debug)]
 pub struct BeatRuntime(TokioRuntime);
 

@@ -1,4 +1,4 @@
-//! What solo partitions log leads to the same items when it is repeated, whatever they were told to do.
+//! Replaying the WAL of solo partitions yields the same items, whatever commands they ran.
 
 use super::recorder::{Origin, Recorder};
 use super::replay::Replay;
@@ -201,7 +201,7 @@ fn reads_choose_anew_each_time() {
     assert_ne!(seed(1), seed(2), "reads of a transaction have the same time");
 }
 
-/// Where the wall clock is set back, time goes on.
+/// Time keeps advancing when the wall clock is set back.
 #[test]
 fn what_is_to_be_gone_soon_does_not_wait_for_the_wall_clock() {
     let dir = tempfile::tempdir().unwrap();

@@ -22,8 +22,8 @@ pub struct RaftState {
     pub entries: Vec<Entry>,
 }
 
-/// Where a log that follows `applied` stops fitting items with the speculative effects of `early`: the number of entries that can be
-/// applied. `None` if all can.
+/// The number of `tail` entries that can be applied to items with the speculative effects of `early`. `None` if all
+/// can.
 pub(super) fn divergence(early: Option<EarlyEntry>, tail: &[Entry]) -> Option<usize> {
     let early = early?;
     let is_own = |entry: &Entry| entry.log_id.leader_id == early.leader_id;

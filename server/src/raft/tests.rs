@@ -1,4 +1,4 @@
-//! Groups of three copies in one process, over channels in the place of sockets.
+//! Groups of three replicas in one process, over channels in the place of sockets.
 
 use super::Pace;
 use super::codec::Reader;
@@ -36,7 +36,7 @@ pub(super) struct Wire {
     pub(super) narrow: Mutex<Option<NodeNo>>,
 }
 
-/// The requests to one copy whose answers are late.
+/// The requests to one replica whose answers are late.
 #[derive(Default)]
 struct Late {
     now: AtomicU64,
@@ -91,7 +91,7 @@ pub(super) fn copy(node: u32, incarnation: u32) -> CopyId {
 
 fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
     let room = Arc::new(Room::default());
-    // A limit so high that nothing is evicted. Without one, followers would not be told of reads.
+    // A limit so high that nothing is evicted. Without one, followers would not be notified of reads.
     room.set_limit_bytes(1 << 40);
     Arc::new(GroupHost {
         pace: Pace::default(),
@@ -109,7 +109,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
 }
 
 pub(super) async fn start(wire: &Arc<Wire>, me: CopyId, partition: Arc<Partition>, how: Start) -> Arc<TokioGroup> {
-    let group = Group::start(host(wire), partition, 1, me, how).await.expect("a copy starts");
+    let group = Group::start(host(wire), partition, 1, me, how).await.expect("a replica starts");
     wire.groups.lock().insert(me.node, Arc::clone(&group));
     let sampled = Arc::clone(&group);
     tokio::spawn(async move {
@@ -121,7 +121,7 @@ pub(super) async fn start(wire: &Arc<Wire>, me: CopyId, partition: Arc<Partition
     group
 }
 
-/// A group of three copies.
+/// A group of three replicas.
 async fn three_copies(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
     let mut groups = Vec::new();
     for node in 1..=3 {
@@ -203,12 +203,14 @@ async fn who_leads_is_told_at_once() {
     let group: Arc<TokioGroup> =
         Group::start(Arc::clone(&host), partition(Role::Solo), 1, copy(1, 1), Start::Alone).await.unwrap();
     until(|| (group.partition().lock().role == Role::Leader).then_some(())).await;
-    tokio::time::timeout(Duration::from_secs(60), host.roles_changed.notified()).await.expect("nobody was told");
+    tokio::time::timeout(Duration::from_secs(60), host.roles_changed.notified())
+        .await
+        .expect("no role change was signalled");
     group.stop().await;
 }
 
-/// Before a new generation is begun while copies live, these are sealed. A sealed copy accepts nothing more and gives no vote, so
-/// what it reports about its log stays true. The copy with the greatest last entry has all writes that were answered.
+/// Live replicas are sealed before a new generation starts. A sealed replica accepts nothing more and grants no vote,
+/// so its report about its log stays true. The replica with the greatest last entry has all acknowledged writes.
 #[tokio::test]
 async fn a_sealed_copy_takes_no_part_and_keeps_what_it_has() {
     let wire = Arc::new(Wire::default());
@@ -348,7 +350,7 @@ async fn a_solo_partition_becomes_a_group_with_all_it_holds() {
     write(&[second, third], "after", "1").await;
 }
 
-/// A change that waits for a dead copy can be called off, and then does not happen any more.
+/// A change that waits for a dead replica can be cancelled, and then does not happen any more.
 #[tokio::test]
 async fn a_change_that_was_called_off_does_not_happen() {
     let wire = Arc::new(Wire::default());
@@ -370,7 +372,7 @@ async fn a_change_that_was_called_off_does_not_happen() {
     let late = first.change_voters((begun.leader_id.term, begun.index), &dead, false, Duration::from_secs(20)).await;
     assert_eq!(late, Err(MembershipError::Unexpected));
     assert_eq!(first.settled().map(|(id, _)| id), Some(off));
-    // Other copies can still join.
+    // Other replicas can still join.
     let second = start(&wire, copy(2, 2), partition(Role::Absent), Start::Empty).await;
     change_voters(&first, &BTreeSet::from([copy(1, 1), copy(2, 2)])).await;
     write(&[Arc::clone(&first)], "after", "1").await;
@@ -390,7 +392,7 @@ async fn who_is_left_alone_keeps_its_lease() {
     change_voters(&first, &BTreeSet::from([copy(1, 1)])).await;
     second.stop().await;
     let stopped_ns = clock::boot_ns();
-    // Later than any answer of the other copy would allow.
+    // Later than any answer of the other replica would allow.
     let holds = until(|| first.partition().lease_holds(stopped_ns + 2_000_000_000).then_some(()));
     tokio::time::timeout(Duration::from_secs(20), holds).await.expect("the lease is renewed");
     first.stop().await;
@@ -403,7 +405,7 @@ pub(super) async fn apply(group: &TokioGroup, command: &[&str]) {
     }
 }
 
-/// Runs upkeep for a copy's partition until dropped.
+/// Runs maintenance for a replica's partition until dropped.
 fn upkeep(partition: &Arc<Partition>) -> Arc<Upkeep> {
     let partitions: Arc<[Arc<Partition>]> = Arc::new([Arc::clone(partition)]);
     let (room, stats) = (Room::new(&partitions), Arc::new(Stats::new(table::named().len())));
@@ -412,7 +414,8 @@ fn upkeep(partition: &Arc<Partition>) -> Arc<Upkeep> {
     upkeep
 }
 
-/// Expired fields of hashes are removed from every copy by entries of the leader, in slices, without any client's request.
+/// Expired fields of hashes are removed from every replica by entries of the leader, in slices, without any client's
+/// request.
 #[tokio::test]
 async fn due_fields_leave_every_copy() {
     let wire = Arc::new(Wire::default());

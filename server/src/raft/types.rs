@@ -1,5 +1,5 @@
-//! openraft's type configuration for the groups of partitions, and the responder that answers an entry's shares. Keeps openraft's
-//! changing traits away from the rest of Larder. What a log entry holds is in `partition::entry`.
+//! openraft's type configuration for the groups of partitions, and the responder that answers an entry's sub-batches.
+//! Keeps openraft's changing traits away from the rest of Larder. What a log entry holds is in `partition::entry`.
 //!
 //! Generic over openraft's `AsyncRuntime`, so that the same groups run on tokio and in the seeded simulation.
 
@@ -85,40 +85,41 @@ impl<RT: AsyncRuntime> RaftTypeConfig for GroupTypes<RT> {
     type ErrorSource = BoxedErrorSource;
 }
 
-/// Holds the reply slots of an entry's shares while it is in flight.
+/// Holds the reply slots of an entry's sub-batches while it is in flight.
 pub struct ShareResponder {
     waiting: Arc<Waiting>,
-    /// Called once when the entry is finished, whatever became of it.
+    /// Called once when the entry is finished, whatever its outcome.
     finished: Option<Box<dyn FnOnce() + Send>>,
-    /// For an entry whose commands were carried out already by this copy: set if it is refused, and no other copy leads.
+    /// For a speculatively executed entry: this replica's id, and a flag that is set if the entry is refused while no
+    /// other replica leads.
     refused: Option<(u64, Arc<AtomicBool>)>,
-    /// The partition, and seed and term of the entry: this copy can find out what becomes of it if it leaves the log.
+    /// The partition, and the entry's seed and term, to recover its outcome if it is truncated.
     entry: Option<(Arc<Partition>, u64, u64)>,
 }
 
-/// For so long, the shares of an entry that has left the log wait for their fate.
+/// How long the sub-batches of a truncated entry wait for their outcome.
 const DISCARDED_WAIT: Duration = Duration::from_secs(3);
 
 impl ShareResponder {
-    /// A responder for these shares, in the order of the entry's blocks.
+    /// A responder for these sub-batches, in the order of the entry's encoded batches.
     pub fn new(waiting: Vec<oneshot::Sender<ShareOutcome>>, finished: Box<dyn FnOnce() + Send>) -> Self {
         Self { waiting: Arc::new(Waiting::of(waiting)), finished: Some(finished), refused: None, entry: None }
     }
 
-    /// The same for an entry whose commands were carried out already by copy `own`. If it is refused although no other copy leads,
-    /// `refused` is set: it has to be proposed again.
+    /// Marks the entry as speculatively executed by the replica `own`. If it is refused although no other replica
+    /// leads, `refused` is set: it must be proposed again.
     pub fn of_carried_out(mut self, own: u64, refused: &Arc<AtomicBool>) -> Self {
         self.refused = Some((own, Arc::clone(refused)));
         self
     }
 
-    /// The same for an entry that is appended in `term` or not at all.
+    /// Enables outcome recovery for an entry that is appended in `term` or not at all.
     pub fn of_entry(mut self, partition: &Arc<Partition>, seed: u64, term: u64) -> Self {
         self.entry = Some((Arc::clone(partition), seed, term));
         self
     }
 
-    /// The reply slots, so that the shares can be answered early if the leader loses its quorum.
+    /// The reply slots, so that the sub-batches can be answered early if the leader loses its quorum.
     pub fn waiting(&self) -> &Arc<Waiting> {
         &self.waiting
     }
@@ -126,7 +127,7 @@ impl ShareResponder {
 
 impl Drop for ShareResponder {
     fn drop(&mut self) {
-        // Dropped without a result: the group has stopped. The entry may be on other copies.
+        // Dropped without a result: the group has stopped. The entry may be on other replicas.
         self.waiting.answer_all(|| ShareOutcome::Uncertain);
         if let Some(finished) = self.finished.take() {
             finished();
@@ -139,7 +140,7 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
         let result: &dyn Any = &result;
         match result.downcast_ref::<ClientWriteResult<GroupTypes<RT>>>() {
             Some(Ok(response)) => {
-                // There are no replies if this copy got its items from one that had applied the entry.
+                // There are no replies if this replica got its items from one that had applied the entry.
                 let mut replies = response.data.0.iter();
                 for done in self.waiting.take() {
                     let _ = done.send(replies.next().map_or(ShareOutcome::Uncertain, outcome));

@@ -56,14 +56,14 @@ async fn a_leader_serves_in_order_and_moves_those_who_wait_on() {
         lines.push(text(outcome.unwrap()));
         tickets.pop_front();
     }
-    // Nobody overtook: the commands that are left came after all that were served, and each element went to one.
+    // The order held: the remaining commands came after all that were served, and each element went to one.
     assert!(tickets.iter_mut().all(|ticket| channel(ticket).now_or_never().is_none()));
     let distinct: BTreeSet<&String> = lines.iter().collect();
     assert_eq!(distinct.len(), lines.len(), "{lines:?}");
     assert!((20..=30).contains(&lines.len()), "{lines:?}");
     assert!(!tickets.is_empty());
     assert_eq!(at.waiting().0, tickets.len());
-    // The waiting commands learn that the copy does not lead any more, and that nothing was done.
+    // The waiting commands learn that the replica does not lead any more, and that nothing was done.
     wire.groups.lock().remove(&led.copy().node);
     at.lock().role = Role::Follower(None);
     for ticket in &mut tickets {
@@ -123,7 +123,7 @@ async fn readers_of_streams_wait_at_a_leader() {
     }
     let [first, second] = consumers;
     assert_eq!(text(first.outcome(never(), never()).await.0), entry(2));
-    // What lies idle is claimed in time, although nothing happens to the key.
+    // Idle entries are claimed in time, although the key does not change.
     at.lock().level = Level::NEWEST;
     let claims = ["xreadgroup", "group", "g", "d", "block", "0", "claim", "200", "count", "1", "streams", "s", ">"];
     let claimed = text(ticket(at, &claims).outcome(never(), never()).await.0);
@@ -136,7 +136,8 @@ async fn readers_of_streams_wait_at_a_leader() {
     }
 }
 
-/// A node dies or hangs while its clients wait: what comes then is left for others, and for those clients if the node answers again.
+/// A node dies or hangs while its clients wait: what comes then is left for others, and for those clients if the node
+/// answers again.
 #[tokio::test]
 async fn nothing_is_taken_for_clients_of_a_node_that_does_not_answer() {
     let wire = Arc::new(Wire::default());
@@ -160,7 +161,7 @@ async fn nothing_is_taken_for_clients_of_a_node_that_does_not_answer() {
     answers.store(false, Ordering::Relaxed);
     propose(at, &["rpush", "a", "2"]).await;
     assert_eq!(text(channel(&mut second).await.unwrap()), element("a", "2"), "the next in line is served");
-    // What nobody else waits for stays where it is, also if the wait ends meanwhile.
+    // An element that no other client waits for stays in the list, even if the wait ends meanwhile.
     propose(at, &["rpush", "b", "3"]).await;
     propose(at, &["rpush", "c", "4"]).await;
     drop(gone);

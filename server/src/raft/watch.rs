@@ -1,6 +1,6 @@
 //! A watch channel to which sending is cheap.
 //!
-//! openraft sends half a dozen values in each turn of a group's loop, to channels at which hardly anybody waits. Each time,
+//! openraft sends half a dozen values in each turn of a group's loop, to channels that rarely have a waiter. Each time,
 //! tokio's channel checks eight lists of waiters, each under a lock; this one checks a flag.
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
@@ -21,7 +21,7 @@ struct Channel<T> {
     senders: AtomicUsize,
     receivers: AtomicUsize,
     receiver_ids: AtomicU64,
-    /// Whether anybody is in `waiting`.
+    /// Whether `waiting` has any entries.
     awaited: AtomicBool,
     /// At most one entry per receiver.
     waiting: Mutex<Vec<(u64, Waker)>>,
@@ -39,8 +39,8 @@ impl<T> Channel<T> {
         self.wake_all();
     }
 
-    /// Wakes all receivers that wait. None can miss a change: a receiver sets the flag first, and then checks for a change once
-    /// more.
+    /// Wakes all receivers that wait. None can miss a change: a receiver sets the flag first, and then checks for a
+    /// change once more.
     fn wake_all(&self) {
         if self.awaited.load(Ordering::SeqCst) {
             let waiting = {

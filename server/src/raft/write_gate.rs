@@ -1,7 +1,7 @@
 //! Refuses writes that could not be made as durable as promised. Reads go on.
 //!
-//! That is so while a new generation has too few voters, and while too many disks have no room for the write-ahead log. An entry that
-//! entered the log then would hold up the heartbeats behind it, and with them the lease.
+//! This applies while a new generation has too few voters, and while too many disks are too full for the write-ahead
+//! log. An entry appended then would hold up the heartbeats behind it, and with them the lease.
 
 use super::group::GroupHost;
 use super::network::GroupRaft;
@@ -40,12 +40,13 @@ impl FullDisks {
 }
 
 impl GroupHost {
-    /// Whether this node's disk has no room for so many bytes of writes.
+    /// Whether this node's disk lacks the space for `bytes` of writes.
     pub(super) fn lacks_room(&self, bytes: usize) -> bool {
         self.journal.get().is_some_and(|journal| journal.is_full() || !journal.has_room_for(bytes))
     }
 
-    /// Whether the voters whose disks have room are no majority. `is_full` says whether this node's own has none.
+    /// Whether the voters with free disk space are short of a majority. `is_full` says whether this node's disk is
+    /// full.
     pub(super) fn lacks_disks<RT: AsyncRuntime>(&self, raft: &GroupRaft<RT>, is_full: bool) -> bool {
         if !is_full && !self.full_disks.has_any.load(Ordering::Relaxed) {
             return false;
@@ -59,7 +60,7 @@ impl GroupHost {
     }
 }
 
-/// Why so many bytes of writes must not enter the log now.
+/// The reason, if any, why `bytes` of writes must not enter the log now.
 pub(super) async fn refusal<RT: AsyncRuntime>(
     host: &GroupHost,
     raft: &GroupRaft<RT>,
@@ -76,7 +77,7 @@ pub(super) async fn refusal<RT: AsyncRuntime>(
         .then_some(Refusal::NotLeader(None))
 }
 
-/// Whether a block of commands may change anything.
+/// Whether an encoded batch of commands may change anything.
 pub(super) fn writes(block: &[u8]) -> bool {
     let mut reader = BlockReader::new(block);
     while let Ok(Some(command)) = reader.next_command() {

@@ -1,7 +1,8 @@
-//! Cuts a group's log, but keeps what other copies still need.
+//! Log compaction, which retains the entries that other replicas still need.
 //!
-//! A copy that is being sent, or lags, would have to begin anew with a whole snapshot otherwise. While much is written to a large
-//! partition, that would never end. The same goes for a voter that is silent, since its node may come back with what it has saved.
+//! A replica that is receiving a snapshot, or lags, would otherwise need another full snapshot. With heavy writes to a
+//! large partition, that would never end. Entries are also retained for an unresponsive voter, since its node may
+//! restart from its checkpoint.
 
 use super::Group;
 use crate::ids::{CopyId, NodeNo};
@@ -9,17 +10,18 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::atomic::Ordering;
 
-/// How long the log is kept for the receiver of a snapshot after the view was closed: until the leader knows what it has.
+/// How long the log is retained for a snapshot's receiver after the reader was closed: until the leader knows the
+/// receiver's match index.
 const VIEW_COUNTS_NS: u64 = 2_000_000_000;
 
-/// Index of the last entry in the view that was open last, and the boot time at which it was seen.
+/// The log index of the latest snapshot reader, and the boot time at which it was last seen open.
 pub(super) type LastView = Option<(u64, u64)>;
 
-/// A voter that is silent, and the index of the last entry when that was noticed.
+/// An unresponsive voter, and the last log index when that was noticed.
 pub(super) type Absentee = Option<(CopyId, u64)>;
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Cuts the log if it has outgrown its budget.
+    /// Compacts the log if it has outgrown its budget.
     pub(super) async fn cut_log(&self) {
         let bytes = self.log.bytes();
         let bytes_max = self.host.room.log_bytes_max(self.partition.memory_bytes());
@@ -32,7 +34,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 partition.see(|state| (state.applied, state.view_index), |seen| (seen.applied, seen.view_index));
             (applied.map_or(0, |id| id.index), view)
         };
-        // What other copies still need is kept, with a budget of its own.
+        // Entries that other replicas still need are retained, with a separate budget.
         let upto = match bytes < self.host.room.log_bytes_for_copies_max(self.partition.memory_bytes()) {
             true => self.needed_after(view).map_or(applied, |needed| needed.min(applied)),
             false => applied,
@@ -46,8 +48,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         let _ = self.raft.trigger().purge_log(snapshot.min(upto).min(surplus)).await;
     }
 
-    /// Whether the log stays whole for a voter that is silent, although it is so many bytes too long. Once it was cut past that voter,
-    /// it is of no use.
+    /// Whether the log is retained for an unresponsive voter, although it is `surplus` bytes over budget. Once it is
+    /// compacted past that voter, retaining it is useless.
     fn is_kept_for_absentee(&self, surplus: usize) -> bool {
         if !self.host.saves_at_stop.load(Ordering::Relaxed) && self.host.journal.get().is_none() {
             return false;
@@ -68,14 +70,14 @@ impl<RT: AsyncRuntime> Group<RT> {
             .is_some_and(|(copy, then)| copy.node == node && self.indexes().0 > then && self.voters().0.contains(&copy))
     }
 
-    /// Those of the last entry that was cut, and of the last one of all.
+    /// The indexes of the last purged entry and of the last entry.
     fn indexes(&self) -> (u64, u64) {
         let (purged, last) = self.log.ends();
         (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index))
     }
 
-    /// The index of the entry behind which other copies need the log: the receiver of a snapshot, given by the open `view`, and
-    /// followers that answer but have not caught up.
+    /// The index after which other replicas need the log: the receiver of the snapshot given by `view`, and followers
+    /// that respond but lag.
     fn needed_after(&self, view: Option<u64>) -> Option<u64> {
         let now_ns = (self.host.world.boot_ns)();
         let sent = {
@@ -86,7 +88,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let ((purged, _), last) = (self.log.ends(), self.raft.data_metrics().borrow_watched().last_log);
         let (purged, last) = (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index));
         let followers = self.progress().into_iter().filter(|one| self.acknowledged(one.copy));
-        // Who needs more than the log has gets a snapshot anyway.
+        // A follower that needs purged entries gets a snapshot anyway.
         let matched = followers.map(|one| last.saturating_sub(one.behind)).filter(|index| *index >= purged);
         matched.chain(sent).min()
     }
@@ -121,7 +123,7 @@ mod tests {
                 leader.tidy().await;
             }
         };
-        // The log of 16 MB of items has 2 MB, and 4 more for who is absent.
+        // The log of 16 MB of items has 2 MB, and 4 more for an absent voter.
         write(160).await;
         let absent = others[1].partition();
         until(|| (absent.last_applied() == leader.partition.last_applied()).then_some(())).await;
@@ -171,12 +173,12 @@ mod tests {
             apply(&leader, &["set", &format!("key{}", number % 3), &value]).await;
             leader.tidy().await;
             let purged = leader.log.ends().0.map_or(0, |id| id.index);
-            assert!(purged <= matched().max(needed), "entry {purged} is gone, and the copy has {needed}");
+            assert!(purged <= matched().max(needed), "entry {purged} is gone, and the replica has {needed}");
             most_behind = most_behind.max(leader.progress().iter().map(|one| one.behind).max().unwrap_or(0));
             most_bytes = most_bytes.max(leader.log.bytes());
         }
-        assert!(most_behind > 10 && most_bytes > 1_000_000, "the copy was not slow: {most_behind}, {most_bytes}");
-        // Nobody needs it any more.
+        assert!(most_behind > 10 && most_bytes > 1_000_000, "the replica was not slow: {most_behind}, {most_bytes}");
+        // No replica needs it any more.
         *wire.narrow.lock() = None;
         until(|| leader.progress().iter().all(|one| one.behind == 0).then_some(())).await;
         while leader.log.bytes() > 512 * 1024 {

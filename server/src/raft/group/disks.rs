@@ -1,7 +1,7 @@
-//! Keeps every majority of a group's voters from consisting of copies whose disks lack their items.
+//! Ensures that every majority of a group's voters includes a replica whose items are on disk.
 //!
-//! A copy that has got its items from another node logs entries that are of no use until it has saved these items. What only such
-//! copies have acknowledged would not survive a crash of all nodes. So they may be among the voters, but never most of them.
+//! After a replica has installed a snapshot, its WAL entries are useless until its next checkpoint. A write that only
+//! such replicas have acknowledged would not survive a crash of all nodes. So they may be voters, but never a majority.
 
 use super::{Group, MembershipError};
 use crate::ids::CopyId;
@@ -14,13 +14,13 @@ use openraft::{AsyncRuntime, Instant};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a copy may take to answer, and the pause before it is asked again.
+/// How long a replica may take to answer, and the pause before it is asked again.
 const TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Waits until each majority of `target` has a copy whose disk has everything. `added` are those that do not vote yet. Gives up
-    /// when `is_outdated` says so.
+    /// Waits until each majority of `target` has a replica whose disk is complete. `added` are the replicas that do not
+    /// vote yet. Gives up when `is_outdated` returns true.
     pub(super) async fn until_on_disks(
         &self,
         (target, added): (&BTreeSet<CopyId>, &BTreeSet<CopyId>),
@@ -37,20 +37,20 @@ impl<RT: AsyncRuntime> Group<RT> {
         loop {
             let answers =
                 join_all(target.iter().map(async |copy| (copy, self.ask_disk(*copy, is_awaited).await))).await;
-            // A voter that is out of reach acknowledges nothing, and saves meanwhile.
+            // An unreachable voter acknowledges nothing, and writes its checkpoint meanwhile.
             let lacks = |(copy, answer): &&(&CopyId, Option<bool>)| answer.unwrap_or(added.contains(copy));
             if answers.iter().filter(lacks).count() <= target.len() / 2 {
                 return Ok(());
             }
             if begun.elapsed() > timeout || is_outdated() || !self.leads() {
-                return Err(MembershipError::Other("too few copies have saved their items".into()));
+                return Err(MembershipError::Other("too few replicas have a checkpoint of their items".into()));
             }
             is_awaited = true;
             RT::sleep(PAUSE).await;
         }
     }
 
-    /// Whether the disk of a copy lacks its items. `None` if it does not answer.
+    /// Whether the disk of a replica lacks its items. `None` if it does not answer.
     async fn ask_disk(&self, to: CopyId, is_awaited: bool) -> Option<bool> {
         if to == self.me {
             return Some(self.is_unsaved(is_awaited));
@@ -65,7 +65,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
     }
 
-    /// Whether this copy has items that are neither saved nor in its log. If somebody waits for that, they are saved at once.
+    /// Whether this replica has items that are in neither its checkpoint nor its WAL. If `is_awaited`, this triggers a
+    /// checkpoint.
     pub(super) fn is_unsaved(&self, is_awaited: bool) -> bool {
         let Some(journal) = self.host.journal.get() else { return false };
         // The gap is noted only after the items were replaced.

@@ -1,4 +1,4 @@
-//! The members of a group: which copies they are, how up to date each is, and how they change.
+//! Group membership: the replicas, their progress, membership changes and leadership transfers.
 
 use super::Group;
 use crate::ids::{CopyId, NodeNo};
@@ -13,28 +13,28 @@ use std::time::Duration;
 /// A membership change gives up waiting for a learner that has been silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// How long a copy may take to lead after it was told to: it needs some milliseconds.
+/// How long a replica may take to become leader after a transfer. It normally needs a few milliseconds.
 const TAKEOVER_MAX: Duration = Duration::from_millis(300);
 const TAKEOVER_LOOK: Duration = Duration::from_millis(5);
 
 /// Why a membership change did not happen, or was not completed: then it can be repeated.
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
 pub enum MembershipError {
-    /// Another copy leads.
-    #[error("this copy does not lead the partition")]
+    /// Another replica leads.
+    #[error("this replica does not lead the partition")]
     NotLeader,
     /// Another membership is in force than the change was to start from.
     #[error("another membership is in force")]
     Unexpected,
-    /// A copy to be added did not catch up in time.
-    #[error("a copy did not catch up in time")]
+    /// A replica to be added did not catch up in time.
+    #[error("a replica did not catch up in time")]
     Behind,
     /// Any other reason, as text.
     #[error("{0}")]
     Other(String),
 }
 
-/// A copy as its group's leader sees it.
+/// A replica as its group's leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyProgress {
     pub copy: CopyId,
@@ -55,7 +55,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         (membership.voter_ids().map(CopyId::unpack).collect(), changing)
     }
 
-    /// What the leader knows of each member; empty where this copy does not lead.
+    /// What the leader knows of each member; empty where this replica does not lead.
     pub fn progress(&self) -> Vec<CopyProgress> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -72,8 +72,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             .collect()
     }
 
-    /// The committed membership: its log id, its voters. `None` while a change is under way, or before this leader has
-    /// committed an entry of its own term.
+    /// The committed membership: its log id, its voters. `None` while a change is in progress, or before this leader
+    /// has committed an entry of its own term.
     pub fn settled(&self) -> Option<(LogId, BTreeSet<CopyId>)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -85,12 +85,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         (own && quiet).then(|| (id, committed.voter_ids().map(CopyId::unpack).collect()))
     }
 
-    /// Makes `target`, which must include this leader, the voters. New copies are added as learners and catch up first, then a
-    /// joint change swaps the sets. This also completes a change that was left halfway. A change that still waits for learners is
-    /// replaced by this one.
+    /// Makes `target`, which must include this leader, the voters. New replicas are added as learners and catch up
+    /// first, then a joint change swaps the sets. This also completes a change that was left halfway. A change that
+    /// still waits for learners is replaced by this one.
     ///
-    /// `expected` is the term and index of the membership that the change starts from; if another one is in force, nothing is
-    /// done. With `anew`, the membership is written again even if it is `target` already.
+    /// `expected` is the term and index of the membership that the change starts from; if another one is in force,
+    /// nothing is done. With `anew`, the membership is written again even if it already equals `target`.
     pub async fn change_voters(
         &self,
         expected: (u64, u64),
@@ -128,8 +128,9 @@ impl<RT: AsyncRuntime> Group<RT> {
         if is_replaced() {
             return Err(MembershipError::Other("another change was ordered meanwhile".into()));
         }
-        // A sole voter has its lease because no other copy can be elected. So the lease must end before that changes. It goes on while
-        // copies are on their way, which may take long: without a lease, each read waits for the other copies.
+        // A sole voter has its lease because no other replica can be elected, so the lease must end before that
+        // changes. It stays in force while learners catch up, which may take long: without a lease, each read waits for
+        // the other replicas.
         let _guard = self.sampler.hold();
         self.partition.set_lease(0);
         let ids: BTreeSet<u64> = target.iter().map(|copy| copy.pack()).collect();
@@ -186,13 +187,13 @@ impl<RT: AsyncRuntime> Group<RT> {
         if !self.leads() {
             return Err(MembershipError::NotLeader);
         }
-        // A transfer cannot be called off: writes are refused until the target takes over. So it goes only to a copy that has
-        // responded just now.
+        // A transfer cannot be cancelled: writes are refused until the target takes over. So it goes only to a replica
+        // that has responded just now.
         if !self.hears(to) {
             return Err(MembershipError::Other(format!("node {} does not answer now", to.node)));
         }
-        // There is no lease here from before the transfer is requested until the term changes, since the target may be elected at
-        // once.
+        // There is no lease here from before the transfer is requested until the term changes, since the target may be
+        // elected at once.
         let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
         let _begun = self.inbox.handover.begin(term).await;
         self.sampler.hold_until_term_changes(term);
@@ -200,8 +201,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.raft.trigger().transfer_leader(to.pack()).await.map_err(|error| MembershipError::Other(error.to_string()))
     }
 
-    /// The same, but if the copy does not take over soon, since its node has stopped answering just now, another one does. Nothing is
-    /// served while nobody takes over.
+    /// [`Group::transfer`] with a fallback: if the target does not take over soon, because its node has just stopped
+    /// answering, another voter does. The partition is unavailable in between.
     pub async fn transfer_or_pass_on(&self, to: CopyId) -> Result<(), MembershipError> {
         let term = self.term();
         self.transfer(to).await?;
@@ -217,7 +218,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(())
     }
 
-    /// Whether a copy has acknowledged this leader within the last three heartbeat intervals.
+    /// Whether a replica has acknowledged this leader within the last three heartbeat intervals.
     pub(super) fn acknowledged(&self, copy: CopyId) -> bool {
         let recent = Duration::from_millis(3 * self.host.timing.heartbeat_ms);
         let metrics = self.raft.metrics();
@@ -226,17 +227,18 @@ impl<RT: AsyncRuntime> Group<RT> {
         heartbeats.and_then(|all| all.get(&copy.pack()).copied().flatten()).is_some_and(|at| at.elapsed() < recent)
     }
 
-    /// Whether a follower has acknowledged lately and lacks few entries.
+    /// Whether a follower has acknowledged recently and lacks few entries.
     fn hears(&self, copy: CopyId) -> bool {
         self.acknowledged(copy) && self.progress().iter().any(|one| one.copy == copy && one.behind <= 64)
     }
 
-    /// Hands leadership to the voter that is most up to date. Returns false if there is no other voter that could take it.
+    /// Hands leadership to the voter that is most up to date. Returns false if there is no other voter that could take
+    /// it.
     pub async fn hand_over(&self) -> bool {
         self.hand_over_avoiding(&BTreeSet::new()).await
     }
 
-    /// The same, but not to copies on the nodes in `avoided`.
+    /// [`Group::hand_over`], but not to replicas on the nodes in `avoided`.
     pub async fn hand_over_avoiding(&self, avoided: &BTreeSet<NodeNo>) -> bool {
         let (mut voters, _) = self.voters();
         voters.retain(|copy| !avoided.contains(&copy.node));

@@ -1,10 +1,10 @@
-//! One copy of a partition as a member of its Raft group.
+//! One replica of a partition as a member of its Raft group.
 //!
 //! ```text
 //! peer link --handle--> Group --> openraft <--> MemoryLog
-//! connections --Share--> Inbox --> proposer --> openraft --> Machine --> Partition (keyspace)
-//!                                                  |
-//!                       observer: role      sampler: lease      tidy: log cut by bytes
+//! connections --sub-batch--> Inbox --> proposer --> openraft --> Machine --> Partition (keyspace)
+//!                                                      |
+//!                           observer: role      sampler: lease      housekeeping: log compaction
 //! ```
 
 mod cut;
@@ -49,9 +49,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SetOnce};
 
-/// After this long without an acknowledgement from a quorum, a leader replies to waiting writes that their outcome is unknown.
+/// After this long without an acknowledgement from a quorum, a leader replies to waiting writes that their outcome is
+/// unknown.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
-/// So many looks in a row, some 25 ms apart, have to find that before it counts.
+/// Consecutive checks, about 25 ms apart, that must find the leader cut off before it gives up.
 const CUT_OFF_LOOKS: u32 = 20;
 
 /// How groups are timed. Failover takes about `election_ms.1` plus a random part of the range.
@@ -69,7 +70,7 @@ impl Default for Timing {
     }
 }
 
-/// What all groups of a node share.
+/// The resources common to all groups of a node.
 pub struct GroupHost {
     /// Carries requests to other nodes.
     pub rpc: Arc<dyn GroupRpc>,
@@ -79,20 +80,20 @@ pub struct GroupHost {
     pub world: World,
     /// The node's memory.
     pub room: Arc<Room>,
-    /// How fast it sends copies.
+    /// The throttle for outgoing snapshots.
     pub pace: Pace,
-    /// Notified when the role or the term of a copy changes, so that other nodes hear of a new leader at once.
+    /// Notified when the role or the term of a replica changes, so that other nodes learn of a new leader at once.
     pub roles_changed: Notify,
-    /// The log on disk, if this node has one.
+    /// The WAL, if this node has one.
     pub journal: OnceLock<Arc<Journal>>,
-    /// Whether this node saves its items when it stops. Other nodes are taken to do the same.
+    /// Whether this node writes a checkpoint at a clean shutdown. Other nodes are assumed to do the same.
     pub saves_at_stop: AtomicBool,
     pub full_disks: FullDisks,
     /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
     pub diverged: SetOnce<PartitionId>,
 }
 
-/// One copy of a partition.
+/// One replica of a partition.
 pub struct Group<RT: AsyncRuntime> {
     partition: Arc<Partition>,
     generation: u32,
@@ -106,13 +107,13 @@ pub struct Group<RT: AsyncRuntime> {
     stopped: AtomicBool,
     /// Whether it was stopped for good, but keeps its data for the next generation.
     sealed: AtomicBool,
-    /// Whether an error has ended it.
+    /// Whether an error has stopped it.
     failed: AtomicBool,
-    /// How many looks in a row have found this leader cut off.
+    /// Consecutive checks that have found this leader cut off.
     looks_cut_off: AtomicU32,
     /// Number of membership changes that were ordered. A later one replaces one that still waits.
     reshapes: AtomicU64,
-    /// Whether a slice of access times is on its way to the followers.
+    /// Whether a slice of access times is in flight to the followers.
     telling: AtomicBool,
     machine: Weak<()>,
     refill: Arc<Refill>,
@@ -157,7 +158,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.log.bytes()
     }
 
-    /// Stops this copy. Its items stay in the partition until the caller clears them.
+    /// Stops this replica. Its items stay in the partition until the caller clears them.
     pub async fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         self.refill.close();
@@ -168,8 +169,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         let _ = self.raft.shutdown().await;
     }
 
-    /// Applies the rest of the log of this copy, which was stopped. A new generation begins with it, so nobody else can tell
-    /// which of these entries were committed, and some may have been answered.
+    /// Applies the log tail of this stopped replica, from which a new generation starts. No other replica knows which
+    /// of these entries were committed, and some may have been acknowledged to clients.
     pub async fn apply_rest(&self) {
         self.until_machine_ends().await;
         let applied = self.partition.last_applied().map(|id| id.index);
@@ -177,21 +178,21 @@ impl<RT: AsyncRuntime> Group<RT> {
         match self.partition.apply_rest(&rest) {
             Ok(true) => {}
             Ok(false) => {
-                tracing::error!(partition = self.partition.id().0, "the log has a gap: its rest is not applied")
+                tracing::error!(partition = self.partition.id().0, "the log has a gap: its tail is not applied")
             }
             Err(error) => {
-                tracing::warn!(partition = self.partition.id().0, %error, "the rest of the log is not applied")
+                tracing::warn!(partition = self.partition.id().0, %error, "the log tail cannot be applied")
             }
         }
     }
 
-    /// The Raft state to store with items that end with this entry and membership. See [`MemoryLog::capture`].
+    /// The Raft state to checkpoint with items that end at this entry and membership. See [`MemoryLog::capture`].
     pub fn capture(&self, applied: (LogId, StoredMembership), has_applied: bool) -> Option<RaftState> {
         self.log.capture(self.me, applied, has_applied)
     }
 
-    /// Waits until the state machine of a stopped copy has finished its last entries. Returns false if that takes longer than
-    /// about a second.
+    /// Waits until the state machine of a stopped replica has finished its last entries. Returns false if that takes
+    /// longer than about a second.
     pub async fn until_machine_ends(&self) -> bool {
         for _ in 0..1000 {
             if self.machine.strong_count() == 0 {
@@ -202,7 +203,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         false
     }
 
-    /// Whether an error has ended this copy, so that it takes part in nothing any more.
+    /// Whether an error has stopped this replica for good.
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Acquire)
     }
@@ -240,7 +241,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         tracing::error!(
             partition = self.partition.id().0,
             generation = self.generation,
-            "copy has ended by a fault: the others go on without it until another one takes its place"
+            "replica stopped after a fault: the others go on without it until it is replaced"
         );
         self.stop().await;
         let term = self.partition.locked().await.term;
@@ -269,16 +270,17 @@ impl<RT: AsyncRuntime> Group<RT> {
         tracing::info!(partition = self.partition.id().0, generation = self.generation, term, %role, "role changed");
     }
 
-    /// Renews the lease if this copy leads. Called about every 25 ms. `jumped` says that the machine was suspended since the
-    /// last call, as its clocks show.
+    /// Renews the lease if this replica leads. Called about every 25 ms. `jumped` says that the machine was suspended
+    /// since the last call, as its clocks show.
     pub fn sample_lease(&self, boot_ns: u64, jumped: bool) {
         let until = self.sampler.sample::<RT>(&self.raft, &self.partition, self.host.timing, boot_ns, jumped);
         self.partition.set_lease(until);
-        // A membership change, a transfer or a stop may have set the lease to zero meanwhile. This second check keeps it there.
+        // A membership change, a transfer or a stop may have set the lease to zero meanwhile. This second check keeps
+        // it there.
         if self.sampler.is_barred(self.term()) || self.stopped.load(Ordering::SeqCst) {
             self.partition.set_lease(0);
         }
-        // One look is not enough: a process that was suspended hears of the next leader in a moment.
+        // One check is not enough: a process that was suspended learns of the next leader in a moment.
         if !self.is_cut_off() {
             self.looks_cut_off.store(0, Ordering::Relaxed);
         } else if self.looks_cut_off.fetch_add(1, Ordering::Relaxed) >= CUT_OFF_LOOKS {
@@ -286,7 +288,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
     }
 
-    /// Whether this copy leads, but has not heard from a quorum for long, or has entries that full disks keep from being committed.
+    /// Whether this replica leads, but has had no quorum acknowledgement for long, or has entries that full disks keep
+    /// from being committed.
     fn is_cut_off(&self) -> bool {
         let Ok(leader) = self.raft.as_leader() else { return false };
         leader.last_quorum_acked().is_some_and(|at| at.elapsed() > QUORUM_SILENCE_MAX)
@@ -295,8 +298,8 @@ impl<RT: AsyncRuntime> Group<RT> {
                 && self.log.ends().1 > self.partition.last_applied()
     }
 
-    /// Cuts the log if it has outgrown its budget, drops an incoming snapshot that has stalled, and sees to it that this copy gets
-    /// items if it lacks them.
+    /// Periodic housekeeping: compacts the log if it has outgrown its budget, drops a stalled incoming snapshot, and
+    /// requests a resync if one is needed.
     pub async fn tidy(self: &Arc<Self>) {
         self.receiver.lock().expire((self.host.world.boot_ns)());
         self.look_for_items();
@@ -307,9 +310,9 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.cut_log().await;
     }
 
-    /// Answers a request of another copy.
+    /// Answers a request of another replica.
     pub async fn handle(&self, kind: u8, from: CopyId, mut body: Reader) -> Bytes {
-        // That includes snapshots: a copy that waits for the next generation must keep what it has.
+        // That includes snapshots: a replica that waits for the next generation must keep what it has.
         if self.stopped.load(Ordering::SeqCst) {
             return Bytes::from_static(&[STATUS_REFUSED]);
         }
@@ -399,9 +402,10 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.refill.set_replaced(true);
                 let response = self.raft.install_full_snapshot(vote, snapshot).await;
                 self.refill.set_replaced(false);
-                // Only now, since items that are saved from here on are the new ones.
+                // Record the gap only now, so that any later checkpoint has the new items.
                 self.log.skip_to(last);
-                // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing of it.
+                // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing
+                // of it.
                 self.log.until_written::<RT>().await.map_err(|_| None)?;
                 answer.put_vote(&response.map_err(|_| None)?.vote);
             }
@@ -419,12 +423,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(())
     }
 
-    /// Whether this copy leads now.
+    /// Whether this replica leads now.
     pub fn leads(&self) -> bool {
         !self.is_sealed() && self.raft.is_leader()
     }
 
-    /// Whether this copy votes, knows a leader and has applied what it knows to be committed.
+    /// Whether this replica votes, knows a leader and has applied what it knows to be committed.
     pub fn is_caught_up_voter(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -435,12 +439,12 @@ impl<RT: AsyncRuntime> Group<RT> {
             && metrics.last_applied >= metrics.cluster_committed
     }
 
-    /// The leader's node as this copy knows it.
+    /// The leader's node as this replica knows it.
     pub fn leader(&self) -> Option<NodeNo> {
         self.raft.server_metrics().borrow_watched().current_leader.map(|id| CopyId::unpack(id).node)
     }
 
-    /// The term of this copy's vote.
+    /// The term of this replica's vote.
     pub fn term(&self) -> u64 {
         self.raft.server_metrics().borrow_watched().vote.leader_id.term
     }
@@ -455,7 +459,7 @@ pub fn read_address(reader: &mut Reader) -> Result<(PartitionId, u32, CopyId, Co
     Ok((address.partition, address.generation, address.from, address.to, kind as u8))
 }
 
-/// The answer to a request for a copy that is not here.
+/// The answer to a request for a replica that is not here.
 pub fn refusal() -> Bytes {
     Bytes::from_static(&[STATUS_REFUSED])
 }

@@ -1,7 +1,8 @@
-//! Tells followers which items were read. Only the leader sees the reads, and its successor should evict in the same order.
+//! Replicates the LRU order to followers. Only the leader sees reads, and its successor should evict in the same order.
 //!
-//! The leader sends the items that were used since the last time, a slice at a time, to all other copies. These hints may be
-//! lost: if the order is slightly wrong, some items are evicted a little early. A follower's order is as fresh as the last slice.
+//! The leader sends the items that were used since the last time, a slice at a time, to all other replicas. These hints
+//! may be lost: if the order is slightly wrong, some items are evicted a little early. A follower's order is as fresh
+//! as the last slice.
 
 use super::Group;
 use crate::ids::DatabaseNo;
@@ -14,18 +15,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Most items in one slice. The partition's lock is held while they are encoded, which takes some tenths of a microsecond each.
+/// Most items in one slice. The partition's lock is held while they are encoded, which takes some tenths of a
+/// microsecond each.
 const SLICE_ITEMS: usize = 1024;
 /// Bytes of keys in one slice.
 const SLICE_BYTES: usize = 64 * 1024;
 /// Longer keys are left out: a key may have hundreds of megabytes.
 const KEY_BYTES_MAX: usize = SLICE_BYTES / 2;
-/// How long the other copies may take to reply.
+/// How long the other replicas may take to reply.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Sends the last accesses of at most `items` used items to the other copies, if this copy leads, memory is limited and the
-    /// policy goes by recency. Returns the number of items. Does nothing while a slice is on its way.
+    /// Sends the last accesses of at most `items` used items to the other replicas, if this replica leads, memory is
+    /// limited and the policy goes by recency. Returns the number of items. Does nothing while a slice is in flight.
     pub fn send_accesses(self: &Arc<Self>, items: usize) -> usize {
         if !self.host.room.is_limited((self.host.world.boot_ns)()) || self.telling.load(Ordering::Acquire) {
             return 0;
@@ -49,8 +51,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         count
     }
 
-    /// Encodes a slice. For each database with used items: `database: u16, count: u32`, then `tick: u64, length: u32, key` of
-    /// each item.
+    /// Encodes a slice. For each database with used items: `database: u16, count: u32`, then
+    /// `tick: u64, length: u32, key` of each item.
     fn slice(&self, items: usize) -> Option<(usize, Bytes)> {
         let mut out = BytesMut::new();
         let mut told = 0;
@@ -84,7 +86,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         (told > 0).then(|| (told, out.freeze()))
     }
 
-    /// Takes a slice from the leader.
+    /// Applies a slice of access times from the leader.
     pub(super) fn receive_accesses(&self, body: &mut Reader) -> Result<(), Malformed> {
         // Hints may be lost.
         let Some(mut state) = self.partition.enter() else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Asks other copies for their items, and sends them to those who ask ([`raft::refill`](crate::raft::refill)).
+//! Requests and serves resyncs ([`raft::refill`](crate::raft::refill)).
 
 use super::Group;
 use crate::ids::CopyId;
@@ -10,7 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long another copy may take to say whether it will send its items.
+/// How long another replica may take to say whether it will send its items.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<RT: AsyncRuntime> Group<RT> {
@@ -22,7 +22,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         ids.filter(|id| *id != self.me.pack()).map(CopyId::unpack).collect()
     }
 
-    /// Asks another copy for its items, if this one cannot go on with its own. If it leads, it lets another one lead, too.
+    /// Requests a resync from another replica, if this one needs it. A leader also transfers its leadership.
     pub(super) fn look_for_items(self: &Arc<Self>) {
         let heard_ns = self.receiver.lock().heard_ns();
         let Some((index, asked)) = self.refill.ask((self.host.world.boot_ns)(), heard_ns) else { return };
@@ -45,7 +45,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         }));
     }
 
-    /// Begins to send this copy's items to one that has asked for them. `Err(None)` if it has to ask another one.
+    /// Starts sending a snapshot to a replica that requested a resync. `Err(None)` if it has to ask another one.
     pub(super) async fn give_items(&self, to: CopyId, body: &mut Reader) -> Result<(), Option<Malformed>> {
         let index = body.u64()?;
         let (meta, view) = self.partition.give_items(index).await.ok_or(None)?;

@@ -1,7 +1,8 @@
-//! Lets the copy of a node that has started again begin with what that node has saved, so that it needs only the entries since.
+//! Lets a restarted node's replica start from its checkpoint, so that it needs only the later entries.
 //!
-//! A disk may be old, or hold entries that were never committed. So the leader is asked. If its log has the last entry of the saved
-//! items, and that is committed, they are what any copy had after that entry.
+//! A disk may be stale, or hold entries that were never committed, so the replica asks the leader. If the leader's log
+//! has the checkpoint's last entry, and that entry is committed, the checkpoint equals the state of every replica at
+//! that entry.
 
 use super::{Group, GroupHost};
 use crate::ids::{CopyId, PartitionId};
@@ -16,21 +17,21 @@ use futures::future::select_ok;
 use openraft::{AsyncRuntime, Instant};
 use std::time::Duration;
 
-/// How long a copy may take to answer.
+/// How long a replica may take to answer.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A question to the leader of a group, from a copy that has not begun yet.
+/// A query to the leader of a group, from a replica that has not started yet.
 pub struct Return<'a> {
     pub partition: PartitionId,
     pub generation: u32,
     pub from: CopyId,
-    /// The copies of which one may lead.
+    /// The replicas that may be the leader.
     pub others: &'a [CopyId],
 }
 
 impl Return<'_> {
-    /// Whether the leader's log goes on behind items of this shape that end with this entry. Without these: whether that is likely
-    /// for what the node had when it ended. `None` if no leader answers.
+    /// Whether the leader's log continues a checkpoint with this last entry and shape. Without `saved`: whether it is
+    /// likely to continue the state that the node had when it stopped. `None` if no leader answers.
     pub async fn is_possible(&self, host: &GroupHost, saved: Option<(LogId, Shape)>) -> Option<bool> {
         let ask = |to: &CopyId| {
             let mut body = BytesMut::with_capacity(64);
@@ -57,10 +58,11 @@ impl Return<'_> {
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Answers [`Return::is_possible`]. `None` if this copy cannot say.
+    /// Answers [`Return::is_possible`]. `None` if this replica cannot say.
     pub(super) async fn answer_return(&self, from: CopyId, body: &mut Reader) -> Result<Option<bool>, Malformed> {
         let saved = body.optional_log_id()?;
-        // A new leader does not know yet what is committed. One without a quorum needs the sender's old id, if that is still there.
+        // A new leader does not know yet what is committed. One without a quorum needs the sender's old id, if that is
+        // still there.
         let acked = self.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
         let has_quorum = acked.is_some_and(|at| at.elapsed() < Duration::from_millis(self.host.timing.election_ms.1));
         if !has_quorum || !self.leads() || self.settled().is_none() {
@@ -72,7 +74,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             let state = self.partition.locked().await;
             (state.applied, state.keyspace.shape())
         };
-        // Whoever repeats a log completes a change of the layout that it ends in, so the items may be ahead of their last entry.
+        // WAL replay completes a merge or split in which the log ends, so the items may be ahead of their last entry.
         let is_alike = (shape.extent as u8, shape.layout.0) == (extent, layout) && !shape.extent.is_between();
         let Some((own, is_arranged)) = self.log.look_from(last.index, |entry| arrange::due(entry).is_some()) else {
             return Ok(Some(false));

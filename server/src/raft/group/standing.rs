@@ -1,5 +1,5 @@
-//! How a copy stands in its group, and how it is sealed: stopped for good before a new generation is begun while it lives
-//! (decision 0019).
+//! A replica's status report, and sealing: stopping a live replica for good before a new generation starts (decision
+//! 0019).
 
 use super::Group;
 use crate::ids::CopyId;
@@ -13,22 +13,22 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 
-/// A copy's last entry, membership and role. Those of all living copies together show whether the group can still decide
-/// anything, and which copy has everything that was ever committed.
+/// A replica's last entry, membership and role. The reports of all live replicas show whether the group can still make
+/// progress, and which replica has every committed entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
-    /// Its last entry: the term, the leader that made it, the index; zeros if it has none. The leader counts when entries are
-    /// compared: two may have led in one term, the one with the greater id later.
+    /// Its last entry: the term, the leader that made it, the index; zeros if it has none. The leader counts when
+    /// entries are compared: two may have led in one term, the one with the greater id later.
     pub last: (u64, u64, u64),
-    /// The voters of the last membership in its log, committed or not: two sets while a change is under way, none if it has no
-    /// membership.
+    /// The voters of the last membership in its log, committed or not: two sets while a change is in progress, none if
+    /// it has no membership.
     pub configs: Vec<Vec<CopyId>>,
-    /// Whether it leads and that membership is committed. Then it can complete a change under way even if no copy could be
-    /// elected.
+    /// Whether it leads and that membership is committed. Then it can complete a change in progress even if no replica
+    /// could be elected.
     pub leads_on: bool,
     /// Whether it was sealed.
     pub sealed: bool,
-    /// The last entry that its items can be brought to, if they have the effects of a script whose entry was replaced.
+    /// The last entry that can be applied to its items, if they have the effects of a script whose entry was replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diverged_at: Option<(u64, u64, u64)>,
 }
@@ -56,7 +56,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
     }
 
-    /// The same, with a look at the items.
+    /// [`Group::standing`], including whether the items have diverged from the log.
     pub async fn report(&self) -> Standing {
         let state = self.partition.locked().await;
         let early = state.early_entry().filter(|_| !state.is_sole_copy() && !planted(Bug::DivergedSurvivorGoesOn));
@@ -66,11 +66,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         Standing { diverged_at: usable.map(|id| progress(0, id).1), ..self.standing() }
     }
 
-    /// The last entry that this copy could begin a generation with.
+    /// The last entry that this replica could begin a generation with.
     fn last(&self) -> Option<LogId> {
         let (purged, last) = self.log.ends();
         let applied = self.partition.last_applied();
-        // A copy that was stopped while it received a snapshot may have cut its log already, but not have the snapshot's items.
+        // A replica that was stopped while it received a snapshot may have compacted its log already, but not have the
+        // snapshot's items.
         if self.is_sealed() && purged > applied { applied } else { last.max(applied) }
     }
 
@@ -78,9 +79,9 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.sealed.load(Ordering::SeqCst)
     }
 
-    /// Takes this copy out of its group for good: from here on it neither votes nor accepts, acknowledges or answers anything in
-    /// this generation. It keeps its log and items, since the next generation may begin with them. Returns false if it has not
-    /// finished its last entries; then call it again.
+    /// Takes this replica out of its group for good: from here on it neither votes nor accepts, acknowledges or answers
+    /// anything in this generation. It keeps its log and items, since the next generation may begin with them. Returns
+    /// false if it has not finished its last entries; then call it again.
     ///
     /// Must be called on the runtime that the group runs on, so that its observer does not see it half done.
     pub async fn seal(&self) -> bool {

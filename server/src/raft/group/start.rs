@@ -20,20 +20,20 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Weak};
 
-/// What a copy starts with.
+/// The initial state of a replica.
 #[derive(Debug)]
 pub enum Start {
     /// Nothing: it waits for a leader to send it the partition.
     Empty,
-    /// What the partition holds now, as the group's only voter: a solo partition that becomes a group, or the copy that a new
-    /// generation begins with.
+    /// What the partition holds now, as the group's only voter: a solo partition that becomes a group, or the replica
+    /// that a new generation begins with.
     Alone,
     /// What the partition holds now, with the log and the vote that belong to it.
     Stored(Box<RaftState>),
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Starts a copy. Must be called on the runtime that it is to run on.
+    /// Starts a replica. Must be called on the runtime that it is to run on.
     ///
     /// # Errors
     /// If openraft does not start, as text.
@@ -106,8 +106,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         Ok(group)
     }
 
-    /// Makes the present content of the partition the initial state of a group with one voter, as if its log had been cut at this
-    /// point. From here on writes wait until the group has its leader.
+    /// Makes the present content of the partition the initial state of a group with one voter, as if its log had been
+    /// compacted at this point. From here on writes wait until the group has its leader.
     async fn begin_alone(
         partition: &Partition,
         (me, generation): (CopyId, u32),
@@ -149,7 +149,7 @@ fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
         heartbeat_min_interval: Some(timing.heartbeat_ms / 2),
         max_payload_entries: 256,
         replication_lag_threshold: u64::MAX / 2,
-        // The log is cut by bytes, by `cut_log`.
+        // The log is compacted by bytes, by `cut_log`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
         purge_batch_size: 1,

@@ -1,7 +1,7 @@
-//! Checks that a replica which resumes from its disk has not forgotten what it promised, as it has if that disk was rolled back.
+//! Detects a rolled-back disk: checks that a resuming replica has not forgotten a vote or an acknowledgement.
 //!
-//! Before it votes, it asks the other replicas what they know of it. If no such witness is reachable, the rollback shows only once a
-//! leader lacks committed entries: the node that has them then stops, and keeps its files.
+//! Before it votes, it asks the other replicas what they know of it. If no such witness is reachable, the rollback
+//! shows only once a leader lacks committed entries: the node that has them then stops, and keeps its files.
 
 use super::{Group, GroupHost};
 use crate::ids::{CopyId, PartitionId};
@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_millis(400);
 const TRIES: usize = 3;
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What a witness knows.
+/// A witness's answer.
 struct Testimony {
     witness: CopyId,
     /// A vote that the replica has cast, and the last entry that it has acknowledged under this vote.
@@ -90,8 +90,8 @@ impl RaftState {
         first.iter().any(|it| self.was_needed_for(it, &second))
     }
 
-    /// Whether this state lacks a committed entry that too few other voters have, by their `logs`. That finds out a former leader,
-    /// which has acknowledged to no other replica.
+    /// Whether this state lacks a committed entry that too few other voters have, according to their `logs`. This
+    /// catches a former leader, which has sent acknowledgements to no other replica.
     fn was_needed_for(&self, testimony: &Testimony, logs: &[Testimony]) -> bool {
         let Testimony { committed, voters, .. } = testimony;
         let may_have = |voter: &&CopyId| {
@@ -104,7 +104,7 @@ impl RaftState {
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
-    /// Answers what this replica knows of the promises of another one.
+    /// Reports the votes and acknowledgements of the replica `of` that this replica knows.
     pub(super) fn testify(&self, of: CopyId, answer: &mut BytesMut) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
