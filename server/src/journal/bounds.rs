@@ -1,5 +1,5 @@
-//! The file `changes.bounds`: which segments the write-ahead log has, and a lower bound of each one's length. Without it, a log that
-//! was truncated, emptied or deleted would look like one that ends there.
+//! The file `changes.bounds`: which segments the write-ahead log has, and a lower bound of each one's length. Without
+//! it, a log that was truncated, emptied or deleted would look like one that ends there.
 //!
 //! ```text
 //! "LARDEND", format (u8), checksum of the rest (u64), checkpoint (u64), incomplete below (u64), count (u8),
@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const MAGIC: &[u8; 8] = b"LARDEND\x01";
 const SECTOR_BYTES: usize = 512;
-/// As many as fit. If there are more, the newest are listed.
+/// The most segments that fit. If there are more, the newest are listed.
 const SEGMENTS_MAX: usize = 19;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

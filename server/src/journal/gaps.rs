@@ -1,41 +1,41 @@
-//! Partitions with items that are not in the log, since they came from another node. The log is of no use for them until they are
-//! saved.
+//! WAL gaps: partitions whose items came in a snapshot, and so are not in the WAL. Their WAL records are useless until
+//! the next checkpoint.
 
 use super::writer::Journal;
 use crate::ids::PartitionId;
 
 impl Journal {
-    /// Takes note that a partition has items that are not in the log: they have to be saved.
+    /// Records a gap in a partition, which only a checkpoint closes.
     pub fn note_gap(&self, partition: PartitionId) {
         self.gaps.lock().entry(partition).or_default().0 += 1;
     }
 
-    /// How often that has happened to a partition.
+    /// The number of gaps that a partition has had.
     pub fn gaps_of(&self, partition: PartitionId) -> u64 {
         self.gaps.lock().get(&partition).map_or(0, |gaps| gaps.0)
     }
 
-    /// Takes note that the items of a partition are saved, with all that was missing when there were so many gaps.
+    /// Records that a checkpoint has closed a partition's first `gaps` gaps.
     pub fn mend(&self, partition: PartitionId, gaps: u64) {
         self.gaps.lock().entry(partition).or_default().1 = gaps;
     }
 
-    /// Whether the items of a partition have to be saved so that the log is of use for them.
+    /// Whether a partition has an open gap.
     pub fn has_gap(&self, partition: PartitionId) -> bool {
         self.gaps.lock().get(&partition).is_some_and(|(all, mended)| all > mended)
     }
 
-    /// Whether that is so for any partition.
+    /// Whether any partition has an open gap.
     pub fn has_gaps(&self) -> bool {
         self.gaps.lock().values().any(|(all, mended)| all > mended)
     }
 
-    /// Says that somebody waits until the gaps are closed.
+    /// Requests a checkpoint, to close the gaps.
     pub fn ask_for_save(&self) {
         self.save_is_awaited.notify_one();
     }
 
-    /// Resolves when somebody has said so.
+    /// Resolves when a checkpoint is requested.
     pub async fn until_save_is_asked_for(&self) {
         self.save_is_awaited.notified().await;
     }

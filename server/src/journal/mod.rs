@@ -1,11 +1,11 @@
-//! A log on disk of what this node's copies are told to change, so that answered writes survive a power cut of all nodes.
+//! The write-ahead log (WAL) of this node's replicas, so that acknowledged writes survive a power cut of all nodes.
 //!
 //! ```text
-//! copies --append--> queue --[one thread]--> changes.log.N --synced--> the copies go on
+//! replicas --append--> queue --[writer thread]--> changes.log.N --synced--> the replicas acknowledge
 //! next start: items.saved + changes.log.N, N+1, ... --(cluster::recovery)--> items.saved
 //! ```
-//! All copies of a node share one log, so that one sync serves them all. It is a row of files: each save of the items begins a new
-//! one, and removes those whose changes it has. What a record means is up to `raft`.
+//! All replicas of a node use one WAL, so that one sync serves them all. It is a sequence of segments: each checkpoint
+//! starts a new one, and removes those that it covers. `raft` defines the content of records.
 
 mod bounds;
 mod gaps;

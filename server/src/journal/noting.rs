@@ -1,8 +1,8 @@
-//! Records that the threads of clients write themselves, all at once, before replies leave.
+//! Inline WAL writes: client threads write the buffered records of solo partitions themselves, before replies are sent.
 //!
 //! ```text
-//! partitions --note--> queue --settle: one system call--> changes.log.N, replies leave
-//!                            --or, if the disk is busy or each record is synced--> the thread of the log
+//! partitions --buffer--> queue --flush: one system call--> changes.log.N, replies are sent
+//!                              --or, if the disk is busy or each record is synced--> the writer thread
 //! ```
 
 use super::Record;
@@ -12,11 +12,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a thread that serves clients waits for another one that is writing.
+/// How long a client thread waits for another thread that is writing.
 const TURN_MAX: Duration = Duration::from_micros(50);
 
 impl Journal {
-    /// Appends a record that somebody will [wait](Journal::settle) for later, or nobody.
+    /// Buffers a record. A later [flush](Journal::settle) or the periodic sync writes it.
     pub fn note<B: AsRef<[u8]>>(&self, record: &Record<B>) {
         let mut queue = self.queue.lock();
         record.write(&mut queue.bytes);
@@ -29,8 +29,8 @@ impl Journal {
         self.noted.store(queue.noted, Ordering::Release);
     }
 
-    /// Writes the records that were noted. If that takes longer than a system call, a channel is returned that says when they
-    /// count; `None`: they do. Whoever `has_changed` nothing need not wait while the disk is full.
+    /// Flushes the buffered records. Returns `None` if they are written, or a channel that signals this if it takes
+    /// more than one system call. While the disk is full, only a caller that `has_changed` data waits.
     #[inline]
     pub fn settle(&self, has_changed: bool) -> Option<oneshot::Receiver<()>> {
         let noted = self.noted.load(Ordering::Acquire);
@@ -50,7 +50,8 @@ impl Journal {
         Some(written)
     }
 
-    /// Writes what was appended on this thread, if it need not wait for anything. Returns whether the records up to this one count.
+    /// Writes the queue on this thread, if that needs no waiting. Returns whether the records up to `noted` are
+    /// written.
     fn write_here(&self, noted: u64) -> bool {
         if self.syncing.load(Ordering::Relaxed) > 0 || self.is_full() {
             return false;
@@ -67,7 +68,7 @@ impl Journal {
         drop(queue);
         if let Err(error) = tail.file.write_all_at(&batch.bytes, tail.length) {
             bear(&error);
-            // From now on only those wait who have changed something. The thread tries again.
+            // From now on only clients that have changed data wait. The writer thread retries.
             self.note_full(&error);
             tail.left = Some(batch);
             return false;
@@ -96,7 +97,7 @@ mod tests {
         records.map(Result::unwrap).filter(|record| record.partition.0 == partition).map(|record| record.index).max()
     }
 
-    /// Several threads note and wait, as cores do, while others have the thread of the log write, and new files are begun.
+    /// Several threads buffer and flush, as cores do, while others use the writer thread and new segments are started.
     #[test]
     fn what_was_settled_is_in_the_file() {
         for mode in [SyncMode::Always, SyncMode::EverySecond] {

@@ -1,11 +1,11 @@
-//! Room on the disk that the log has before it needs it.
+//! Preallocates disk space for the WAL.
 //!
 //! ```text
-//! changes.log.N: | records | reserved, without changing the length |
+//! changes.log.N: | records | preallocated, without changing the length |
 //! ```
-//! So a disk that becomes full is noticed while what is under way can still be written. New writes are refused from then on, and
-//! nobody who was let in has to wait for room. What an earlier start of the node had reserved is given back, so a node can start on a
-//! full disk.
+//! A full disk is thus noticed while the writes in flight still fit. New writes are refused from then on, and no
+//! admitted write waits for space. Space that an earlier run preallocated is released, so a node can start on a full
+//! disk.
 
 use super::segment::segments;
 use super::writer::{Journal, Tail, is_full};
@@ -16,11 +16,11 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-/// How much is reserved at once.
+/// Bytes preallocated at once.
 const RESERVED_BYTES: u64 = 4 << 20;
-/// With less than that, more is reserved.
+/// More is preallocated when less than this is left.
 const LEAST_BYTES: u64 = RESERVED_BYTES / 2;
-/// What writes leave of it, for votes and the first entries of new leaders.
+/// The part that client writes must leave free, for votes and the first entries of new leaders.
 const RAFT_BYTES: u64 = 256 * 1024;
 
 impl Tail {
@@ -33,7 +33,7 @@ impl Tail {
         match retry_on_intr(reserve).map_err(io::Error::from) {
             Ok(()) => self.reserved_up_to = self.length + RESERVED_BYTES,
             Err(error) if is_full(&error) => return Err(error),
-            // This file system reserves nothing. That it is full shows when something is written.
+            // This file system cannot preallocate. A full disk shows only when a write fails.
             Err(_) => self.reserved_up_to = u64::MAX,
         }
         Ok(())
@@ -41,7 +41,7 @@ impl Tail {
 }
 
 impl Journal {
-    /// Sees to it that there is room for the next records, and takes note if there is none.
+    /// Preallocates space for the next records, and updates whether the disk counts as full.
     #[inline]
     pub(super) fn keep_room(&self, tail: &mut Tail) {
         if !tail.has_room() || self.is_full() {
@@ -50,14 +50,15 @@ impl Journal {
         self.headroom_bytes.store(tail.reserved_up_to.saturating_sub(tail.length), Ordering::Relaxed);
     }
 
-    /// Whether so many bytes of writes can be logged without a wait for room, during which no replica would answer heartbeats.
+    /// Whether `bytes` of writes can be logged without waiting for space, during which no replica would answer
+    /// heartbeats.
     #[inline]
     pub fn has_room_for(&self, bytes: usize) -> bool {
         let lacking = (bytes as u64 + RAFT_BYTES).saturating_sub(self.headroom_bytes.load(Ordering::Relaxed));
         lacking == 0 || !self.is_full() && self.free_bytes() >= lacking
     }
 
-    /// Notes that so many bytes were refused. The disk counts as full until it has room for them.
+    /// Records that a write of `bytes` was refused. The disk counts as full until it has that much space.
     pub fn note_refusal(&self, bytes: usize) {
         self.refused_bytes.store(bytes as u64, Ordering::Relaxed);
         self.note_full(&io::ErrorKind::StorageFull.into());
@@ -81,15 +82,15 @@ impl Journal {
     }
 }
 
-/// Gives back what is reserved behind the records of a file that nobody appends to any more.
+/// Releases the preallocated space of a segment that gets no more records.
 pub(super) fn release(file: &File) {
-    // A file system gives back what lies behind the end even if the length stays.
+    // Truncating to the same length releases the space beyond the end.
     if let Err(error) = file.metadata().and_then(|data| file.set_len(data.len())) {
-        tracing::debug!(%error, "room that is reserved for the log is not given back");
+        tracing::debug!(%error, "cannot release the space preallocated for the write-ahead log");
     }
 }
 
-/// Gives back what earlier starts of the node had reserved. Nobody else may write there.
+/// Releases the space that earlier runs of the node preallocated. No other process may write to these segments.
 pub fn release_earlier(directory: &Path) {
     for segment in segments(directory).unwrap_or_default() {
         if let Ok(file) = OpenOptions::new().write(true).open(&segment.path) {

@@ -1,15 +1,17 @@
-//! The files of the log.
+//! WAL segments: the file format, and the reader.
 //!
 //! ```text
-//! file:   "LARDLOG", format (u8), whether each record was synced before it was answered (u8), boot id (16 bytes),
+//! file:   "LARDLOG", format (u8), whether each record was synced before it was acknowledged (u8), boot id (16 bytes),
 //!         records
-//! record: length of the rest (u32), checksum of the rest (u64), kind (u8), partition (u16), generation (u32), index (u64), body
+//! record: length of the rest (u32), checksum of the rest (u64), kind (u8), partition (u16), generation (u32),
+//!         index (u64), body
 //! ```
-//! Integers are little-endian. Version 0.2 knows the kinds up to `Solo`. A record of a later kind is the body of an entry of partition
-//! 65,535, which that version skips.
+//! Integers are little-endian. Version 0.2 knows the kinds up to `Solo`. A record of a later kind is the body of an
+//! entry of partition 65,535, which that version skips.
 //!
-//! A crash may leave a torn tail: records that were never acknowledged as durable. An unreadable record is damage instead if it lies
-//! within the length that the segment is known to have had (`bounds`), or if valid records follow although there was no reboot.
+//! A crash may leave a torn tail: records that were never acknowledged as durable. An unreadable record is damage
+//! instead if it lies within the length that the segment is known to have had (`bounds`), or if valid records follow
+//! although there was no reboot.
 
 use super::JournalError;
 use crate::ids::PartitionId;
@@ -25,28 +27,28 @@ pub(super) const HEAD_BYTES: u64 = 25;
 const NAME: &str = "changes.log";
 /// Bytes of a record before its body, without length and checksum.
 const FIXED_BYTES: usize = 15;
-/// A longer record is damage.
+/// A longer record counts as damage.
 const RECORD_BYTES_MAX: u32 = 2 << 30;
 /// Length and checksum.
 const PREFIX_BYTES: usize = 12;
 /// What precedes the fixed part of a record that version 0.2 has to skip.
 const ENVELOPE: [u8; FIXED_BYTES] = [RecordKind::Entry as u8, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-/// How much is read at once in the search for a valid record.
+/// Bytes read at once in the search for a valid record.
 const SEARCH_BYTES: usize = 1 << 20;
 
-/// What a record says of a partition's copy.
+/// The kind of a WAL record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// An entry of the copy's Raft log, with this index.
+    /// An entry of the replica's Raft log, with this index.
     Entry = 1,
-    /// The entries after this index are void.
+    /// A log truncation after this index.
     Truncate = 2,
-    /// A generation begins here with this node's copy, at this index. The body says with which items.
+    /// A generation begins here with this node's replica, at this index. The body says with which items.
     Begin = 3,
-    /// The copy has got items that are not in this log.
+    /// The replica has installed a snapshot, whose items are not in the WAL.
     Gap = 4,
-    /// What a partition without a group has changed, as its entry with this index. Shorter than an `Entry`.
+    /// The effects of a solo partition, as its entry with this index. Shorter than an `Entry`.
     Solo = 5,
     /// A replica begins to take part in its Raft group.
     Start = 6,
@@ -64,7 +66,7 @@ impl RecordKind {
     }
 }
 
-/// One record, whose body belongs to whoever wrote it.
+/// One record. Its body is opaque to the WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record<B> {
     pub kind: RecordKind,
@@ -109,16 +111,16 @@ pub(super) fn path_of(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{NAME}.{number}"))
 }
 
-/// One file of the log.
+/// One file of the WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
     pub number: u64,
     pub path: PathBuf,
-    /// Up to here it is known to have had valid records.
+    /// The length up to which it is known to have had valid records.
     pub(super) valid_bytes: u64,
 }
 
-/// What the beginning and the length of a segment say.
+/// A segment's header and length.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
     pub file_bytes: u64,
@@ -133,7 +135,7 @@ pub(super) struct Header {
 pub enum Ending {
     /// After a record.
     Clean,
-    /// In what a crash has left of unsynced writes.
+    /// In a torn tail, which a crash has left of unsynced writes.
     Torn {
         /// Whether records that were acknowledged may be among them.
         is_lossy: bool,
@@ -142,7 +144,7 @@ pub enum Ending {
     Damaged,
 }
 
-/// The files of the log in a data directory, oldest first.
+/// The WAL segments in a data directory, oldest first.
 ///
 /// # Errors
 /// If the directory cannot be read.
@@ -175,17 +177,17 @@ pub struct Records {
 }
 
 impl Segment {
-    /// Gives the file a name under which it is no part of the log any more.
+    /// Renames the segment, so that it is no longer part of the WAL.
     ///
     /// # Errors
     /// If that fails.
     pub fn put_aside(&self) -> Result<(), JournalError> {
         let aside = self.path.with_added_extension("unread");
-        tracing::warn!(file = %aside.display(), "a part of an earlier log of changes is kept under this name");
+        tracing::warn!(file = %aside.display(), "a segment of an earlier write-ahead log is kept under this name");
         fs::rename(&self.path, &aside).map_err(|source| JournalError::Io { path: self.path.clone(), source })
     }
 
-    /// Sees to it that a power cut takes nothing of what the file has now.
+    /// Syncs the segment.
     ///
     /// # Errors
     /// If the disk fails.
@@ -206,7 +208,7 @@ impl Segment {
         if is_valid && head[7] != FORMAT {
             return Err(JournalError::Later { path: self.path.clone(), format: head[7].into() });
         }
-        // A system without a boot id cannot tell a crash from a power cut.
+        // A system without a boot id cannot distinguish a crash from a power cut.
         let is_of_this_boot = is_valid && head[9..] == boot_id() && head[9..] != [0; 16];
         Ok(Header { file_bytes, is_valid, is_synced: is_valid && head[8] == 1, is_of_this_boot })
     }
@@ -276,7 +278,7 @@ impl Records {
         Ok(decode(rest, sum).inspect(|_| self.at += PREFIX_BYTES as u64 + u64::from(length)))
     }
 
-    /// Tells a torn tail from damage. No valid record begins at `at`.
+    /// Distinguishes a torn tail from damage. No valid record begins at `at`.
     fn judge(&self) -> io::Result<Ending> {
         let Header { file_bytes, is_valid, is_synced, is_of_this_boot } = self.header;
         if self.at == file_bytes {

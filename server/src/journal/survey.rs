@@ -1,11 +1,11 @@
-//! What a node finds of its write-ahead log at startup, by the segments' headers and lengths alone.
+//! Inspects the write-ahead log at startup, by the segments' headers and lengths alone.
 
 use super::JournalError;
 use super::bounds::{Bound, Bounds};
 use super::segment::{HEAD_BYTES, Segment, path_of, segments};
 use std::path::{Path, PathBuf};
 
-/// The log of earlier starts.
+/// The state of the WAL that earlier runs left.
 #[derive(Debug, Clone)]
 pub struct Survey {
     pub(super) directory: PathBuf,
@@ -13,7 +13,7 @@ pub struct Survey {
     pub segments: Vec<Segment>,
     /// Whether it has every record that was acknowledged, unless reading it finds damage.
     pub is_complete: bool,
-    /// What is missing although neither a crash nor a power cut explains it.
+    /// Descriptions of missing data that neither a crash nor a power cut explains.
     pub problems: Vec<String>,
     /// Whether it continues a checkpoint, as far as is known.
     pub has_checkpoint: Option<bool>,
@@ -23,8 +23,9 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// `checkpoint` is the first segment that the node's checkpoint does not cover: 0 without a checkpoint or log, and `None` for a
-    /// checkpoint of version 0.2. `has_logged` says whether the last start of the node had a log, if that is known.
+    /// `checkpoint` is the first segment that the node's checkpoint does not cover: 0 without a checkpoint or log, and
+    /// `None` for a checkpoint of version 0.2. `has_logged` says whether the last start of the node had a log, if that
+    /// is known.
     ///
     /// # Errors
     /// If the directory or a segment cannot be read.
@@ -75,7 +76,7 @@ impl Survey {
         Ok(Self { directory: directory.to_owned(), segments, is_complete, problems, has_checkpoint, next, checkpoint })
     }
 
-    /// Notes that the checkpoint has everything, so that nothing in these segments is needed.
+    /// Records that the checkpoint is complete, so that these segments are not needed.
     pub fn cover(&mut self) {
         self.is_complete = true;
         self.problems.clear();

@@ -1,4 +1,4 @@
-//! The thread that writes the log, and the queue to it.
+//! The WAL's writer thread, and its queue.
 
 use super::bounds::{Bound, BoundsFile};
 use super::reserve::release;
@@ -18,29 +18,30 @@ use std::thread;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Called when records are as safe as the [`SyncMode`] says.
+/// Called when records are as durable as the [`SyncMode`] requires.
 pub type Done = Box<dyn FnOnce() + Send>;
 
 /// Pause before a full disk is tried again.
 const FULL_PAUSE: Duration = Duration::from_millis(200);
 const SYNC_PERIOD: Duration = Duration::from_secs(1);
-/// If so many have waited for the last sync, the next one begins a moment later, so that it serves as many. One client alone never waits.
+/// The next sync is delayed briefly if at least this many callers waited for the last one, so that it serves as many. A
+/// single client never waits.
 const SIBLINGS_MIN: usize = 8;
 const GATHERING: Duration = Duration::from_micros(20);
-/// Room that is kept for the next records.
+/// The most buffer capacity that is kept between batches.
 const SPARE_BYTES_MAX: usize = 1 << 20;
-/// After so many unsynced bytes, the lower bound of the segment's length is raised.
+/// Unsynced bytes after which the lower bound of the segment's length is raised.
 const BOUND_STEP_BYTES: u64 = 32 * 1024;
 
-/// When records are synced to the disk, as `appendfsync` says. In any mode they are with the operating system before they count, so
-/// the end of a process loses nothing.
+/// When records are synced to disk, as set by `appendfsync`. In every mode they reach the operating system before they
+/// are acknowledged, so a process crash loses nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncMode {
-    /// Before they count: a power cut loses nothing.
+    /// Before they are acknowledged: a power cut loses nothing.
     Always,
     /// Each second.
     EverySecond,
-    /// When the operating system likes.
+    /// When the operating system decides to.
     Never,
 }
 
@@ -55,36 +56,36 @@ impl SyncMode {
     }
 }
 
-/// The last record of each partition in a file: generation and index.
+/// The last record of each partition in a segment: generation and index.
 type Reach = BTreeMap<PartitionId, (u32, u64)>;
 
-/// The log of this node.
+/// This node's write-ahead log.
 pub struct Journal {
     pub(super) directory: PathBuf,
     bounds: BoundsFile,
     pub(super) queue: Mutex<Queue>,
     arrived: Condvar,
-    /// The last number that a file was given. None is given twice: that would empty a file that is in use.
+    /// The last segment number assigned. None is assigned twice: that would truncate a segment in use.
     last: AtomicU64,
-    /// The files of this start of the node, and how far they go.
+    /// The segments of this run, with their last record of each partition.
     files: Mutex<BTreeMap<u64, Reach>>,
-    /// The first file of this start.
+    /// The first segment of this run.
     first: u64,
     pub(super) tail: Mutex<Tail>,
-    /// How much of the reserved room is left.
+    /// The preallocated space that is left.
     pub(super) headroom_bytes: AtomicU64,
     /// See [`Journal::note_refusal`].
     pub(super) refused_bytes: AtomicU64,
-    /// Whether threads of the log write and sync it.
+    /// Whether background threads write and sync the WAL.
     pub(super) is_attended: bool,
     bytes: AtomicU64,
     is_full: Arc<AtomicBool>,
-    /// How many records were [noted](Journal::note), and how many of these count.
+    /// How many records were [buffered](Journal::note), and how many of these are written.
     pub(super) noted: AtomicU64,
     pub(super) written: AtomicU64,
-    /// How many files are being synced. Writing to one may take as long.
+    /// Number of segments being synced. A write to one may take as long as the sync.
     pub(super) syncing: AtomicUsize,
-    /// For partitions whose items are not all in the log: how often that has happened, and how much of it has been mended.
+    /// For each partition with gaps: how many it has had, and how many of them checkpoints have closed.
     pub(super) gaps: Mutex<BTreeMap<PartitionId, (u64, u64)>>,
     pub(super) save_is_awaited: Notify,
 }
@@ -94,19 +95,19 @@ pub(super) struct Queue {
     pub(super) bytes: Vec<u8>,
     pub(super) reach: Vec<(PartitionId, u32, u64)>,
     done: Vec<Done>,
-    /// Orders to go on in a new file.
+    /// Pending segment rotations.
     turns: Vec<Turn>,
-    /// The number of the last record that was noted.
+    /// The number of the last buffered record.
     pub(super) noted: u64,
-    /// Whether the thread of the log is to write it. Whoever serves clients may write what was only noted.
+    /// Whether the writer thread must write the queue. Client threads may write records that were only buffered.
     pub(super) is_for_thread: bool,
 }
 
-/// An order to go on in a new file.
+/// A request to rotate to a new segment.
 pub(super) struct Turn {
-    /// The file, if it is there already, and how its records are to be synced.
+    /// The new segment, if it was created in advance, and its sync mode.
     next: Option<(SyncMode, Tail)>,
-    /// Gets the number of the file, and the one before it, which has to be closed.
+    /// Receives the new segment's number, and the previous segment, which must be closed.
     begun: mpsc::Sender<(u64, Tail)>,
 }
 
@@ -124,7 +125,7 @@ impl Queue {
     }
 }
 
-/// The file that is appended to.
+/// The active segment.
 pub(super) struct Tail {
     number: u64,
     pub(super) file: Arc<File>,
@@ -133,16 +134,16 @@ pub(super) struct Tail {
     bound: u64,
     /// Whether its header promises that each record is synced.
     pub(super) is_synced: bool,
-    /// Up to where the file has room on the disk.
+    /// The end of the preallocated space.
     pub(super) reserved_up_to: u64,
-    /// For the next records.
+    /// A buffer for the next records.
     pub(super) spare: Vec<u8>,
-    /// What could not be written at the first attempt.
+    /// A batch whose inline write failed.
     pub(super) left: Option<Queue>,
 }
 
 impl Journal {
-    /// Begins a new file behind those that are there, and starts the threads that write.
+    /// Starts a new segment after the existing ones, and spawns the background threads.
     ///
     /// # Errors
     /// If the file cannot be made.
@@ -151,8 +152,8 @@ impl Journal {
         Self::open_after(&Survey::take(directory, Some(0), None)?, mode, true)
     }
 
-    /// Begins a new file behind those of the survey. Unless `is_attended`, no threads are started, and the caller has to call
-    /// [`Journal::write`].
+    /// Starts a new segment after those of the survey. Unless `is_attended`, no threads are spawned, and the caller
+    /// must call [`Journal::write`].
     ///
     /// # Errors
     /// If the file cannot be made.
@@ -197,7 +198,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Appends records and calls `done` when they count.
+    /// Appends records, and calls `done` when they are as durable as the sync mode requires.
     pub fn append<B: AsRef<[u8]>>(&self, records: impl IntoIterator<Item = Record<B>>, mut done: Option<Done>) {
         if planted(Bug::LogCountsTooEarly) {
             done.take().into_iter().for_each(|done| done());
@@ -220,14 +221,15 @@ impl Journal {
         self.arrived.notify_one();
     }
 
-    /// Appends a record that may be lost. It is written with the next one that may not.
+    /// Appends a record that may be lost. It is written together with the next record that must not be.
     pub fn hint<B: AsRef<[u8]>>(&self, record: &Record<B>) {
         record.write(&mut self.queue.lock().bytes);
     }
 
-    /// Begins a new file and returns its number. Whatever was appended before is in earlier ones. Blocks; `None` if the disk is full.
+    /// Rotates to a new segment and returns its number. All records appended before are in earlier segments. Blocks;
+    /// `None` if the disk is full.
     pub fn begin_file(&self) -> Option<u64> {
-        // The file is made on this thread, since others write to the present one meanwhile.
+        // Create the segment on this thread, so that writes to the active one continue.
         let mode = self.mode();
         let next = self.create_next(mode).inspect_err(bear).ok()?;
         let (told, begun) = mpsc::channel();
@@ -244,7 +246,7 @@ impl Journal {
         loop {
             match begun.recv_timeout(FULL_PAUSE) {
                 Ok((number, before)) => {
-                    // Not by the thread of the log: those who write to the new file would have to wait.
+                    // Not on the writer thread: writes to the new segment would have to wait.
                     self.close(&before);
                     return Some(number);
                 }
@@ -254,8 +256,8 @@ impl Journal {
         }
     }
 
-    /// Notes that a checkpoint was begun with the segment `number`. Removes the segments of earlier starts, and then those before
-    /// `number` up to the first one with changes that are not `saved`.
+    /// Notes that a checkpoint was begun with the segment `number`. Removes the segments of earlier starts, and then
+    /// those before `number` up to the first one with changes that are not `saved`.
     pub fn forget(&self, number: u64, saved: impl Fn(PartitionId, u32, u64) -> bool) {
         let is_saved = |reach: &Reach| reach.iter().all(|(id, (generation, index))| saved(*id, *generation, *index));
         let kept = {
@@ -270,7 +272,7 @@ impl Journal {
         });
         match unlisted {
             Ok(()) => remove(segments(&self.directory).unwrap_or_default().into_iter().filter(|it| it.number < kept)),
-            Err(error) => tracing::warn!(%error, "segments of the write-ahead log that are no longer needed stay"),
+            Err(error) => tracing::warn!(%error, "cannot remove obsolete segments of the write-ahead log"),
         }
         self.bytes.store(self.length_of_files(), Ordering::Relaxed);
     }
@@ -284,7 +286,7 @@ impl Journal {
     pub fn set_mode(&self, mode: SyncMode) {
         let mut queue = self.queue.lock();
         if std::mem::replace(&mut queue.mode, mode) != mode {
-            // A file says how its records were synced.
+            // A segment's header records its sync mode.
             queue.turns.push(Turn { next: None, begun: mpsc::channel().0 });
             queue.is_for_thread = true;
             drop(queue);
@@ -296,22 +298,22 @@ impl Journal {
         self.queue.lock().mode
     }
 
-    /// The first file of this start of the node.
+    /// The first segment of this run.
     pub fn first(&self) -> u64 {
         self.first
     }
 
-    /// The length of all files.
+    /// The total length of all segments.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the disk has no room for more than what is under way.
+    /// Whether the disk has space only for the writes in flight.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// The same for whoever asks often.
+    /// The flag behind [`Journal::is_full`], for frequent checks.
     pub fn fullness(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_full)
     }
@@ -327,14 +329,14 @@ impl Journal {
                 queue.mode
             };
             if mode == SyncMode::Always && waited >= SIBLINGS_MIN {
-                // Those who come now share the sync.
+                // Group commit: records that arrive now use the same sync.
                 thread::sleep(GATHERING);
             }
             waited = self.write();
         }
     }
 
-    /// Writes what was appended. Returns how many have waited for that.
+    /// Writes the queued records. Returns the number of callers that waited for them.
     pub fn write(&self) -> usize {
         let mut tail = self.tail.lock();
         if let Some(mut left) = tail.left.take() {
@@ -352,12 +354,13 @@ impl Journal {
 
     fn write_batch(&self, tail: &mut Tail, batch: &mut Queue) {
         if !batch.bytes.is_empty() {
-            // At its place, so that a part of an earlier attempt does no harm.
+            // Write at a fixed offset, so that a retry overwrites a partial write.
             self.attempt(|| tail.file.write_all_at(&batch.bytes, tail.length));
             // If the mode has changed, this is still a file of the mode before.
             if batch.mode == SyncMode::Always || tail.is_synced {
                 if let Err(error) = tail.file.sync_data() {
-                    // The page cache would show the next start records that the disk lacks. None of them was acknowledged.
+                    // The page cache would show the next start records that the disk lacks. None of them was
+                    // acknowledged.
                     self.end_after_failed_sync(&error, tail.is_synced && tail.file.set_len(tail.length).is_ok());
                 }
                 tail.bound = tail.length + batch.bytes.len() as u64;
@@ -368,10 +371,10 @@ impl Journal {
         batch.done.drain(..).for_each(|done| done());
     }
 
-    /// Goes on in a new file.
+    /// Rotates to a new segment.
     fn begin_next(&self, tail: &mut Tail, mode: SyncMode, turn: Turn) {
         if mode == SyncMode::Always {
-            // What counts must not stand behind something that is missing.
+            // Acknowledged records must not follow unsynced ones, which a power cut could lose.
             self.close(tail);
         }
         let mut next = turn.next.filter(|(its, next)| *its == mode && next.number > tail.number).map(|(_, next)| next);
@@ -392,9 +395,10 @@ impl Journal {
         create(&self.directory, &self.bounds, self.last.fetch_add(1, Ordering::Relaxed) + 1, mode)
     }
 
-    /// Syncs the log when the node ends, so that it is complete after a reboot, too. No record may be acknowledged afterwards.
+    /// Syncs the log when the node ends, so that it is complete after a reboot, too. No record may be acknowledged
+    /// afterwards.
     pub fn finish(&self) {
-        // The thread of the log holds the lock while it waits for room.
+        // The writer thread holds the lock while it waits for disk space.
         self.tail.try_lock_for(SYNC_PERIOD).inspect(|tail| self.close(tail));
     }
 
@@ -415,8 +419,8 @@ impl Journal {
         self.syncing.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Ends the process. After a failed sync the kernel has marked the pages clean, so the next one would succeed without writing
-    /// them. Unless the log `is_complete` all the same, the next start learns that it is not.
+    /// Ends the process. After a failed sync the kernel has marked the pages clean, so the next one would succeed
+    /// without writing them. Unless the log `is_complete` nevertheless, the next start learns that it is not.
     fn end_after_failed_sync(&self, error: &io::Error, is_complete: bool) -> ! {
         if !is_complete {
             let _ = self.bounds.change(|bounds| bounds.incomplete_below = u64::MAX);
@@ -424,7 +428,7 @@ impl Journal {
         end_process(error)
     }
 
-    /// Takes note of what is in the file now.
+    /// Updates lengths, bounds and counters after a batch was written.
     pub(super) fn wrote(&self, tail: &mut Tail, batch: &mut Queue) {
         if !batch.bytes.is_empty() {
             tail.length += batch.bytes.len() as u64;
@@ -448,7 +452,7 @@ impl Journal {
         }
     }
 
-    /// Repeats what fails for lack of room.
+    /// Retries `work` while the disk is full.
     fn attempt(&self, mut work: impl FnMut() -> io::Result<()>) {
         while let Err(error) = work() {
             bear(&error);
@@ -459,13 +463,13 @@ impl Journal {
 
     pub(super) fn note_full(&self, error: &io::Error) {
         if !self.is_full.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "the disk has no room for the log of changes: no writes until there is some");
+            tracing::error!(%error, "the disk has no room for the write-ahead log: writes are refused until space is freed");
         }
     }
 
     pub(super) fn note_room(&self) {
         if self.is_full.swap(false, Ordering::Relaxed) {
-            tracing::info!("there is room for the log of changes again");
+            tracing::info!("there is room for the write-ahead log again");
         }
     }
 
@@ -473,11 +477,11 @@ impl Journal {
         let mut noted = (0, 0);
         loop {
             thread::sleep(SYNC_PERIOD);
-            // What was noted without anybody who waits for it. On a full disk, this looks for room.
+            // Flush buffered records that no client waits for. On a full disk, this also checks for free space.
             if self.is_full() || self.written.load(Ordering::Acquire) < self.noted.load(Ordering::Acquire) {
                 self.append([] as [Record<&[u8]>; 0], None);
             }
-            // The thread of the log holds the lock while it waits for room.
+            // The writer thread holds the lock while it waits for disk space.
             let Some(tail) = self.tail.try_lock_for(SYNC_PERIOD) else { continue };
             let (number, length, file) = (tail.number, tail.length, Arc::clone(&tail.file));
             drop(tail);
@@ -494,7 +498,8 @@ impl Journal {
     }
 }
 
-/// Returns if a write has failed for lack of room. Any other failure ends the process: what is on the disk is unknown.
+/// Returns if a write failed because the disk is full. Any other failure ends the process: the state of the disk is
+/// unknown.
 pub(super) fn bear(error: &io::Error) {
     if !is_full(error) {
         end_process(error);
@@ -514,11 +519,11 @@ pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Removes files of the log.
+/// Removes WAL segments.
 pub fn remove(files: impl Iterator<Item = Segment>) {
     for segment in files {
         if let Err(error) = fs::remove_file(&segment.path) {
-            tracing::warn!(%error, file = %segment.path.display(), "a part of the log that is not needed any more stays");
+            tracing::warn!(%error, file = %segment.path.display(), "cannot remove an obsolete segment of the write-ahead log");
         }
     }
 }
@@ -528,7 +533,7 @@ fn create(directory: &Path, bounds: &BoundsFile, number: u64, mode: SyncMode) ->
     let (file, head) = (File::create(&path)?, head(mode == SyncMode::Always));
     let begun =
         file.write_all_at(&head, 0).and_then(|()| file.sync_all()).and_then(|()| File::open(directory)?.sync_all());
-    // A file without a beginning would be damage.
+    // A segment without a header would count as damaged.
     begun.inspect_err(|_| drop(fs::remove_file(&path)))?;
     let length = head.len() as u64;
     bounds.change(|bounds| _ = bounds.segments.insert(number, Bound { synced_bytes: length, ..Bound::default() }))?;

@@ -1,4 +1,5 @@
-//! Which backup of another cluster a node has begun with. Until items are saved again, it begins with the same one after a crash.
+//! Records which other cluster's backup a node was restored from. Until its next checkpoint, the node restores the same
+//! backup after a crash.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 const NAME: &str = "items.adopted";
 
-/// The note about it in a data directory: the id of the other cluster.
+/// The marker file in a data directory, which holds the id of the other cluster.
 pub struct Adoption(PathBuf);
 
 impl Adoption {
@@ -14,7 +15,7 @@ impl Adoption {
         Self(data_dir.join(NAME))
     }
 
-    /// Notes that the file comes from this cluster.
+    /// Records that the checkpoint comes from this cluster.
     ///
     /// # Errors
     /// If the disk fails.
@@ -25,12 +26,12 @@ impl Adoption {
         self.0.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 
-    /// Whether the node has begun with the file of this cluster.
+    /// Whether the node was restored from a backup of this cluster.
     pub fn is_of(&self, cluster: [u8; 20]) -> bool {
         fs::read(&self.0).is_ok_and(|noted| noted == cluster)
     }
 
-    /// Forgets it, since there is a newer file.
+    /// Removes the marker, since there is a newer checkpoint.
     pub fn end(&self) {
         let _ = fs::remove_file(&self.0);
     }

@@ -1,13 +1,14 @@
-//! The format of the file.
+//! The checkpoint file format, with its writer and reader.
 //!
 //! ```text
 //! file:   "LARDER", format (u16), frames, index (a frame with JSON), offset of the index (u64), "THE END."
-//! frame:  length (u32), checksum (u64), so many bytes: one piece of a view (`keyspace::piece`)
+//! frame:  length (u32), checksum (u64), payload: one snapshot part (`keyspace::piece`)
 //! ```
-//! Integers are little-endian. The index says where each partition's frames are, and how far its items had come. It is written last,
-//! so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1, which are still read.
+//! Integers are little-endian. The index has the offset of each partition's frames, and the position of its replica. It
+//! is written last, so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1,
+//! which are still read.
 //!
-//! The frames of a replica's items are followed by those of its Raft state (`raft::stored`), which version 0.2 passes over.
+//! The frames of a replica's items are followed by those of its Raft state (`raft::stored`), which version 0.2 skips.
 
 use super::SaveError;
 use super::repeated::Repeated;
@@ -30,19 +31,19 @@ const MAGIC: &[u8; 6] = b"LARDER";
 const FORMAT: u16 = 2;
 const END: &[u8; 8] = b"THE END.";
 const FRAME_HEAD_BYTES: u64 = 12;
-/// A longer frame is damage. One holds a piece, which is not much longer than 64 KiB, or the index.
+/// A longer frame is damage. A frame holds a snapshot part, which is not much longer than 64 KiB, or the index.
 const FRAME_BYTES_MAX: u32 = 256 * 1024 * 1024;
-/// After so many bytes they are sent to the disk, so that it is not all left for the end.
+/// Bytes between syncs, so that the final sync is short.
 const SYNC_BYTES: u64 = 32 * 1024 * 1024;
-/// The same for a file that is written beside clients, who notice smaller bursts less.
+/// Bytes between syncs while clients are served: smaller bursts hurt their latency less.
 const SYNC_BYTES_GENTLE: u64 = 8 * 1024 * 1024;
-/// So much is handed to the system at once, which takes it a few tenths of a millisecond.
+/// Bytes per write call, which takes the kernel a few tenths of a millisecond.
 const WRITE_BYTES: usize = 256 * 1024;
-/// What saving leaves free: the cluster's directory has to write to this disk, too.
+/// Disk space that a checkpoint leaves free: the metadata group has to write to this disk, too.
 const ROOM_LEFT_BYTES: u64 = 64 * 1024 * 1024;
 
-/// How far a saved copy of a partition had come. Of two copies the greater one has everything that was answered before the other was
-/// saved.
+/// The position of a checkpointed replica. Of two positions, the greater one has every write that was acknowledged
+/// before the other was saved.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     pub layout: Layout,
@@ -54,11 +55,11 @@ pub struct Position {
     pub saved_ms: UnixMs,
     /// Whether it was written at a clean shutdown, and the replica has not run since.
     pub is_final: bool,
-    /// Whether a log on disk has everything that the copy was told to change, up to its end.
+    /// Whether the WAL has all later changes of the replica, up to its end.
     #[serde(default)]
     pub is_logged: bool,
-    /// Whether the copy had come further by items from another node, which were not saved yet, or its log is damaged or missing.
-    /// Either way the disk lacks some of what the copy has acknowledged.
+    /// Whether the replica installed a snapshot after this checkpoint, or its WAL is damaged or missing. Either way the
+    /// disk lacks some entries that the replica has acknowledged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_gap: bool,
 }
@@ -70,7 +71,7 @@ pub struct Section {
     pub position: Position,
     /// The partition's clock, by which deadlines are judged.
     pub clock: UnixMs,
-    /// An entry of the log that does not count as applied, although its changes are there: term, leader and seed.
+    /// An uncommitted entry whose speculative effects the items have: term, leader and seed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub early: Option<(u64, u64, u64)>,
     /// `None` for a partition without a group, and in files of version 0.2.
@@ -84,7 +85,7 @@ pub struct Section {
     pub bytes: u64,
 }
 
-/// What the index says of a replica's Raft state.
+/// The index's summary of a replica's Raft state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftPart {
     pub copy: CopyId,
@@ -96,7 +97,7 @@ pub struct RaftPart {
     pub bytes: u64,
 }
 
-/// What the directory kept when the checkpoint was written, for a new cluster that begins with it.
+/// The metadata state at the time of the checkpoint, for a new cluster that is restored from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     pub libraries: Libraries,
@@ -104,7 +105,7 @@ pub struct Metadata {
 }
 
 impl Section {
-    /// One that begins here, without any frames yet.
+    /// A section without any frames yet.
     pub fn new(partition: PartitionId, position: Position, clock: UnixMs, shape: Shape) -> Self {
         Self {
             partition,
@@ -124,12 +125,12 @@ impl Section {
         self.offset
     }
 
-    /// What the partition was like.
+    /// The shape of the partition's keyspace.
     pub fn shape(&self) -> Option<Shape> {
         Some(Shape { extent: self.extent()?, layout: self.position.layout, regions: self.regions })
     }
 
-    /// Which keys are in it.
+    /// The keys that the section holds.
     pub fn extent(&self) -> Option<Extent> {
         Extent::from_number(self.extent)
     }
@@ -151,7 +152,7 @@ fn checksum(format: u16, bytes: &[u8]) -> u64 {
     if format == 1 { SipHasher13::new().hash(bytes) } else { xxh3_64(bytes) }
 }
 
-/// Writes a file, section by section, beside the one that it replaces.
+/// Writes a checkpoint, section by section, to a temporary file beside the one that it replaces.
 pub struct SaveWriter {
     path: PathBuf,
     out: BufWriter<File>,
@@ -170,7 +171,7 @@ impl SaveWriter {
         Self::create_with(path, cluster, ROOM_LEFT_BYTES)
     }
 
-    /// The same for a file that must be written as long as so much of the disk stays free.
+    /// [`SaveWriter::create`] with the disk space that must stay free.
     pub fn create_with(path: &Path, cluster: [u8; 20], room_left: u64) -> Result<Self, SaveError> {
         let beside = beside(path);
         let create = || -> io::Result<BufWriter<File>> {
@@ -195,18 +196,18 @@ impl SaveWriter {
         Ok(writer)
     }
 
-    /// Writes in small portions, and keeps the file out of the system's cache. It is as large as the node's data and will not be read
-    /// soon, and finding fresh memory for it takes the kernel as long as all other work of saving.
+    /// Syncs in small portions, and keeps the file out of the page cache. It is as large as the node's data and will
+    /// not be read soon, and finding fresh memory for it takes the kernel as long as all other work of a checkpoint.
     pub fn be_gentle(&mut self) {
         self.is_gentle = true;
     }
 
-    /// How long the disk was waited for since the last call.
+    /// The time spent waiting for the disk since the last call.
     pub fn take_waited(&mut self) -> Duration {
         std::mem::take(&mut self.waited)
     }
 
-    /// Whether the disk has room for so many bytes.
+    /// Fails unless the disk has space for `bytes` more.
     pub fn look_for_room(&self, bytes: u64) -> Result<(), SaveError> {
         let Ok(disk) = fstatvfs(self.out.get_ref()) else { return Ok(()) };
         if disk.f_bavail.saturating_mul(disk.f_frsize) < self.room_left + bytes {
@@ -276,7 +277,7 @@ impl SaveWriter {
 
     fn write_frame(&mut self, bytes: &[u8]) -> io::Result<()> {
         let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FRAME_BYTES_MAX);
-        let length = length.ok_or_else(|| io::Error::other("a piece is too long"))?;
+        let length = length.ok_or_else(|| io::Error::other("a snapshot part is too long"))?;
         self.out.write_all(&length.to_le_bytes())?;
         self.out.write_all(&checksum(FORMAT, bytes).to_le_bytes())?;
         self.out.write_all(bytes)?;
@@ -284,7 +285,7 @@ impl SaveWriter {
         Ok(())
     }
 
-    /// Copies a section of an earlier file.
+    /// Appends a section of an earlier checkpoint unchanged.
     pub fn copy(&mut self, file: &SaveFile, section: &Section) -> Result<(), SaveError> {
         self.begin(section.clone());
         for frame in file.frames(section)? {
@@ -293,7 +294,7 @@ impl SaveWriter {
         section.raft.map_or(Ok(()), |raft| self.raft(raft, file.raft_bytes(section)?.into_iter()))
     }
 
-    /// Takes the present section back.
+    /// Removes the current section from the index.
     pub fn take_back(&mut self) {
         self.index.sections.pop();
     }
@@ -337,7 +338,7 @@ fn beside(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
-/// A complete file, or copies in memory that are as good as one.
+/// A complete checkpoint: a file, or replicas in memory that stand in for one.
 #[derive(Debug)]
 pub struct SaveFile {
     path: PathBuf,
@@ -350,7 +351,7 @@ pub struct SaveFile {
 
 #[derive(Debug)]
 enum Content {
-    /// With its format.
+    /// A file and its format number.
     File(File, u16),
     Memory(Repeated),
 }
@@ -368,7 +369,7 @@ impl SaveFile {
         let mut head = [0; 8];
         file.read_exact(&mut head).map_err(|_| damaged("it has no beginning"))?;
         if &head[..6] != MAGIC {
-            return Err(damaged("it is no file of saved items"));
+            return Err(damaged("it is not a checkpoint file"));
         }
         let format = u16::from_le_bytes([head[6], head[7]]);
         if !(1..=FORMAT).contains(&format) {
@@ -397,7 +398,7 @@ impl SaveFile {
         }))
     }
 
-    /// Stands for a file that would have these copies and replace `path`.
+    /// An in-memory checkpoint of these replicas, which stands in for the file at `path`.
     pub fn of_copies(path: &Path, cluster: [u8; 20], copies: Vec<(Section, Keyspace)>) -> Self {
         let sections = copies.iter().map(|(section, _)| section.clone()).collect();
         let index = Index { cluster, sections, ..Index::default() };
@@ -410,7 +411,7 @@ impl SaveFile {
         self.repeated().is_some()
     }
 
-    /// The copies, if they are in memory.
+    /// The replicas, if they are in memory.
     pub(super) fn repeated(&self) -> Option<&Repeated> {
         match &self.content {
             Content::File(..) => None,
@@ -418,7 +419,7 @@ impl SaveFile {
         }
     }
 
-    /// Makes it the backup that a new cluster begins with: older than anything that happens there.
+    /// Marks it as the backup that a new cluster is restored from: older than any state of that cluster.
     pub fn adopt(&mut self) {
         self.is_adopted = true;
         self.index.sections.iter_mut().for_each(|section| (section.position, section.raft) = Default::default());
@@ -429,12 +430,13 @@ impl SaveFile {
         self.index.sections.iter_mut().for_each(|section| section.position.is_final = false);
     }
 
-    /// Tells this checkpoint from any other.
+    /// A checksum that identifies this checkpoint.
     pub fn checksum(&self) -> u64 {
         self.checksum
     }
 
-    /// The segment of the write-ahead log that was begun with this checkpoint: 0 without a log, `None` in files of version 0.2.
+    /// The segment of the write-ahead log that was begun with this checkpoint: 0 without a log, `None` in files of
+    /// version 0.2.
     pub fn log_from(&self) -> Option<u64> {
         self.index.log_from
     }
@@ -453,7 +455,7 @@ impl SaveFile {
         Ok(Some(bytes))
     }
 
-    /// Takes note of what the log on disk says of the copies: whether it is complete, and whether a part of it is known to be missing.
+    /// Records in all positions whether the WAL is complete, and whether a part of it is known to be missing.
     pub fn mark_logged(&mut self, is_whole: bool, has_gap: bool) {
         for Section { position, .. } in &mut self.index.sections {
             position.has_gap |= has_gap && !position.is_final;
@@ -462,7 +464,7 @@ impl SaveFile {
         }
     }
 
-    /// Whether it is a backup that another cluster began with.
+    /// Whether it is a backup of another cluster that this one was restored from.
     pub fn is_adopted(&self) -> bool {
         self.is_adopted
     }
@@ -502,7 +504,7 @@ impl SaveFile {
 /// The frames of a section, in order.
 pub type Frames = Box<dyn Iterator<Item = Result<Vec<u8>, SaveError>>>;
 
-/// Those in a file. Ends after the first that is damaged.
+/// An iterator over the frames in a file. Ends after the first damaged one.
 struct FileFrames {
     path: PathBuf,
     format: u16,
@@ -510,7 +512,7 @@ struct FileFrames {
     left: u64,
 }
 
-/// A part of a file, read without moving the position that other readers share.
+/// A range of a file, read without moving the file offset, which other readers use, too.
 struct Part {
     file: File,
     at: u64,

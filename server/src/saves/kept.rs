@@ -1,4 +1,4 @@
-//! The file that a node found when it started, until it is certain that nobody needs it any more.
+//! The checkpoint that a node found at startup, held until no partition can need it any more.
 
 use super::repeated::Repeated;
 use super::{FILE_NAME, Loading, Metadata, Position, Progress, SaveError, SaveFile, Section};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The items that were saved before this start of the node, as far as they can be read.
+/// The checkpoint from before this run of the node, as far as it can be read.
 #[derive(Default)]
 pub struct Kept {
     found: Mutex<Found>,
@@ -21,7 +21,7 @@ pub struct Kept {
     is_unopened: AtomicBool,
     /// See [`Kept::may_have_items`].
     has_files: bool,
-    /// What is `unopened` once the copies that were found in memory are gone.
+    /// Replaces `unopened` once the replayed replicas in memory are used up.
     later: Mutex<Option<Unopened>>,
     is_being_read: AtomicBool,
     /// Whether a damaged file was given a second name.
@@ -33,10 +33,10 @@ pub struct Kept {
     outlived: Mutex<BTreeSet<PartitionId>>,
 }
 
-/// Brings the file up to date, and opens it.
+/// Replays the WAL onto the checkpoint, and opens the result.
 pub type Open = Box<dyn Fn() -> Result<Option<SaveFile>, SaveError> + Send>;
 
-/// Pause after a disk has failed before the file is opened again.
+/// Pause after a disk error before the file is opened again.
 const RETRY_PAUSE_MS: u64 = 5000;
 
 struct Unopened {
@@ -50,14 +50,14 @@ struct Unopened {
 enum Found {
     #[default]
     Nothing,
-    /// Nobody has asked for it yet.
+    /// Opened, but its checksums are not verified yet.
     Unread(Arc<SaveFile>),
-    /// The partitions whose frames are damaged.
+    /// Verified, with the partitions whose frames are damaged.
     Read(Arc<SaveFile>, BTreeSet<PartitionId>),
 }
 
 impl Found {
-    /// The copies that are in memory.
+    /// The replicas that are in memory.
     fn copies(&self) -> Option<&Repeated> {
         match self {
             Self::Read(file, _) => file.repeated(),
@@ -67,8 +67,8 @@ impl Found {
 }
 
 impl Kept {
-    /// Takes the file of a node that has all items of its cluster alone. Everything in it has to be intact. With `is_new` it may
-    /// be that of another cluster: a backup, which the new cluster begins with.
+    /// Takes the checkpoint of a single-node cluster, which must be fully intact. With `is_new` it may be a backup of
+    /// another cluster, from which the new cluster is restored.
     pub fn of_alone(file: Option<SaveFile>, cluster: [u8; 20], is_new: bool) -> Result<Self, SaveError> {
         let Some(mut file) = file else { return Ok(Self::default()) };
         if is_new {
@@ -80,8 +80,8 @@ impl Kept {
         Ok(Self { found: Mutex::new(Found::Read(Arc::new(file), BTreeSet::new())), ..Self::default() })
     }
 
-    /// Takes the copies of such a node that has repeated its log. Once partitions have begun with all of them, `open` does it again for
-    /// whoever wants to know what they had been.
+    /// Takes the replicas that WAL replay has rebuilt on a single node. Once partitions have started with all of them,
+    /// `open` replays again if their saved state is needed.
     pub fn of_repeated(copies: SaveFile, data_dir: &Path, open: Open) -> Self {
         let cluster = copies.cluster();
         let later = Unopened { path: data_dir.join(FILE_NAME), cluster, open, failed_ms: None };
@@ -89,7 +89,7 @@ impl Kept {
         Self { found: Mutex::new(found), later: Mutex::new(Some(later)), ..Self::default() }
     }
 
-    /// Remembers to look for the file of a member of this cluster when it is needed: `open` brings it up to date and opens it.
+    /// Prepares to open a cluster member's checkpoint lazily: `open` replays the WAL and opens the result.
     pub fn find(data_dir: &Path, cluster: [u8; 20], has_files: bool, open: Open) -> Self {
         let unopened = Some(Unopened { path: data_dir.join(FILE_NAME), cluster, open, failed_ms: None });
         Self { is_unopened: AtomicBool::new(true), unopened: Mutex::new(unopened), has_files, ..Self::default() }
@@ -100,16 +100,16 @@ impl Kept {
         self.has_files
     }
 
-    /// Opens the file, if that was not done yet. What is damaged is put aside under another name, and the log says so: other nodes
-    /// have the same items. Takes long if the node had ended without saving.
+    /// Opens the checkpoint, unless it is open. A damaged file is renamed and logged: other nodes have the same items.
+    /// Takes long after an unclean shutdown.
     ///
     /// # Errors
-    /// If the disk fails or is full. What is on it may be the latest that anybody has, so it is tried again.
+    /// If the disk fails or is full. It may hold the newest data in the cluster, so a later call retries.
     fn open(&self) -> Result<(), SaveError> {
         if !self.is_unopened.load(Ordering::Acquire) {
             return Ok(());
         }
-        // Whoever comes second waits.
+        // A concurrent caller waits here.
         let mut place = self.unopened.lock();
         let Some(unopened) = &mut *place else { return Ok(()) };
         let (path, now) = (&unopened.path, clock::unix_ms());
@@ -122,21 +122,18 @@ impl Kept {
             Ok(Some(file)) if file.cluster() == unopened.cluster => Found::Unread(Arc::new(file)),
             Ok(Some(_)) => {
                 let aside = put_aside(path);
-                tracing::warn!(
-                    aside,
-                    "the items that were saved here are those of another cluster: they are not loaded"
-                );
+                tracing::warn!(aside, "the checkpoint belongs to another cluster: it is not loaded");
                 Found::Nothing
             }
             Err(error) if error.may_pass() => {
-                tracing::error!(%error, "the items that were saved here cannot be read: partitions that need them wait");
+                tracing::error!(%error, "the checkpoint cannot be read: partitions that need it wait");
                 unopened.failed_ms = Some(clock::unix_ms());
                 *self.failure.lock() = Some(error.to_string());
                 return Err(error);
             }
             Err(error) => {
                 let aside = put_aside(path);
-                tracing::error!(%error, aside, "the items that were saved here cannot be loaded");
+                tracing::error!(%error, aside, "the checkpoint cannot be loaded");
                 Found::Nothing
             }
         };
@@ -144,7 +141,7 @@ impl Kept {
         Ok(())
     }
 
-    /// From now on it is known what there is.
+    /// Stores the result of opening the checkpoint.
     fn settle(&self, unopened: &mut Option<Unopened>, found: Found) {
         *unopened = None;
         *self.later.lock() = None;
@@ -161,8 +158,8 @@ impl Kept {
         })
     }
 
-    /// What can be loaded here, and how far it had come. `None` while that is being found out: the first call begins to read the
-    /// whole file, by way of `work`, since one that is damaged must not be chosen.
+    /// The partitions that can be loaded here, with their positions. `None` while that is being determined: the first
+    /// call starts verifying the whole file through `work`, since a damaged one must not be chosen.
     pub fn positions(self: &Arc<Self>, work: fn(Box<dyn FnOnce() + Send>)) -> Option<Vec<(PartitionId, Position)>> {
         if !self.is_unopened.load(Ordering::Acquire) {
             match &*self.found.lock() {
@@ -221,7 +218,7 @@ impl Kept {
     /// Compares the checksums of the file.
     fn read(&self) {
         if self.open().is_err() {
-            // The next who asks begins again.
+            // The next call starts again.
             self.is_being_read.store(false, Ordering::Relaxed);
             return;
         }
@@ -245,7 +242,7 @@ impl Kept {
         let Some(file) = self.file()? else { return Ok(None) };
         let wanted = (partition, partitions, shape);
         match self.load_from(&file, wanted, seed, tick) {
-            // Another partition has begun with what this one needs, too. The files still lead to the same.
+            // Another partition has already taken the replica that this one needs. Replaying the files yields it again.
             Err(_) if file.is_in_memory() => {
                 self.let_copies_go(|_| true);
                 self.file()?.map_or(Ok(None), |file| self.load_from(&file, wanted, seed, tick))
@@ -275,7 +272,8 @@ impl Kept {
         }
         let progress = self.progress.begin(sections.iter().map(|section| section.bytes).sum());
         let empty = Keyspace::of_shape(seed, shape);
-        // The file may have the keys of all partitions together, or of others than there are now, and this one needs its own.
+        // The file may have the keys of all partitions together, or of others than there are now, and this one needs
+        // its own.
         let is_joined = sections[0].extent() == Some(Extent::All);
         let is_part = shape.extent == Extent::Own && (is_joined || file.is_adopted());
         let mut arriving = if is_part { Arriving::only(empty, partition, partitions) } else { Arriving::into(empty) };
@@ -291,21 +289,21 @@ impl Kept {
         Ok(Some((keyspace, clock)))
     }
 
-    /// Takes back what was loaded for a partition that has begun in another way.
+    /// Takes back the items loaded for a partition that has started from another source.
     pub fn give_back(&self, partition: PartitionId, keyspace: Keyspace) {
         if let Some(copies) = self.found.lock().copies() {
             copies.give_back(partition, keyspace);
         }
     }
 
-    /// The partition has begun with what was loaded for it.
+    /// Records that the partition has started with the items loaded for it.
     pub fn end(&self, partition: PartitionId) {
         self.let_copies_go(|copies| copies.end(partition));
     }
 
-    /// From now on the files are looked at instead of copies in memory, if there are any and `is_over` says so.
+    /// Switches from the replicas in memory to the files, if there are such replicas and `is_over` returns true.
     fn let_copies_go(&self, is_over: impl FnOnce(&Repeated) -> bool) {
-        // Whoever reads a file holds the other lock for long.
+        // A thread that reads a file holds the other lock for long.
         if self.found.lock().copies().is_none() {
             return;
         }
@@ -318,43 +316,43 @@ impl Kept {
         }
     }
 
-    /// Whether a partition is about to begin with what was loaded, and nobody else has that.
+    /// Whether a partition is about to start with its replayed replica, which exists only in memory.
     pub fn is_lent(&self, partition: PartitionId) -> bool {
         self.found.lock().copies().is_some_and(|copies| copies.is_lent(partition))
     }
 
-    /// Why nothing can be loaded for now, if somebody has tried.
+    /// Why the last attempt to open the checkpoint failed, if it did.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
     }
 
-    /// How far loading has come, if any is under way.
+    /// The progress of loading, if any is running.
     pub fn loading(&self) -> Option<Loading> {
         self.progress.now()
     }
 
-    /// How far the items of a partition had come that could be loaded.
+    /// The position of the items that could be loaded for a partition.
     ///
     /// # Errors
-    /// If that cannot be said yet.
+    /// If that is not known yet.
     pub fn position(&self, partition: PartitionId) -> Result<Option<Position>, SaveError> {
         let Some(file) = self.file()? else { return Ok(None) };
         let section = file.section(partition).or(file.sections().first().filter(|_| file.is_adopted()));
         Ok(section.map(|section| section.position))
     }
 
-    /// How far the saved items of a partition had come, if they were saved in just this shape.
+    /// The position of a partition's saved items, if they were saved in exactly this shape.
     pub fn position_as(&self, partition: PartitionId, shape: Shape) -> Option<Position> {
         let file = self.file().ok()??;
         if file.is_adopted() {
-            // Where keys were never joined, a later start finds the same items in it.
+            // Where keys were never merged, a later start finds the same items in it.
             return (shape == Shape::FIRST).then(Position::default);
         }
         let section = file.section(partition).filter(|section| section.shape() == Some(shape))?;
         Some(section.position)
     }
 
-    /// Gives a file that cannot be read any more a second name, since its own will be that of the next file.
+    /// Hard-links an unreadable checkpoint under a second name, since the next checkpoint will replace it.
     pub fn keep_copy(&self) {
         if let Ok(Some(file)) = self.file()
             && !self.is_copied.swap(true, Ordering::Relaxed)
@@ -378,8 +376,8 @@ impl Kept {
         Ok(section.map(|section| (file, section)))
     }
 
-    /// Lets `finish` put a newer file in the place of this one. From now on the file counts that it returns, or none. If this one is
-    /// just being brought up to date, that is waited for: it would come out on top.
+    /// Lets `finish` replace this checkpoint with a newer one, and from now on uses the file that it returns, if any.
+    /// Waits for a WAL replay in progress, whose result would otherwise overwrite the newer file.
     ///
     /// # Errors
     /// If `finish` fails. Then nothing has changed.
@@ -395,7 +393,7 @@ impl Kept {
 }
 
 impl SaveFile {
-    /// Loads a section in the shape in which it was saved. `loaded` is told the bytes of each piece.
+    /// Loads a section in the shape in which it was saved. Calls `loaded` with the size of each part.
     pub fn load(
         &self,
         section: &Section,
@@ -433,7 +431,7 @@ impl SaveFile {
         self.sections().iter().filter(needed).cloned().collect()
     }
 
-    /// Compares all checksums. Returns the partitions that cannot be read; a copy of their file is kept.
+    /// Verifies all checksums. Returns the partitions that cannot be read; their file is kept under a second name.
     fn damaged(&self) -> BTreeSet<PartitionId> {
         let read = |section: &Section| {
             self.frames(section)?.try_for_each(|frame| frame.map(drop))?;
@@ -456,7 +454,7 @@ impl SaveFile {
         let beside = aside(self.path());
         match fs::hard_link(self.path(), &beside) {
             Ok(()) => tracing::warn!(copy = %beside.display(), "the damaged file is kept under another name"),
-            Err(error) => tracing::warn!(%error, "the damaged file will be replaced when items are saved again"),
+            Err(error) => tracing::warn!(%error, "the damaged file will be replaced by the next checkpoint"),
         }
     }
 
@@ -471,7 +469,8 @@ fn aside(path: &Path) -> PathBuf {
     names.into_iter().find(|name| !name.exists()).unwrap_or_else(|| path.to_owned())
 }
 
-/// Renames a checkpoint that is not loaded, so that the next one does not replace it. Returns the new name, or the error.
+/// Renames a checkpoint that is not loaded, so that the next one does not replace it. Returns the new name, or the
+/// error.
 pub fn put_aside(path: &Path) -> String {
     let aside = aside(path);
     match fs::rename(path, &aside) {

@@ -1,14 +1,14 @@
-//! The items that a node keeps on disk, so that they are there again after all nodes were stopped at once.
+//! Checkpoints: a node's items on disk, so that they survive a shutdown of all nodes.
 //!
 //! ```text
-//! views of all copies --[SaveWriter]--> items.saved.new --renamed--> items.saved
-//! next start: items.saved --[Kept]--> what the directory lets this node begin with
+//! snapshots of all replicas --[SaveWriter]--> items.saved.new --renamed--> items.saved
+//! next start: items.saved --[`Kept`]--> the partitions that the metadata leader lets this node start from it
 //! ```
-//! After a crash, the log of changes is repeated on top of the file (`cluster::recovery`).
+//! After a crash, the write-ahead log is replayed on top of the checkpoint (`cluster::recovery`).
 //!
-//! The file is a snapshot of the copies that a node holds. It is complete or it does not exist: a new one replaces the old one in
-//! one step. Whose items a partition begins with is decided by the directory's leader, by the [`Position`] of each node's file
-//! (`cluster::reconciler`).
+//! A checkpoint is a snapshot of all replicas on a node. It is complete or it does not exist: a new one replaces the
+//! old one atomically. The metadata leader decides from which node's checkpoint a partition starts, by their
+//! [`Position`] (`cluster::reconciler`).
 
 mod adoption;
 mod file;
@@ -36,7 +36,7 @@ impl From<JournalError> for SaveError {
     }
 }
 
-/// Why a file of items cannot be written or read.
+/// Why a checkpoint cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
     #[error("{}: {source}", path.display())]
@@ -44,22 +44,22 @@ pub enum SaveError {
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
     #[error(
-        "{} is missing, and the log of changes builds on it: put it back, or move changes.log.* away to begin without any items",
+        "{} is missing, and the write-ahead log builds on it: put it back, or move changes.log.* away to start without any items",
         path.display()
     )]
     Missing { path: PathBuf },
     #[error("{} was written by a later version of Larder (format {format})", path.display())]
     Later { path: PathBuf, format: u16 },
-    /// The directory of the cluster has to be able to write, too.
+    /// The metadata group has to be able to write, too.
     #[error("{}: saving would leave less than {left_mib} MiB on this disk", path.display())]
     NoRoom { path: PathBuf, left_mib: u64 },
-    /// No fault: the file from before stays until that one is complete.
-    #[error("saving has given way to a save that somebody waits for")]
+    /// Not a fault: the previous checkpoint stays until the other one is complete.
+    #[error("the checkpoint was cancelled in favour of a more urgent one")]
     GaveWay,
 }
 
 impl SaveError {
-    /// Whether the files may be all right, and the same may succeed later.
+    /// Whether the error may be transient: the files may be intact, and a retry may succeed.
     pub fn may_pass(&self) -> bool {
         matches!(self, Self::Io { .. } | Self::NoRoom { .. })
     }

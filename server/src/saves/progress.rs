@@ -1,9 +1,9 @@
-//! How far a node has come with loading what it had saved.
+//! The progress of loading a checkpoint.
 
 use crate::clock::{self, UnixMs};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Counts what is being loaded, of several parts at once.
+/// Counts the bytes loaded, over several concurrent parts.
 #[derive(Debug, Default)]
 pub struct Progress {
     /// Parts that are being loaded.
@@ -13,7 +13,7 @@ pub struct Progress {
     loaded_bytes: AtomicU64,
 }
 
-/// What is known of it at a moment.
+/// A reading of the progress counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Loading {
     pub started_ms: UnixMs,
@@ -21,11 +21,11 @@ pub struct Loading {
     pub loaded_bytes: u64,
 }
 
-/// Stands for a part that is being loaded.
+/// A guard for a part that is being loaded.
 pub struct Part<'a>(&'a Progress);
 
 impl Progress {
-    /// Begins a part with so many bytes.
+    /// Starts a part of `bytes`.
     pub fn begin(&self, bytes: u64) -> Part<'_> {
         if self.parts.fetch_add(1, Ordering::Relaxed) == 0 && self.total_bytes.load(Ordering::Relaxed) == 0 {
             self.started_ms.store(clock::unix_ms(), Ordering::Relaxed);
@@ -34,7 +34,7 @@ impl Progress {
         Part(self)
     }
 
-    /// How far loading has come, if any is under way.
+    /// The progress of loading, if any is running.
     pub fn now(&self) -> Option<Loading> {
         (self.parts.load(Ordering::Relaxed) > 0).then(|| Loading {
             started_ms: self.started_ms.load(Ordering::Relaxed),
@@ -45,7 +45,7 @@ impl Progress {
 }
 
 impl Part<'_> {
-    /// So many bytes more are loaded.
+    /// Counts `bytes` as loaded.
     pub fn add(&self, bytes: u64) {
         self.0.loaded_bytes.fetch_add(bytes, Ordering::Relaxed);
     }

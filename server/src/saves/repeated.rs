@@ -1,5 +1,5 @@
-//! Copies in memory that the log on disk has led to. A partition begins with such a copy itself, so a node that was killed starts
-//! sooner, and on a full disk as well.
+//! Replicas rebuilt in memory by WAL replay. A partition starts with such a replica directly, so a killed node restarts
+//! sooner, and even on a full disk.
 
 use crate::ids::PartitionId;
 use crate::keyspace::Keyspace;
@@ -8,10 +8,10 @@ use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::{fmt, io};
 
-/// How much of a copy is encoded at once.
+/// Bytes of a replica that are encoded at once.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// The copies that no partition has begun with yet.
+/// The replayed replicas that no partition has started with yet.
 pub struct Repeated {
     /// `None` stands for one that is lent: a partition is about to begin with it.
     copies: Mutex<BTreeMap<PartitionId, Option<Box<Keyspace>>>>,
@@ -24,7 +24,7 @@ impl Repeated {
         Self { copies: Mutex::new(copies), returned: Condvar::new() }
     }
 
-    /// Lends a copy. Waits for somebody else who has it: that partition may begin in another way after all.
+    /// Lends a replica. Waits if it is already lent: the borrower may start from another source after all.
     pub fn lend(&self, id: PartitionId) -> Option<Keyspace> {
         let mut copies = self.copies.lock();
         while let Some(place) = copies.get_mut(&id) {
@@ -36,7 +36,7 @@ impl Repeated {
         None
     }
 
-    /// Takes a copy back that was not needed.
+    /// Takes a replica back that was not needed.
     pub fn give_back(&self, id: PartitionId, keyspace: Keyspace) {
         if let Some(place @ None) = self.copies.lock().get_mut(&id) {
             *place = Some(Box::new(keyspace));
@@ -44,10 +44,10 @@ impl Repeated {
         self.returned.notify_all();
     }
 
-    /// The partition has begun with the copy that was lent to it. Returns whether no other copy is left.
+    /// The partition has begun with the replica that was lent to it. Returns whether no other replica is left.
     pub fn end(&self, id: PartitionId) -> bool {
         let mut copies = self.copies.lock();
-        // Partitions that have begun with parts of copies leave these to the others.
+        // Partitions that have begun with parts of replicas leave these to the others.
         if copies.get(&id).is_some_and(Option::is_none) {
             copies.remove(&id);
         }
@@ -55,15 +55,15 @@ impl Repeated {
         copies.is_empty()
     }
 
-    /// Whether a partition is about to begin with its copy.
+    /// Whether a partition is about to begin with its replica.
     pub fn is_lent(&self, id: PartitionId) -> bool {
         matches!(self.copies.lock().get(&id), Some(None))
     }
 
-    /// The content of a copy, encoded as in a file.
+    /// The content of a replica, encoded as in a file.
     ///
     /// # Errors
-    /// If a partition has begun with the copy, or is about to.
+    /// If a partition has begun with the replica, or is about to.
     pub fn pieces(&self, id: PartitionId) -> io::Result<Vec<Vec<u8>>> {
         let mut copies = self.copies.lock();
         let Some(Some(keyspace)) = copies.get_mut(&id) else {
@@ -112,7 +112,7 @@ mod tests {
         kept.load(PartitionId(id), 2, shape, SEED, 9).unwrap().map_or(0, |(keyspace, _)| keyspace.total_len())
     }
 
-    /// After that the log is repeated for whoever asks, as for any member.
+    /// After that, the WAL is replayed on demand, as for any member.
     #[test]
     fn each_partition_begins_with_its_copy_once() {
         let dir = tempfile::tempdir().unwrap();
@@ -126,7 +126,7 @@ mod tests {
         let (first, second) = (PartitionId(0), PartitionId(1));
         let (keyspace, clock) = kept.load(first, 2, Shape::FIRST, SEED, 9).unwrap().unwrap();
         assert_eq!((keyspace.total_len(), clock, kept.is_lent(first), kept.is_lent(second)), (1, 7, true, false));
-        // Nobody may save without it, and whoever needs it as well waits.
+        // A checkpoint must not omit it, and another borrower waits.
         let (file, section) = kept.section(first).unwrap().unwrap();
         assert!(file.frames(&section).is_err());
         let other = thread::spawn({
@@ -141,7 +141,7 @@ mod tests {
         assert!(kept.section(second).unwrap().is_none() && opened.load(Ordering::Relaxed) == 1);
     }
 
-    /// Keys may be joined while partitions begin.
+    /// Keys may be merged while partitions begin.
     #[test]
     fn copies_are_read_like_a_file_where_keys_have_moved() {
         let dir = tempfile::tempdir().unwrap();
@@ -149,12 +149,12 @@ mod tests {
         let together = Shape::of(crate::layout::Layout(1), true, 2);
         let kept = Kept::of_repeated(file(), dir.path(), Box::new(|| unreachable!("they are here")));
         assert_eq!((len(&kept, 0, together), len(&kept, 0, together)), (2, 2));
-        // Partitions that begin with parts of a copy leave it to the others.
+        // Partitions that begin with parts of a replica leave it to the others.
         kept.end(PartitionId(0));
         assert_eq!(len(&kept, 0, together), 2);
     }
 
-    /// The files still lead to the same.
+    /// Replaying the files yields the same items again.
     #[test]
     fn the_log_is_repeated_again_if_another_partition_has_begun_with_a_copy() {
         for (is_over, id, shape, expected) in [
