@@ -1,6 +1,6 @@
 //! The clocks that Larder reads, each for one purpose.
 //!
-//! Wall time for deadlines, boot time for leases (it counts suspension), a fine tick for recency.
+//! Wall time for deadlines, boot time for leases (it counts suspension), and a fine tick for the LRU order.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,27 +18,28 @@ pub const TICKS_PER_MS: u64 = 10_000;
 
 const NS_PER_TICK: u64 = 1_000_000 / TICKS_PER_MS;
 
-/// By how much the wall clock may advance on boot time before the next comparison with the other nodes: clocks show milliseconds,
-/// and drift a little in between.
+/// How far the wall clock may gain on boot time before the next comparison with the other nodes: clocks show
+/// milliseconds, and drift a little in between.
 const UNJUDGED_MS: u64 = 10;
 
 /// The result of the last comparison of the system's wall clock with those of the other nodes (`cluster::skew`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// By how much it is held back, since it is ahead of theirs.
+    /// How far the clock is held back, because it is ahead of theirs.
     pub held_back_ms: u64,
     /// By how much it was ahead of boot time at that moment; `None` before the first comparison.
     pub ahead_of_boot_ms: Option<u64>,
 }
 
 impl Judgement {
-    /// The time to go by if the system's wall clock and boot time show this: the system's, held back if it is ahead of the other
-    /// nodes'. A jump ahead is not followed before the next comparison; until then the time advances with boot time.
+    /// The corrected wall time for these readings of the system clock and boot time. It is held back if the system
+    /// clock is ahead of the other nodes'. A forward jump is not followed before the next comparison; until then the
+    /// time advances with boot time.
     pub fn wall_ms(self, system_ms: UnixMs, boot_ns: u64) -> UnixMs {
         ms_of(self.wall(tick_of(system_ms), boot_ns))
     }
 
-    /// The same in ticks.
+    /// [`Judgement::wall_ms`] in ticks.
     fn wall(self, system: Tick, boot_ns: u64) -> Tick {
         let limit =
             |ahead_ms: u64| (boot_ns / NS_PER_TICK).saturating_add(tick_of(ahead_ms.saturating_add(UNJUDGED_MS)));
@@ -52,17 +53,17 @@ static HELD_BACK_MS: AtomicU64 = AtomicU64::new(0);
 /// `u64::MAX`: none.
 static AHEAD_OF_BOOT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 
-/// The wall clock, as far as it is trusted: see [`Judgement::wall_ms`].
+/// The wall clock, corrected for skew: see [`Judgement::wall_ms`].
 pub fn unix_ms() -> UnixMs {
     ms_of(tick())
 }
 
-/// The same in ticks.
+/// [`unix_ms`] in ticks.
 pub fn tick() -> Tick {
     tick_at(boot_ns())
 }
 
-/// The same for who has just read the boot time.
+/// [`tick`] for a caller that has just read the boot time.
 pub fn tick_at(boot_ns: u64) -> Tick {
     // In this order, the reverse of how `judge` writes them: a new `ahead_ms` is never used with an old `held_back_ms`.
     let ahead_ms = AHEAD_OF_BOOT_MS.load(Ordering::Acquire);
@@ -71,7 +72,7 @@ pub fn tick_at(boot_ns: u64) -> Tick {
     judged.wall(system_tick(), boot_ns)
 }
 
-/// The system's wall clock, right or wrong.
+/// The system's wall clock, uncorrected.
 pub fn system_ms() -> UnixMs {
     ms_of(system_tick())
 }
@@ -86,7 +87,7 @@ pub fn held_back_ms() -> u64 {
     HELD_BACK_MS.load(Ordering::Relaxed)
 }
 
-/// From now on, the wall clock follows this judgement.
+/// Sets the skew correction of the wall clock.
 pub fn judge(judgement: Judgement) {
     HELD_BACK_MS.store(judgement.held_back_ms, Ordering::Release);
     AHEAD_OF_BOOT_MS.store(judgement.ahead_of_boot_ms.unwrap_or(u64::MAX), Ordering::Release);
@@ -113,16 +114,16 @@ pub fn boot_ns() -> u64 {
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// The same in milliseconds. Use it to measure durations, since the wall clock may be set.
+/// [`boot_ns`] in milliseconds. Use it to measure durations, since the wall clock may be set.
 pub fn boot_ms() -> u64 {
     boot_ns() / 1_000_000
 }
 
-/// The moment that the process's beats are counted from.
+/// The moment that the process's timer ticks are counted from.
 static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// The first beat of `period` after at least `wait` from now. Beats are whole periods since one moment of the process, so
-/// everything that waits for them wakes up together.
+/// The first timer tick of `period` at least `wait` from now. Timer ticks are whole periods since a process-wide
+/// origin, so all tasks that wait for them wake up together.
 pub fn beat_after(wait: Duration, period: Duration) -> Instant {
     let due = Instant::now() + wait;
     let since = due.saturating_duration_since(*FIRST_BEAT).as_nanos() as u64;
@@ -130,13 +131,13 @@ pub fn beat_after(wait: Duration, period: Duration) -> Instant {
     due + Duration::from_nanos(since.next_multiple_of(period) - since)
 }
 
-/// The time until the next beat of `period`. Loops that check something periodically wait for this long, so that an idle core
-/// wakes up once for all of them.
+/// The time until the next timer tick of `period`. Loops that check something periodically wait for this long, so that
+/// an idle core wakes up once for all of them.
 pub fn until_beat(period: Duration) -> Duration {
     beat_after(Duration::from_nanos(1), period).saturating_duration_since(Instant::now())
 }
 
-/// Waits for the next beat of `period`.
+/// Waits for the next timer tick of `period`.
 pub async fn beat(period: Duration) {
     tokio::time::sleep_until(beat_after(Duration::from_nanos(1), period)).await;
 }
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_jump_ahead_is_not_followed_before_it_was_judged() {
-        assert_eq!(Judgement::default().wall_ms(THEN + 60_000, BOOT_NS), THEN + 60_000, "nobody has looked yet");
+        assert_eq!(Judgement::default().wall_ms(THEN + 60_000, BOOT_NS), THEN + 60_000, "before the first comparison");
         assert_eq!(judged(0).wall_ms(THEN, BOOT_NS), THEN);
         assert_eq!(judged(0).wall_ms(THEN + 60_000, BOOT_NS), THEN + UNJUDGED_MS);
         // It goes on by boot time meanwhile.

@@ -1,4 +1,4 @@
-//! Newtypes for the numbers and names of partitions, nodes, databases and copies.
+//! Newtypes for the numbers and names of partitions, nodes, databases and replicas.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// A node's number within its cluster, given once by the directory and never used again; the first node is 1.
+/// A node's number within its cluster, assigned by the metadata group and never reused; the first node is 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 pub struct NodeNo(pub u32);
 
@@ -39,7 +39,7 @@ impl fmt::Display for NodeNo {
     }
 }
 
-/// A user of the cluster, who keeps the number for life. The next user of the same name has another one. 0 is nobody's.
+/// A user's number, fixed for the user's lifetime. A later user of the same name gets another one. 0 means no user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 pub struct UserNo(pub u32);
 
@@ -58,8 +58,8 @@ impl fmt::Display for DatabaseNo {
     }
 }
 
-/// A number from a node's own sequence. It is fsynced before anything uses it, and never used again. Each start of the node takes
-/// the next number, and so does a copy that begins later in a partition that the node held before.
+/// A number from a node's own sequence. It is fsynced before anything uses it, and never used again. Each start of the
+/// node takes the next number, and so does a replica that begins later in a partition that the node held before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 pub struct Incarnation(pub u32);
 
@@ -79,11 +79,11 @@ impl fmt::Debug for NodeName {
     }
 }
 
-/// The Raft id of one copy of a partition: a node and a number from its sequence. A copy whose log is gone gets a new id, since
-/// it must not vote as its old self.
+/// The Raft id of one replica of a partition: a node and a number from its sequence. A replica whose log is gone gets a
+/// new id, since it must not vote as its old self.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
 pub struct CopyId {
-    /// The node that holds the copy.
+    /// The node that holds the replica.
     pub node: NodeNo,
     /// The incarnation of that node, or a later number of its sequence.
     pub incarnation: Incarnation,

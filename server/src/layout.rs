@@ -1,9 +1,9 @@
-//! Where the keys of a cluster are: spread over the partitions, or together in the first one.
+//! The partition map: whether a cluster's keys are distributed over the partitions, or merged into the first one.
 
 use crate::ids::NodeNo;
 use serde::{Deserialize, Serialize};
 
-/// How often the keys of a cluster were joined in one partition, or spread again: they are together if the number is odd.
+/// The partition map epoch: the number of merges and splits so far. Keys are merged if it is odd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Layout(pub u32);
@@ -15,34 +15,34 @@ impl Layout {
         self.0 % 2 == 1
     }
 
-    /// The next layout that has keys together, or spread; this one if it does.
+    /// The next epoch in which keys are merged (`together`) or split; this one if they already are.
     #[must_use]
     pub fn towards(self, together: bool) -> Self {
         Self(self.0 + u32::from(self.is_together() != together))
     }
 
-    /// The layout before this one.
+    /// The partition map epoch before this one.
     #[must_use]
     pub fn before(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// Whether keys were never joined.
+    /// Whether keys were never merged.
     pub fn is_first(&self) -> bool {
         self.0 == 0
     }
 }
 
-/// The directory's record of where keys are.
+/// The metadata group's record of the partition map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct KeyPlan {
-    /// The layout that the partitions have, or are being brought to.
+    /// The epoch that the partitions have, or are moving to.
     pub layout: Layout,
-    /// Whether they may not have it yet.
+    /// Whether a merge or split is in progress.
     pub under_way: bool,
-    /// Whether keys stay spread until an operator says otherwise, whatever commands need.
+    /// Whether keys stay split until an operator says otherwise, even if commands need them merged.
     pub stay_spread: bool,
-    /// Whether all partitions are being moved to the same nodes, so that their keys can be joined.
+    /// Whether all partitions are being co-located, so that their keys can be merged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gathering: bool,
 }
@@ -53,12 +53,12 @@ impl KeyPlan {
         self.layout.is_together() || self.under_way || self.gathering
     }
 
-    /// The last layout that all partitions certainly had.
+    /// The last partition map epoch that all partitions certainly had.
     pub fn settled(&self) -> Layout {
         if self.under_way { self.layout.before() } else { self.layout }
     }
 
-    /// Whether this is the record of a cluster whose keys were never touched.
+    /// Whether this is the record of a cluster that never merged or pinned its keys.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -67,16 +67,16 @@ impl KeyPlan {
 /// A change of [`KeyPlan`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyOrder {
-    /// The partitions are about to be brought to a layout that has keys together, or spread.
+    /// Starts a merge (`together`) or a split.
     Arrange {
         together: bool,
-        /// The layout that the first partition is known to have.
+        /// The partition map epoch that the first partition is known to have.
         from: Layout,
     },
-    /// All partitions have this layout.
+    /// All partitions have this partition map epoch.
     Arranged(Layout),
-    /// Whether keys stay spread from now on.
+    /// Whether keys stay split from now on.
     StaySpread(bool),
-    /// All partitions move to these nodes, and stay there until their keys are joined. Without any, that is called off.
+    /// Co-locates all partitions on these nodes until their keys are merged. An empty list cancels that.
     Gather(Vec<NodeNo>),
 }

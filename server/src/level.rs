@@ -1,15 +1,15 @@
-//! Levels: what all nodes of a cluster understand.
+//! Feature levels: the formats and messages that all nodes of a cluster understand.
 //!
-//! While a cluster is upgraded, nodes of one version and the next work side by side, and any of them may go back to the older
-//! program. So a new kind of log entry, message or record is used only from its *level* on. The directory keeps the level of the
-//! cluster; it rises when every node knows the next one, and never falls. A log entry carries the level that it is applied by,
-//! since copies learn of a new level at different moments.
+//! During a rolling upgrade, nodes of two versions work side by side, and any of them may be downgraded. So a new kind
+//! of log entry, message or record is used only from its *feature level* on. The metadata group keeps the cluster's
+//! level; it rises when every node supports the next one, and never falls. A log entry carries the level at which it is
+//! applied, since replicas learn of a new level at different moments.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A level. It is also the first byte of the directory's commands and states that need it: a program that does not know
-/// the byte stops rather than drop what it does not understand.
+/// A feature level. It is also the first byte of the metadata commands and states that need it: a program that does not
+/// know the byte stops rather than drop what it does not understand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Level(pub u8);
@@ -17,66 +17,66 @@ pub struct Level(pub u8);
 impl Level {
     /// What version 0.1 understands.
     pub const FIRST: Self = Self(1);
-    /// From here on a copy of a partition may have an id of its own
+    /// A replica of a partition may have an id of its own
     /// ([`PartitionRecord::renewed`](crate::cluster::directory::PartitionRecord::renewed)).
     pub const RENEWED_COPIES: Self = Self(2);
-    /// From here on a node may be [replaced](crate::cluster::directory::DirectoryCommand::ReplaceNode) by one at its address.
+    /// A node may be [replaced](crate::cluster::directory::DirectoryCommand::ReplaceNode) by one at its address.
     pub const REPLACED_NODES: Self = Self(2);
-    /// From here on a partition may begin a new generation without copies that may be alive, but could decide nothing.
+    /// A partition may start a new generation without replicas that may be alive, but cannot form a quorum.
     pub const ABANDONED_COPIES: Self = Self(2);
-    /// From here on RESTORE takes what later versions of Redis and Valkey write.
+    /// RESTORE accepts the payloads of later versions of Redis and Valkey.
     pub const LATER_PAYLOADS: Self = Self(2);
-    /// From here on the keys of all partitions may be together in the first one.
+    /// The keys of all partitions may be merged into the first one.
     pub const JOINED_KEYS: Self = Self(2);
-    /// From here on the directory keeps libraries of functions.
+    /// The metadata group keeps function libraries.
     pub const LIBRARIES: Self = Self(2);
-    /// From here on the directory keeps users.
+    /// The metadata group keeps users.
     pub const USERS: Self = Self(2);
-    /// From here on a snapshot may hold the changes of a script whose entry is not committed.
+    /// A snapshot may hold the changes of a script whose entry is not committed.
     pub const EARLY_CHANGES: Self = Self(2);
-    /// From here on copies send their items to those that ask for them.
+    /// Replicas serve resync requests.
     pub const ITEMS_ON_REQUEST: Self = Self(2);
-    /// From here on nodes say what they have saved, and a partition without any copy begins with the latest.
+    /// Nodes report their checkpoints, and a partition without any replica starts from the latest.
     pub const SAVED_ITEMS: Self = Self(2);
-    /// From here on the directory keeps the settings that all nodes share.
+    /// The metadata group keeps cluster-wide settings.
     pub const SHARED_SETTINGS: Self = Self(2);
-    /// From here on the copies of a node that is away for long are rebuilt on others.
+    /// The replicas of a node that is away for long are rebuilt on other nodes.
     pub const REPAIRS: Self = Self(2);
-    /// From here on a share may begin with a receipt.
+    /// A sub-batch may begin with a request id.
     pub const RECEIPTS: Self = Self(2);
-    /// From here on SET may compare the value that is there, and commands of Redis 8 and Valkey 9 are known that came after
-    /// version 0.1.
+    /// SET may compare the current value, and the commands of Redis 8 and Valkey 9 that were added after version 0.1
+    /// are available.
     pub const LATER_COMMANDS: Self = Self(2);
-    /// From here on a small collection may have elements for which Redis would make a table.
+    /// A small collection may have elements for which Redis would make a table.
     pub const WIDE_COLLECTIONS: Self = Self(2);
     /// What version 0.2 understands.
     pub const SECOND: Self = Self(2);
-    /// From here on a replica whose Raft state is on disk keeps its id over a restart, and a new generation takes no writes until a
+    /// A replica whose Raft state is on disk keeps its id over a restart, and a new generation takes no writes until a
     /// majority of its replicas can acknowledge them.
     pub const RESUMED_REPLICAS: Self = Self(3);
-    /// From here on a leader may tell another node that it has refused a write for lack of disk space.
+    /// A leader may report to another node that it refused a write for lack of disk space.
     pub const FULL_DISK_REFUSAL: Self = Self(3);
-    /// From here on the metadata group keeps every setting that changes what clients see.
+    /// The metadata group keeps every setting that is visible to clients.
     pub const CLUSTER_SETTINGS: Self = Self(3);
-    /// From here on the metadata group takes changes to single users, and keeps the password of the cluster.
+    /// The metadata group takes changes to single users, and keeps the password of the cluster.
     pub const ACCESS_CHANGES: Self = Self(3);
-    /// From here on the metadata group takes changes to single function libraries.
+    /// The metadata group takes changes to single function libraries.
     pub const LIBRARY_CHANGES: Self = Self(3);
-    /// From here on pub/sub messages of transactions and scripts are sent when these commit.
+    /// Pub/sub messages of transactions and scripts are sent when these commit.
     pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
-    /// From here on CLIENT PAUSE holds all nodes.
+    /// CLIENT PAUSE holds all nodes.
     pub const CLUSTER_PAUSE: Self = Self(3);
-    /// From here on nodes tell each other of scripts that are busy.
+    /// Nodes notify each other of busy scripts.
     pub const BUSY_SCRIPTS: Self = Self(3);
-    /// From here on the replies to forwarded commands carry their hits and misses, and the calls of scripts for MONITOR.
+    /// The replies to forwarded commands carry their hits and misses, and the calls of scripts for MONITOR.
     pub const FORWARDED_STATS: Self = Self(3);
-    /// From here on a command that would pass a memory limit is refused before it takes the memory.
+    /// A command that would pass a memory limit is refused before it takes the memory.
     pub const EARLY_LIMITS: Self = Self(3);
-    /// The highest one that this program knows.
+    /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 
-    /// The highest level that a program of `version` understands, as far as this program knows. A later version understands
-    /// everything that this one does.
+    /// The highest level that a program of `version` understands, as far as this program knows. A later version
+    /// understands everything that this one does.
     pub fn of_version(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u32>().unwrap_or(0));
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {

@@ -4,7 +4,7 @@ use crate::shared_map::{Changes, Footprint, SharedMap};
 use crate::text::Text;
 use serde::{Deserialize, Serialize};
 
-/// All of them together take at most so many bytes, since every node stores them.
+/// The maximum total size of all libraries, since every node stores them.
 pub const BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The code of the libraries, by name.
@@ -41,7 +41,8 @@ impl Libraries {
         LibrariesChange { version: self.version, texts: self.texts.changes_from(&before.texts) }
     }
 
-    /// Applies a change, unless that was done just before. Returns false, and changes nothing, if it was made for another version.
+    /// Applies a change, unless that was done just before. Returns false, and changes nothing, if it was made for
+    /// another version.
     pub fn apply(&mut self, change: LibrariesChange) -> bool {
         if change.version != self.version + 1 {
             return change.version == self.version && self.texts.has(&change.texts);

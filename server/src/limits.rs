@@ -1,4 +1,5 @@
-//! Every limit in one place, with its unit in its name.
+//! Limits on client requests and replies, and related constants that several modules use. Other limits are defined
+//! beside the code that enforces them.
 
 /// Longest bulk string that a client may send, and longest string value (Redis: `proto-max-bulk-len`).
 pub const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -6,7 +7,7 @@ pub const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
 pub const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// Most commands of one connection that are in flight at once; further ones wait in the socket.
 pub const BATCH_COMMANDS_MAX: usize = 1024;
-/// Once this many bytes of replies wait, they are sent before the next command of the batch is carried out.
+/// Once this many bytes of replies wait, they are sent before the next command of the batch is executed.
 pub const OUTPUT_BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Most connections of other nodes that watch keys of this one.
 pub const REMOTE_WATCHES_MAX: usize = 64 * 1024;
@@ -16,15 +17,15 @@ pub const TRANSACTION_BYTES_MAX: usize = 1 << 30;
 pub const DATABASES_DEFAULT: u16 = 16;
 /// Approximate overhead of a command between MULTI and EXEC, besides its arguments.
 pub const TRANSACTION_COMMAND_BYTES: usize = 32;
-/// The same of each argument, besides its bytes.
+/// Approximate overhead of each argument of such a command, besides its bytes.
 pub const TRANSACTION_ARGUMENT_BYTES: usize = 8;
-/// Longest reply of a command, and of all commands of a transaction. A longer one is replaced by an error, so that no client's
-/// request can take all memory (Redis has no such limit, except `client-output-buffer-limit`).
+/// Longest reply of a command, and of all commands of a transaction. A longer one is replaced by an error, so that no
+/// client's request can take all memory (Redis has no such limit, except `client-output-buffer-limit`).
 pub const REPLY_BYTES_MAX: usize = 1 << 30;
-/// Most elements that one step of SCAN, HSCAN, SSCAN or ZSCAN visits, whatever COUNT says, which Redis documents as a hint:
-/// nobody else can use the partition meanwhile.
+/// Most elements that one step of SCAN, HSCAN, SSCAN or ZSCAN visits, whatever COUNT says, which Redis documents as a
+/// hint: the partition is locked meanwhile.
 pub const SCAN_COUNT_MAX: usize = 10_000;
 
-/// Expiry times that a migration holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is earlier by the
-/// start of this range (`app::takeover::expiry`).
+/// Expiry times that a migration holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is
+/// earlier by the start of this range (`app::takeover::expiry`).
 pub const HELD_EXPIRY_MS: std::ops::Range<u64> = (1 << 45)..(1 << 45) + (1 << 44);

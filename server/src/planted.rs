@@ -4,7 +4,7 @@
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident: $name:literal,)*) => {
-        /// A fault of a kind that could really have been made.
+        /// A realistic bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Bug {
             $($(#[$doc])* $bug,)*
@@ -37,7 +37,7 @@ bugs! {
     LeaseTooLong: "lease-too-long",
     /// Followers answer reads.
     FollowerReads: "follower-reads",
-    /// A partition whose keys were joined with others answers from what it has left.
+    /// A partition whose keys were merged into another answers from its emptied keyspace.
     EmptiedAnswers: "emptied-answers",
     /// A leader counts entries as acknowledged that a follower has not acknowledged, and applies them.
     ApplyBeforeCommit: "apply-before-commit",
@@ -47,17 +47,17 @@ bugs! {
     LostIsAnsweredOk: "lost-is-answered-ok",
     /// A write with an unknown outcome is sent again.
     UncertainIsSentAgain: "uncertain-is-sent-again",
-    /// A write whose answer was lost is taken for one that was never carried out.
+    /// A write whose response was lost is assumed not to have been applied.
     FateIsGuessed: "fate-is-guessed",
-    /// A leader takes shares whose node was told that it would not.
+    /// A leader accepts sub-batches that it has fenced.
     FenceIsForgotten: "fence-is-forgotten",
-    /// If a share is routed again, its last command goes first.
+    /// If a sub-batch is routed again, its last command goes first.
     ReroutedOvertakes: "rerouted-overtakes",
     /// A pop is answered when it is proposed.
     PopBeforeQuorum: "pop-before-quorum",
-    /// Watched keys are checked when EXEC comes, not when it is carried out.
+    /// Watched keys are checked when EXEC comes, not when it is executed.
     WatchIsCheckedTooEarly: "watch-is-checked-too-early",
-    /// A copy that does not lead any more says at once that watched keys have not changed.
+    /// A replica that does not lead any more says at once that watched keys have not changed.
     WatchesDoNotFollow: "watches-do-not-follow",
     /// Each command of a transaction becomes an entry of its own.
     ExecInParts: "exec-in-parts",
@@ -67,17 +67,17 @@ bugs! {
     LastWaiterFirst: "last-waiter-first",
     /// A blocked command that was answered because of its timeout keeps its place in the queues.
     WhoGaveUpIsServed: "who-gave-up-is-served",
-    /// A blocked command gets null at its timeout while an attempt for it is under way.
+    /// A blocked command gets null at its timeout while an attempt for it is in progress.
     NullOvertakesAttempt: "null-overtakes-attempt",
-    /// Some copies get the shares of an entry in another order.
+    /// Some replicas get the sub-batches of an entry in another order.
     EntryDiffersByCopy: "entry-differs-by-copy",
     /// A vote that was refused is counted.
     RefusedVoteCounts: "refused-vote-counts",
     /// A node that has lost its memory comes back under the id that it had.
     RestartReusesId: "restart-reuses-id",
-    /// A node that gave up its copy of a partition, and is to hold one again, reuses the old id.
+    /// A node that gave up its replica of a partition, and is to hold one again, reuses the old id.
     CopyBeginsUnderItsOldId: "copy-begins-under-its-old-id",
-    /// A copy that an error has ended starts again, empty, under the same id.
+    /// A replica that an error has ended starts again, empty, under the same id.
     EndedCopyBeginsAgain: "ended-copy-begins-again",
     /// Items that change while a snapshot is sent go into it as they are then.
     SnapshotMissesPreImage: "snapshot-misses-pre-image",
@@ -87,7 +87,7 @@ bugs! {
     SnapshotWithoutClock: "snapshot-without-clock",
     /// A follower evicts on its own.
     FollowerEvicts: "follower-evicts",
-    /// Deadlines count from each copy's own clock.
+    /// Deadlines count from each replica's own clock.
     DeadlineByOwnClock: "deadline-by-own-clock",
     /// Expired items are visible until they are removed.
     DueIsShown: "due-is-shown",
@@ -95,39 +95,39 @@ bugs! {
     FastClockIsFollowed: "fast-clock-is-followed",
     /// Memory that was reserved for an entry is not given back.
     RoomIsNotGivenBack: "room-is-not-given-back",
-    /// Upkeep that was refused tries again at once, over and over.
+    /// Maintenance that was refused tries again at once, over and over.
     RefusedIsRetriedAtOnce: "refused-is-retried-at-once",
     /// A read does not count as a use of the item.
     ReadDoesNotTouch: "read-does-not-touch",
     /// A majority that cannot be reached counts as dead.
     UnreachableIsDead: "unreachable-is-dead",
-    /// A sealed copy goes on taking part.
+    /// A sealed replica goes on taking part.
     SealIsForgotten: "seal-is-forgotten",
-    /// A new generation begins with the living copy that lacks the most entries.
+    /// A new generation begins with the living replica that lacks the most entries.
     LaggardSurvives: "laggard-survives",
     /// The epoch does not rise when the voters of a partition change.
     EpochStandsStill: "epoch-stands-still",
-    /// A copy keeps what a script has changed, although its entry was lost.
+    /// A replica keeps a script's effects, although its entry was lost.
     LostScriptStays: "lost-script-stays",
-    /// A copy that asks for items gets older ones than it needs.
+    /// A resync accepts a snapshot that is too old.
     OldItemsAreTaken: "old-items-are-taken",
     /// A second node is permitted to stop while another one holds the permit.
     SecondStopPermit: "second-stop-permit",
-    /// A node that was out of reach for a moment counts as away for long.
+    /// A node that was briefly unreachable counts as away for long.
     AwayAtOnce: "away-at-once",
     /// A change of voters that was begun is not completed.
     PlanIsForgotten: "plan-is-forgotten",
     /// Changes count as logged before they are written.
     LogCountsTooEarly: "log-counts-too-early",
-    /// Copies whose items are not on their disks yet may be most of the voters.
+    /// Replicas whose items are not on their disks yet may be most of the voters.
     UnsavedCopiesVote: "unsaved-copies-vote",
-    /// A partition begins anew from a living copy, although the disks of the dead ones have more.
+    /// A new generation starts from a live replica, although the disks of the dead ones are further ahead.
     DisksAreNotAsked: "disks-are-not-asked",
-    /// After a crash of all nodes, the others go on without a late one whose disk alone has answered writes.
+    /// After a crash of all nodes, the others continue without a late one whose disk alone has acknowledged writes.
     LateDiskIsMissed: "late-disk-is-missed",
-    /// Any node that has saved a partition begins it, not the one that has saved the latest.
+    /// A partition starts from any node's checkpoint, not from the latest.
     OlderDiskWins: "older-disk-wins",
-    /// A copy goes on from its saved items although they end with an entry that the leader has replaced.
+    /// A replica goes on from its saved items although they end with an entry that the leader has replaced.
     SavedItemsAreTrusted: "saved-items-are-trusted",
     /// The only replica of a new generation acknowledges writes.
     SoleSurvivorAcknowledges: "sole-survivor-acknowledges",
@@ -143,19 +143,19 @@ bugs! {
     UnsyncedLogIsTrusted: "unsynced-log-is-trusted",
     /// A replica resumes although another one knows that it has acknowledged more.
     WitnessesAreIgnored: "witnesses-are-ignored",
-    /// A node that may have missed changes does not tell clients that keep values.
+    /// A node that may have missed changes does not invalidate client-side caches.
     MissedChangesAreIgnored: "missed-changes-are-ignored",
-    /// The same if a link was lost and made again at once.
+    /// Client-side caches are not invalidated if a link was lost and restored at once.
     LostLinkIsIgnored: "lost-link-is-ignored",
-    /// Clients that keep values are not told of those that expire.
+    /// Expiry does not invalidate client-side caches.
     ExpiryInvalidatesNothing: "expiry-invalidates-nothing",
-    /// The same for those that are evicted.
+    /// Eviction does not invalidate client-side caches.
     EvictionInvalidatesNothing: "eviction-invalidates-nothing",
     /// A write that follows a miss of its key invalidates nothing.
     MissHidesWrite: "miss-hides-write",
     /// A write that follows another client's write of its key is not reported, although that client has chosen NOLOOP.
     OwnChangeHidesTheNext: "own-change-hides-the-next",
-    /// A node does not tell of its subscribers when a link is made.
+    /// A node does not send its subscriptions when a link is established.
     SubscribersAreNotTold: "subscribers-are-not-told",
 }
 

@@ -1,8 +1,8 @@
 //! Tests that this version reads what released versions wrote, byte for byte.
 //!
-//! `tests/released/VERSION` has, for each version: `frames.bin`, frames as they went over a cluster's peer links, one or two of
-//! each kind and size; `directory.redb` and `identity` of a member that was stopped. From 0.2.0 on it has a checkpoint and a
-//! write-ahead log as well, on which a test in `cluster-tests/tests/nodes/resuming.rs` starts a node.
+//! `tests/released/VERSION` has, for each version: `frames.bin`, frames as they went over a cluster's peer links, one
+//! or two of each kind and size; `directory.redb` and `identity` of a member that was stopped. From 0.2.0 on it has a
+//! checkpoint and a write-ahead log as well, on which a test in `cluster-tests/tests/nodes/resuming.rs` starts a node.
 
 use crate::cluster::control::{ControlReply, ControlRequest};
 use crate::cluster::directory::{Directory, DirectoryTiming, PeerRpc, PeerUnreachable, Refused};
@@ -91,7 +91,7 @@ fn messages_of_groups() {
                 again.put_append_request(&request);
             }
             2 | 3 => again.put_vote_request(&reader.vote_request::<BeatRuntime>().unwrap()),
-            // The other kinds are read by the copies that receive them; for pieces of snapshots, see the next test.
+            // The other kinds are read by the replicas that receive them; for parts of snapshots, see the next test.
             _ => continue,
         }
         reader.end().unwrap();
@@ -131,7 +131,7 @@ fn forwarded_commands_and_their_outcomes() {
             (service::FORWARD | service::WAIT, true) => {
                 let request = forwarding::decode_request(frame.body.clone()).unwrap();
                 let mut expected = frame.body.to_vec();
-                // A request id stays in the block when it is read, so the request is written as one without.
+                // A request id stays in the encoded batch when it is read, so the request is written as one without.
                 if let 7..=9 = expected[2] {
                     expected[2] = [0, 3, 4][usize::from(expected[2] - 7)];
                 }

@@ -1,7 +1,7 @@
 //! A map that is cheap to clone, change and compare, for users and function libraries.
 //!
-//! Every change of the cluster's metadata clones its state and compares it with the one before. So the entries are spread over
-//! shards that versions share, and all of this touches only the shards that differ.
+//! Every change of the cluster's metadata clones its state and compares it with the one before. So the entries are kept
+//! in shards that are shared between versions, and all of this touches only the shards that differ.
 
 use crate::text::Text;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

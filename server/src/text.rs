@@ -1,9 +1,9 @@
-//! Texts from users: how JSON holds any bytes, and how logs and terminals show them.
+//! User-supplied text: how JSON stores arbitrary bytes, and how logs and terminals show them safely.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-/// Any bytes, which JSON has as characters of the same number.
+/// Arbitrary bytes. JSON stores each byte as the character with the same code point.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Text(pub Vec<u8>);
@@ -27,7 +27,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, |_| false)
 }
 
-/// The same for a text of several lines, which keeps its line feeds and tabs.
+/// [`printable`] for a text of several lines, which keeps its line feeds and tabs.
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
     escaped(text, |character| matches!(character, '\n' | '\t'))
 }

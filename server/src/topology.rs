@@ -1,5 +1,5 @@
-//! The cluster as clients may see it: one immutable picture per change. CLUSTER SLOTS, SHARDS, NODES, MOVED and the dashboard are
-//! all made from it, so that they never disagree.
+//! The cluster as clients may see it: one immutable picture per change. CLUSTER SLOTS, SHARDS, NODES, MOVED and the
+//! dashboard are all made from it, so that they never disagree.
 
 use crate::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use std::fmt;
@@ -58,7 +58,7 @@ pub struct NodeInfo {
     /// Advertised peer address.
     pub peer: HostPort,
     pub state: NodeState,
-    /// Its zone, if it says.
+    /// Its zone, if it has one.
     pub zone: Option<String>,
     /// Whether this node has a link to it now (itself: always).
     pub connected: bool,
@@ -71,12 +71,12 @@ impl NodeInfo {
     }
 }
 
-/// Who holds a partition.
+/// The leader and the replicas of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owners {
-    /// The node that leads it, as last heard.
+    /// The last known leader.
     pub leader: Option<NodeNo>,
-    /// The nodes that hold voting copies, the leader among them.
+    /// The nodes that hold voting replicas, the leader among them.
     pub copies: Vec<NodeNo>,
 }
 
@@ -102,8 +102,9 @@ impl Topology {
         PartitionId::of_slot(slot, self.partitions())
     }
 
-    /// Whether a partition takes writes, as far as this node can see: its leader is known and works, and so do more than half of
-    /// its copies. These are counted because a leader that has lost its majority still reports itself as the leader.
+    /// Whether a partition takes writes, as far as this node can see: its leader is known and works, and so do more
+    /// than half of its replicas. These are counted because a leader that has lost its majority still reports itself as
+    /// the leader.
     pub fn is_served(&self, owners: &Owners) -> bool {
         let works = |no: NodeNo| self.node(no).is_some_and(NodeInfo::is_well);
         let working = owners.copies.iter().filter(|no| works(**no)).count();
@@ -115,11 +116,11 @@ impl Topology {
     }
 }
 
-/// Why a word that an operator has typed names no node.
+/// Why an operator's input identifies no single node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoSuchNode {
     Unknown,
-    /// It begins the ids of so many nodes.
+    /// It is a prefix of the ids of this many nodes.
     SeveralIds(usize),
     /// It is the number of one node, and begins the id of another.
     NumberAndId,

@@ -6,13 +6,14 @@ use crate::text::Text;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The rules of all users together take at most so many bytes, since every node stores them.
+/// The maximum total size of all users' rules, since every node stores them.
 pub const BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The user of connections that have not said who they are.
+/// The user of unauthenticated connections.
 pub const DEFAULT: &[u8] = b"default";
 
-/// The users, by name. Without a record for `default`, that user may do everything, and [`Users::password`] protects it.
+/// The users, by name. Without a record for `default`, that user may do everything, and [`Users::password`] protects
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Users {
     /// Grows by one with every change.
@@ -29,7 +30,7 @@ pub struct Users {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRecord {
     pub no: UserNo,
-    /// What ACL SETUSER would need to make it anew.
+    /// The ACL SETUSER rules that recreate the user.
     pub rules: Text,
 }
 
@@ -39,14 +40,15 @@ impl Footprint for UserRecord {
     }
 }
 
-/// What the cluster knows of `requirepass`. Passwords are SHA-256 digests in hexadecimal.
+/// The cluster's record of `requirepass`. Passwords are SHA-256 digests in hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Password {
     /// The value that was last set for all nodes; empty for no password. `None` as long as the configured values apply.
     pub chosen: Option<String>,
     /// The password in the file or flags of each node at its last start.
     pub configured: BTreeMap<NodeNo, String>,
-    /// What CONFIG REWRITE has made of it since; empty for no password. The next start does not take that for an edit.
+    /// The value that CONFIG REWRITE has written since; empty for no password. The next start does not mistake it for
+    /// an edit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rewritten: BTreeMap<NodeNo, String>,
 }
@@ -79,7 +81,7 @@ pub struct UsersChange {
 }
 
 impl Users {
-    /// Whether nothing was ever changed.
+    /// Whether the users were never changed.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -112,7 +114,7 @@ impl Users {
         (!has("nopass")).then(|| digests.map(str::to_owned).collect())
     }
 
-    /// What makes these users of `before`.
+    /// The change that turns `before` into these users.
     pub fn change_from(&self, before: &Self) -> UsersChange {
         UsersChange {
             version: self.version,
@@ -122,7 +124,8 @@ impl Users {
         }
     }
 
-    /// Applies a change, unless that was done just before. Returns false, and changes nothing, if it was made for other users.
+    /// Applies a change, unless that was done just before. Returns false, and changes nothing, if it was made for other
+    /// users.
     pub fn apply(&mut self, change: UsersChange) -> bool {
         if change.version == self.version {
             return change.last == self.last

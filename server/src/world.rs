@@ -1,7 +1,7 @@
-//! What a node takes from outside besides sockets and files: clocks, timers, tasks and chance.
+//! A node's env: the clocks, timers, tasks and RNG that it takes from outside, besides sockets and files.
 //!
-//! A process uses [`World::default`]. A simulated node gets its own, so the same code runs in virtual time and gives the same
-//! result for the same seed.
+//! A process uses [`World::default`]. A simulated node gets its own, so the same code runs in virtual time and gives
+//! the same result for the same seed.
 
 use crate::clock::{self, Judgement, Tick, UnixMs};
 use futures::future::BoxFuture;
@@ -9,24 +9,24 @@ use std::time::Duration;
 
 #[derive(Clone, Copy)]
 pub struct World {
-    /// The wall clock in ticks, as far as it is trusted.
+    /// The wall clock in ticks, corrected for skew.
     pub tick: fn() -> Tick,
-    /// The same for who has just read the boot time.
+    /// `tick` for a caller that has just read the boot time.
     pub tick_at: fn(u64) -> Tick,
-    /// The system's wall clock, right or wrong.
+    /// The system's wall clock, uncorrected.
     pub system_ms: fn() -> UnixMs,
     /// By how much the wall clock is held back.
     pub held_back_ms: fn() -> u64,
-    /// From now on, the wall clock follows this judgement.
+    /// Sets the skew correction of the wall clock.
     pub judge: fn(Judgement),
     /// Boot time in nanoseconds, which leases and durations are measured in.
     pub boot_ns: fn() -> u64,
-    /// Time until the next beat, for loops that check something periodically ([`clock::until_beat`]).
+    /// Time until the next timer tick, for loops that check something periodically ([`clock::until_beat`]).
     pub until_beat: fn(Duration) -> Duration,
     pub sleep: fn(Duration) -> BoxFuture<'static, ()>,
     /// Starts a task.
     pub spawn: fn(BoxFuture<'static, ()>),
-    /// Runs what takes long on a thread that serves nobody else.
+    /// Offloads expensive work to a thread that serves no connections.
     pub work: fn(Box<dyn FnOnce() + Send>),
     pub random: fn() -> u64,
 }
@@ -55,7 +55,7 @@ impl World {
         clock::ms_of((self.tick)())
     }
 
-    /// Waits for the next beat of `period`.
+    /// Waits for the next timer tick of `period`.
     pub async fn beat(self, period: Duration) {
         (self.sleep)((self.until_beat)(period)).await;
     }
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// Waits until this boot time, or for ever if there is none.
+    /// Waits until this boot time, or forever if there is none.
     pub async fn until(self, deadline_ns: Option<u64>) {
         let Some(deadline_ns) = deadline_ns else { return std::future::pending().await };
         loop {
