@@ -1,14 +1,14 @@
-//! The operator's guide: its commands work as they stand there.
+//! Runs the `sh` blocks of the tutorial, the migration guide and `docs/operating`, exactly as they are written.
 
 use cluster_tests::process::{larder_binary, leave_out, miss};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-/// Sections whose commands change the machine, or need another one.
+/// Pages of `docs/operating` whose commands cannot run in a test, with the reason.
 const NOT_HERE: [(&str, &str); 3] = [
-    ("Containers", "no Docker here; the test `docker` runs what the files say"),
-    ("Kubernetes", "no Kubernetes here; the test `docker` runs what the files say"),
-    ("As a service", "needs systemd, and installs a package"),
+    ("docker.md", "no Docker here; the test `docker` runs what the files say"),
+    ("kubernetes.md", "no Kubernetes here; the test `docker` runs what the files say"),
+    ("systemd.md", "needs systemd, and installs a package"),
 ];
 
 /// The commands of a page, by section.
@@ -32,7 +32,27 @@ fn sections(page: &str) -> Vec<(String, String)> {
     sections
 }
 
-/// Runs a program in a network of its own, with process ids and mounts that end with it.
+/// The scripts to run, named as `guide.sh` expects: one for each section by its heading, and one for the whole tutorial.
+fn scripts(docs: &Path) -> Vec<(String, String)> {
+    let entries = std::fs::read_dir(docs.join("operating")).unwrap();
+    let mut pages: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    pages.sort();
+    for (name, _) in NOT_HERE {
+        assert!(pages.iter().any(|page| page.ends_with(name)), "{name} no longer exists");
+        pages.retain(|page| !page.ends_with(name));
+    }
+    pages.push(docs.join("migrating/from-redis.md"));
+    let mut scripts = Vec::new();
+    for page in pages {
+        scripts.extend(sections(&std::fs::read_to_string(page).unwrap()));
+    }
+    let tutorial = sections(&std::fs::read_to_string(docs.join("tutorial.md")).unwrap());
+    let commands: String = tutorial.into_iter().map(|(_, commands)| commands).collect();
+    scripts.push(("Tutorial".to_owned(), commands));
+    scripts
+}
+
+/// Runs a program in its own network, process and mount namespaces, which end with it.
 fn apart(directory: &Path, program: &[&str]) -> Output {
     let path = format!("{}:{}", directory.join("bin").display(), std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new("unshare");
@@ -44,11 +64,7 @@ fn apart(directory: &Path, program: &[&str]) -> Output {
 #[test]
 fn the_commands_of_the_operators_guide_work() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let read = |page| std::fs::read_to_string(root.join(format!("../docs/{page}.md"))).unwrap();
-    let sections = sections(&["operations", "persistence", "backup", "migrating"].map(read).concat());
-    for (section, _) in NOT_HERE {
-        assert!(sections.iter().any(|(heading, _)| heading == section), "{section} is no section any more");
-    }
+    let scripts = scripts(&root.join("../docs"));
     for tool in ["openssl", "redis-server", "redis-cli"] {
         if Command::new(tool).arg("--version").output().is_err() {
             return miss(tool);
@@ -57,7 +73,7 @@ fn the_commands_of_the_operators_guide_work() {
     if !Path::new("/etc/redis/redis.conf").exists() {
         return miss("/etc/redis/redis.conf, of Debian's package redis-server");
     }
-    for (section, commands) in sections.iter().filter(|(heading, _)| NOT_HERE.iter().all(|(name, _)| name != heading)) {
+    for (section, commands) in &scripts {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("bin")).unwrap();
         std::os::unix::fs::symlink(larder_binary(), directory.path().join("bin/larder")).unwrap();

@@ -1,8 +1,8 @@
-# Runs the commands of a section of the operator's guide as they stand there: `bash guide.sh SECTION FILE`.
+# Runs the commands of one section of the manual as they are written: `bash guide.sh HEADING FILE`.
 #
-# The caller gives it a network and process ids of its own, so the guide's ports and addresses are free, and everything ends with
-# it. `larder serve` runs in the background here, and returns when the node is ready. What a section takes for granted is made in
-# `prepare`, and what a command needs just before it in `larder`.
+# The caller provides network and process namespaces, so the manual's ports and addresses are free, and all processes
+# end with this script. `prepare` sets up what a section assumes, by its heading. The function `larder` runs
+# `larder serve` in the background until the node is ready, and sets up what single commands need.
 set -Eeuo pipefail
 trap 'echo "failed with $?: $BASH_COMMAND" >&2; tail -n 15 ./*.log >&2 || true' ERR
 
@@ -45,13 +45,6 @@ larder() {
         serve "$@"
         return
         ;;
-    "remove 127.0.0.1:6380")
-        # The guide has just drained that node. Others join, and it comes back and dies.
-        stop 127.0.0.1:6380
-        rm -r larder-data-6380
-        for port in 6381 6380; do serve --port "$port" --join 127.0.0.1:16379; done
-        stop 127.0.0.1:6380 KILL
-        ;;
     *--follow*)
         command redis-cli FLUSHALL >/dev/null
         command larder "$@" >follow.log 2>&1 &
@@ -70,7 +63,12 @@ larder() {
     command larder "$@"
 }
 
-# A node on a machine of its own, like the one that the guide starts.
+# Without -e, redis-cli exits with 0 after an error reply.
+redis-cli() {
+    command redis-cli -e "$@"
+}
+
+# Starts a node in its own network namespace, which stands for another machine.
 machine() {
     unshare --net bash -c "
         until ip addr add $1/24 dev eth0; do sleep 0.1; done
@@ -86,14 +84,11 @@ machine() {
 
 prepare() {
     case "$1" in
-    "Commands")
-        serve
-        redis-cli SET greeting hello
-        command larder export dump.rdb
-        stop 127.0.0.1:6379
-        rm -r larder-data-6379
+    "Tutorial")
+        # It must work as one script, without any help.
+        unset -f larder redis-cli
         ;;
-    "Several machines")
+    "Starting a cluster on several machines")
         head -c 16 /dev/urandom | od -An -tx1 | tr -d ' \n' >secret
         PASSWORD=of-the-guide
         export LARDER_PASSWORD=$PASSWORD
@@ -103,21 +98,25 @@ prepare() {
         machine 10.0.0.1
         machine 10.0.0.3
         ;;
-    "When nobody can log in any more")
+    "Rotating the password")
+        serve
+        redis-cli CONFIG SET requirepass old
+        ;;
+    "Recovering from a lockout")
         mount -t tmpfs none /var/lib
         serve --data-dir /var/lib/larder
         redis-cli ACL SETUSER default off
         sudo() {
             "$@" | tee unlocked
         }
-        # Nobody is here to be asked.
+        # There is no terminal for --askpass.
         redis-cli() {
             REDISCLI_AUTH=$(tail -n 1 unlocked) command redis-cli "${@/--askpass/--no-auth-warning}" | grep OK
         }
         ;;
     "Migrating from Redis")
         ip addr add 10.0.0.7/24 dev lo
-        # What that Redis leaves in its directory is no business of this machine.
+        # Keeps the node that uses redis.conf out of the machine's real directory.
         mount -t tmpfs none /var/lib/redis
         redis-server --bind 10.0.0.7 --requirepass password --appendonly yes --dir "$PWD" >redis.log 2>&1 &
         until command redis-cli -h 10.0.0.7 -a password SET greeting hello 2>/dev/null | grep -q OK; do sleep 0.1; done
@@ -128,11 +127,16 @@ prepare() {
         serve
         serve --port 6380
         ;;
-    "Moving data")
+    "Draining a node")
         serve
         serve --port 6380 --join 127.0.0.1:16379
         ;;
-    "Losing a majority for good")
+    "Replacing a dead node")
+        serve
+        for port in 6380 6381; do serve --port "$port" --join 127.0.0.1:16379; done
+        stop 127.0.0.1:6381 KILL
+        ;;
+    "Recovering from a lost majority")
         serve
         serve --port 6380 --join 127.0.0.1:16379
         stop 127.0.0.1:6380 KILL
