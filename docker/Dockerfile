@@ -11,7 +11,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && cp target/release/larder /usr/local/bin/larder
 
 FROM debian:bookworm-slim
-# curl is for the hook in statefulset.yaml that runs before a pod stops.
+# curl is for the preStop hook in statefulset.yaml.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \
     && rm -rf /var/lib/apt/lists/*
@@ -24,11 +24,11 @@ WORKDIR /data
 VOLUME /data
 # Client, cluster, peer, HTTP.
 EXPOSE 6379 7379 16379 8379
-# Whether this node answers, whatever the others do; whether it should get clients is /readyz on the HTTP port.
+# Liveness of this node alone. Readiness is /readyz on the HTTP port.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 \
     CMD ["larder", "health"]
-# Give it a cluster secret: docker run -e LARDER_CLUSTER_SECRET=... larder
-# Larder reaps nothing and starts nothing, so it may be process 1. SIGTERM hands leaderships over before it ends.
+# The node needs a cluster secret: docker run -e LARDER_CLUSTER_SECRET=... larder
+# A node starts no child processes, so it can run as PID 1. SIGTERM starts a clean shutdown.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["larder"]
 CMD ["serve", "--bind", "0.0.0.0", "--data-dir", "/data"]

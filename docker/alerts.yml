@@ -1,4 +1,4 @@
-# Alerts for Prometheus: name this file under `rule_files` of its configuration. docs/operations.md has the rest.
+# Prometheus alerting rules: list this file under `rule_files`. See docs/operating/monitoring.md.
 groups:
   - name: larder
     rules:
@@ -16,15 +16,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No node answers Prometheus"
-          description: "All are down, or their addresses cannot be found. Start them again: they have what was saved."
+          description: "All are down, or their addresses cannot be found. Start them again: they load their persisted data."
 
       - alert: LarderPartitionsWithoutWrites
         expr: larder_partitions_without_writes > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} partitions take no writes, as {{ $labels.instance }} sees it"
-          description: "Their leader or most of their copies cannot be reached. larder status shows who is missing."
+          summary: "{{ $value }} partitions accept no writes, as seen from {{ $labels.instance }}"
+          description: "Their leader or most of their replicas are unreachable. larder status names the missing nodes."
 
       - alert: LarderNodesApart
         expr: larder_cluster_nodes_connected < larder_cluster_nodes
@@ -40,14 +40,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is not ready"
-          description: "Some of its copies have not caught up. larder status says why."
+          description: "Some of its replicas have not caught up. larder status says why."
 
       - alert: LarderWritesLost
         expr: increase(larder_partition_losses_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "A partition went on from a copy that may have missed answered writes"
-          description: "Most of its copies were lost at the same time."
+          summary: "A partition recovered from a replica that may lack acknowledged writes"
+          description: "Most of its replicas lost their state at the same time."
 
       - alert: LarderWritesRefused
         expr: rate(larder_error_replies_total{prefix="OOM"}[5m]) > 0
@@ -62,8 +62,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot save its items"
-          description: "A stop of all nodes would lose what was written since the last save. The log of the node has the reason."
+          summary: "{{ $labels.instance }} cannot write its checkpoint"
+          description: "A shutdown of all nodes could lose the writes since the last checkpoint. The node's log has the reason."
 
       - alert: LarderLogWaits
         expr: larder_log_waits_for_disk == 1
@@ -71,7 +71,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
-          description: "Its log of changes cannot be written. A node that is alone refuses writes until there is room."
+          description: "Its write-ahead log cannot be written. A single node refuses writes until space is freed."
 
       - alert: LarderSourceNotInStep
         expr: larder_source_in_step == 0
@@ -93,5 +93,5 @@ groups:
         expr: larder_certificate_end_timestamp_seconds < time() + 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "A certificate in the {{ $labels.file }} of {{ $labels.instance }} ends within two weeks"
-          description: "A node takes new files without a restart."
+          summary: "A certificate in the {{ $labels.file }} of {{ $labels.instance }} expires within two weeks"
+          description: "The node loads renewed certificates without a restart."

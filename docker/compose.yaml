@@ -1,9 +1,9 @@
-# Three nodes and their secret:
+# A cluster of three nodes. See docs/operating/docker.md.
 #
-#   openssl rand -hex 32 > docker/cluster-secret && chmod 644 docker/cluster-secret    # the nodes run as a user of their own
+#   openssl rand -hex 32 > docker/cluster-secret && chmod 644 docker/cluster-secret    # readable by the container's user
 #   docker compose -f docker/compose.yaml up --build
 #
-# The nodes may start in any order: all have one list, whose first founds the cluster.
+# The nodes may start in any order: all have the same --join list, whose first node founds the cluster.
 #
 # Any Redis client may use 127.0.0.1:6379, 6380 or 6381. A cluster-aware client learns the names node-1, node-2 and
 # node-3: run it in the network `larder`, or set --advertise-cluster to addresses that it can reach.
@@ -17,7 +17,7 @@ x-node: &node
   networks: [larder]
   secrets: [cluster-secret]
   restart: unless-stopped
-  # Longer than --shutdown-grace: a node hands its leaderships over before it stops, and saves its items.
+  # Longer than --shutdown-grace: a stopping node transfers its leaderships and writes a checkpoint.
   stop_grace_period: 60s
 
 services:

@@ -1,13 +1,13 @@
-# Three nodes on Kubernetes 1.27 or later:
+# Three nodes on Kubernetes 1.27 or later. See docs/operating/kubernetes.md.
 #
 #   kubectl create secret generic larder --from-literal=cluster-secret="$(openssl rand -hex 32)" \
 #     --from-literal=password="$(openssl rand -hex 32)"
 #   kubectl apply -f docker/statefulset.yaml
 #
-# Any Redis client may use larder:6379, with that password, and cluster-aware ones larder:7379. All pods have the same flags: the
-# first of the --join list founds the cluster, and who comes back finds the others whatever their addresses are.
+# Clients use larder:6379 with that password, and cluster-aware ones larder:7379. All pods have the same flags: the
+# first node of the --join list founds the cluster, and a restarted node finds the others even at new addresses.
 #
-#   kubectl scale statefulset larder --replicas=5     # and back: pods move their data to the others before they go
+#   kubectl scale statefulset larder --replicas=5     # when scaling down, pods drain before they stop
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,7 +19,7 @@ spec:
     - {name: client, port: 6379, targetPort: client}
     - {name: cluster, port: 7379, targetPort: cluster}
 ---
-# The names of the pods. Nodes have to find each other before they are ready.
+# DNS names for the pods. Nodes must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -43,7 +43,7 @@ metadata:
 spec:
   serviceName: larder-nodes
   replicas: 3
-  # After a full stop two nodes have to be there before one is ready. Updates still take one pod at a time.
+  # After a full shutdown, two nodes must run before either is ready. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: larder}
@@ -52,7 +52,7 @@ spec:
       labels: {app: larder}
     spec:
       serviceAccountName: larder
-      # Time for moving the data away, or for --shutdown-delay, --shutdown-grace and saving. Pods end as soon as they are done.
+      # Allows for a drain, or for --shutdown-delay, --shutdown-grace and a checkpoint. Pods exit when they are done.
       terminationGracePeriodSeconds: 3600
       securityContext:
         runAsNonRoot: true
@@ -61,8 +61,8 @@ spec:
         fsGroup: 999
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # No machine gets a second pod before each has one: losing one machine must not take two nodes of three. If a pod cannot be
-      # placed since its volume is tied to a zone with few machines, ScheduleAnyway relaxes that.
+      # No machine gets a second pod until each has one, so that a lost machine does not take two nodes of three. Use
+      # ScheduleAnyway if a pod cannot be scheduled because its volume is tied to a zone with few machines.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -74,7 +74,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: larder}}
       initContainers:
-        # A drained node is no member any more. If its pod is wanted again, it begins as a new one. The mark goes last.
+        # A drained node has left the cluster, so its pod must restart as a new node. The marker is deleted last.
         - name: begin-anew
           image: larder
           command: [sh, -ec]
@@ -103,21 +103,21 @@ spec:
             - --advertise-peer=$(POD).larder-nodes.$(NAMESPACE).svc:16379
             - --zone=$(ZONE)
             - --requirepass=$(LARDER_PASSWORD)
-            # The memory limit below has to be a quarter and 128Mi above this.
+            # The memory limit below must be at least 1.25 times this, plus 128Mi.
             - --maxmemory=512mb
-            # So long Kubernetes takes to send clients elsewhere.
+            # Gives Kubernetes time to route new connections elsewhere.
             - --shutdown-delay=5
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Kubernetes 1.35 and later copy this label from the machine to the pod. Before, it is empty, and copies do not heed zones.
+            # Kubernetes 1.35 and later copy this label to the pod. Without it, replica placement ignores zones.
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: LARDER_CLUSTER_SECRET
               valueFrom: {secretKeyRef: {name: larder, key: cluster-secret}}
-            # `larder status` and its like in this container use it, too.
+            # `larder status` and the other commands in this container use it, too.
             - name: LARDER_PASSWORD
               valueFrom: {secretKeyRef: {name: larder, key: password}}
           ports:
@@ -128,7 +128,7 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 768Mi}
             limits: {memory: 768Mi}
-          # /healthz answers while the process is alive, also while it loads its items or waits for other nodes.
+          # /healthz answers while the process is alive, even while it loads data or waits for other nodes.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
@@ -144,8 +144,8 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # If the StatefulSet wants fewer pods than this one's number, the node is drained. With 0 all stop and keep their data.
-                # Where the question or the draining fails, the pod stops like any other, and its volume keeps what it has.
+                # Drains the node if the StatefulSet is scaled down past this pod. At scale 0, nodes keep their data.
+                # If the API request or the drain fails, the pod shuts down normally and its volume keeps the data.
                 command:
                   - sh
                   - -c
@@ -166,8 +166,8 @@ spec:
       volumes:
         # For `larder import --follow` and REPLICAOF.
         - {name: tmp, emptyDir: {}}
-  # Who the node is, the cluster's directory, and saved items: twice --maxmemory, and more with --appendonly=yes. Without a volume a
-  # pod comes back as a new node, which takes the old one's place; that works for one at a time.
+  # Holds the node's identity, the cluster's metadata and checkpoints: twice --maxmemory, or four times with
+  # --appendonly=yes. Without a volume a pod returns as a new node, which is safe for only one pod at a time.
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
@@ -184,7 +184,7 @@ spec:
   selector:
     matchLabels: {app: larder}
 ---
-# A pod that stops asks how many are wanted.
+# The preStop hook reads the StatefulSet's scale.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
