@@ -1,4 +1,4 @@
-//! Cluster-wide settings at one node. The value that the metadata group has is in force; without one, the node's own is.
+//! Cluster-wide settings on one node. The metadata group's value applies; if it has none, the node's own value does.
 
 use super::store::Settings;
 use super::table::{SETTINGS, find};
@@ -30,15 +30,15 @@ impl Settings {
         self.configured.read().clone()
     }
 
-    /// The values other than defaults that this node uses while the cluster has none. During an upgrade from 0.2, they include
-    /// what CONFIG SET has changed here.
+    /// The values other than defaults that this node uses while the cluster has none. During an upgrade from 0.2, they
+    /// include what CONFIG SET has changed here.
     pub fn own(&self) -> Values {
         let mut own = cluster_wide(&self.values.read());
         own.retain(|name, value| value != default_of(name));
         own
     }
 
-    /// Puts the values of the metadata group in force. Returns whether they differ from those before.
+    /// Applies the values of the metadata group. Returns whether they changed.
     pub fn adopt(&self, cluster: &Values) -> bool {
         let rows = SETTINGS.iter().map(|row| cluster.get(row.name).filter(|_| row.change.is_cluster_wide()).cloned());
         let rows: Vec<Option<String>> = rows.collect();

@@ -1,4 +1,4 @@
-//! What single databases may use, and what is evicted from them: the setting `maxmemory-databases`.
+//! Per-database memory quotas and eviction policies: the setting `maxmemory-databases`.
 
 use super::table::POLICIES;
 use super::value::parse_bytes;
@@ -8,7 +8,7 @@ use crate::ids::DatabaseNo;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseLimit {
     pub database: DatabaseNo,
-    /// The most memory that its items may take on this node; 0: no limit of its own.
+    /// Memory limit for its items on this node; 0: no quota.
     pub bytes: u64,
     /// One of [`POLICIES`].
     pub policy: &'static str,
@@ -17,21 +17,24 @@ pub struct DatabaseLimit {
 /// Reads `1 512mb noeviction 2 0 volatile-lru`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns the reason if the text is invalid.
 pub fn parse(text: &str) -> Result<Vec<DatabaseLimit>, String> {
     let words: Vec<&str> = text.split_whitespace().collect();
     if !words.len().is_multiple_of(3) {
-        return Err("for each database its number, a limit and a policy are wanted, such as 1 512mb noeviction".into());
+        return Err(
+            "expected a database number, a limit and a policy for each database, such as 1 512mb noeviction".into()
+        );
     }
     let mut limits: Vec<DatabaseLimit> = Vec::with_capacity(words.len() / 3);
     for group in words.chunks(3) {
-        let database = group[0].parse().map(DatabaseNo).map_err(|_| format!("'{}' is no database", group[0]))?;
+        let database =
+            group[0].parse().map(DatabaseNo).map_err(|_| format!("'{}' is not a database number", group[0]))?;
         let bytes = parse_bytes(group[1]).filter(|bytes| i64::try_from(*bytes).is_ok());
-        let bytes = bytes.ok_or_else(|| format!("'{}' is no memory value", group[1]))?;
+        let bytes = bytes.ok_or_else(|| format!("'{}' is not a memory value", group[1]))?;
         let policy = POLICIES.iter().find(|policy| policy.eq_ignore_ascii_case(group[2]));
-        let policy = policy.ok_or_else(|| format!("'{}' is none of {}", group[2], POLICIES.join(", ")))?;
+        let policy = policy.ok_or_else(|| format!("'{}' is not one of {}", group[2], POLICIES.join(", ")))?;
         if limits.iter().any(|limit| limit.database == database) {
-            return Err(format!("database {} is there twice", database.0));
+            return Err(format!("database {} is listed twice", database.0));
         }
         limits.push(DatabaseLimit { database, bytes, policy });
     }
@@ -56,12 +59,12 @@ mod tests {
         assert_eq!(limits[0], DatabaseLimit { database: DatabaseNo(1), bytes: 1024, policy: "noeviction" });
         assert_eq!(format(&limits), "1 1024 noeviction 2 0 volatile-lru");
         for (wrong, reason) in [
-            ("1", "are wanted"),
-            ("1 5mb", "are wanted"),
-            ("-1 5mb noeviction", "'-1' is no database"),
-            ("1 much noeviction", "'much' is no memory"),
-            ("1 1 lru", "'lru' is none of"),
-            ("1 1 noeviction 1 2 noeviction", "database 1 is there twice"),
+            ("1", "expected"),
+            ("1 5mb", "expected"),
+            ("-1 5mb noeviction", "'-1' is not a database"),
+            ("1 much noeviction", "'much' is not a memory"),
+            ("1 1 lru", "'lru' is not one of"),
+            ("1 1 noeviction 1 2 noeviction", "database 1 is listed twice"),
         ] {
             assert!(parse(wrong).unwrap_err().contains(reason), "{wrong}");
         }

@@ -1,4 +1,4 @@
-//! `docs/reference/configuration.md`, written from the table of settings. `UPDATE_DOCS=1 cargo test -p larder docs::` writes it.
+//! Generates `docs/reference/configuration.md` from the settings table: `UPDATE_DOCS=1 cargo test -p larder docs::`.
 
 use super::setting::{Change, Kind, Setting};
 use super::table::SETTINGS;
@@ -8,22 +8,22 @@ use std::path::Path;
 const HEAD: &str = "\
 # Configuration
 
-Written from the table of settings (`UPDATE_DOCS=1 cargo test -p larder docs::`).
+Generated from the settings table (`UPDATE_DOCS=1 cargo test -p larder docs::`).
 
 A setting has the same name everywhere: as a flag (`larder serve --maxmemory 2gb`), in the file (`larder serve node.toml`, with
 `maxmemory = \"2gb\"`), and in `CONFIG GET` and `CONFIG SET`. Flags win over the file, the file over the
 default. `CONFIG REWRITE` writes the values in force to the file of the node that is asked, and keeps the comments.
 
 The file may also be a `redis.conf`, as it is (`larder serve /etc/redis/redis.conf`). The log names its settings that have no
-effect here. A setting that would promise what Larder does not do, such as `replicaof 10.0.0.1 6379`, stops the start with the reason.
+effect here. A setting that would promise what Larder does not do, such as `replicaof 10.0.0.1 6379`, aborts startup with the reason.
 
-The flag `--persist none|snapshot|log` is short for values of `save` and `appendonly`: see [keeping data](persistence.md).
+The flag `--persist none|snapshot|log` is short for values of `save` and `appendonly`: see [Persistence](../operating/persistence.md).
 
 Numbers of bytes take Redis's units: `100mb`, `2gb`, `64k`. The file and CONFIG also accept Redis's other names, such as
 `hash-max-ziplist-entries`, `dir` (`data-dir`) and `shutdown-timeout` (`shutdown-grace`).
 
 `CONFIG GET dbfilename` always answers `items.saved`, the name of the node's checkpoint. A file with the configured name is
-[reported, not loaded](backup.md#files-that-are-not-loaded).
+[reported, not loaded](../operating/backup-restore.md#files-that-are-not-loaded).
 
 ## Scope
 
@@ -51,9 +51,9 @@ const ENVIRONMENT: &str = "
 
 | Variable | Meaning |
 |-|-|
-| `LARDER_CLUSTER_SECRET` | the secret that nodes prove to each other, as in `cluster-secret-file` |
-| `LARDER_CLUSTER_SECRET_BEFORE` | the secret before, while it is being changed, as in `cluster-secret-before-file` |
-| `LARDER_PASSWORD` | the password that `larder status` and its like use, so that it is not in the process list |
+| `LARDER_CLUSTER_SECRET` | the shared secret that authenticates nodes to each other, as in `cluster-secret-file` |
+| `LARDER_CLUSTER_SECRET_BEFORE` | the previous cluster secret, during rotation, as in `cluster-secret-before-file` |
+| `LARDER_PASSWORD` | the password that `larder status` and the other operator commands use, so that it is not in the process list |
 | `LARDER_USER` | the user that they log in as, if it is not `default` |
 ";
 

@@ -1,4 +1,4 @@
-//! The configuration file: TOML, with the names of the settings as keys, or one of Redis (`redis_file`).
+//! The configuration file: TOML with setting names as keys, or a `redis.conf` (`redis_file`).
 
 use super::redis_file::{self, Directive, Directives};
 use super::setting::{Change, Kind, Setting};
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use toml_edit::{Array, DocumentMut, Item, Value};
 
-/// What is wrong with the settings that a node starts with, or with its file.
+/// An error in a node's startup settings or in its configuration file.
 #[derive(Debug, Error)]
 pub enum ConfigFileError {
     /// CONFIG REWRITE without a file.
@@ -26,7 +26,7 @@ pub enum ConfigFileError {
     /// A wrong setting in the file, or among the flags.
     #[error("{place}{error}", place = .place.as_ref().map(|place| format!("{place}: ")).unwrap_or_default())]
     Value {
-        /// Where it stands, if it came from a file.
+        /// File and line, if the setting came from a file.
         place: Option<String>,
         error: SetError,
     },
@@ -38,14 +38,14 @@ pub(super) fn read(path: &Path) -> Result<Directives, ConfigFileError> {
     let mut directives = pairs(path, &text)?;
     let policy = "maxmemory-policy";
     if redis_file::is_redis_s(&text) && !directives.list.iter().any(|one| one.name.eq_ignore_ascii_case(policy)) {
-        // Who has written the file relies on what Redis does without one: it deletes nothing to make room.
+        // A `redis.conf` without a policy relies on Redis's default, which evicts nothing.
         let (text, place) = ("noeviction".to_owned(), path.display().to_string());
         directives.list.push(Directive { name: policy.to_owned(), text, place });
     }
     Ok(directives)
 }
 
-/// The same for a given `text`. `path` appears only in errors.
+/// Parses names and values from `text`. `path` appears only in errors.
 pub(super) fn pairs(path: &Path, text: &str) -> Result<Directives, ConfigFileError> {
     if redis_file::is_redis_s(text) {
         return Directives::read(path, text);
@@ -101,7 +101,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
     let mut document = parse(path, text)?;
     for (setting, value) in SETTINGS.iter().zip(values) {
         let Some(value) = value else { continue };
-        // If the file has the setting under its other name, it keeps that name.
+        // If the file uses the setting's alias, keep it.
         let listed = setting.names().find(|name| document.contains_key(name));
         let name = listed.unwrap_or(setting.name);
         let listed = listed.is_some();
@@ -115,7 +115,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
             continue;
         }
         let mut new = to_toml(setting, value);
-        // The spaces and the comment after a value are part of the value here, so the new one takes them over.
+        // `toml_edit` stores trailing spaces and comments with the value, so carry them over.
         if let Some(old) = document.get(name).and_then(Item::as_value) {
             *new.decor_mut() = old.decor().clone();
         }
@@ -137,15 +137,15 @@ fn to_toml(setting: &Setting, value: &str) -> Value {
     }
 }
 
-/// Writes a new file beside the old one, syncs it, and renames it over the old one: a crash leaves one of the two, never a mix.
+/// Replaces a file atomically: writes a temporary file, syncs it, and renames it over the old one.
 ///
 /// # Errors
-/// If that fails; the old file is still there then.
+/// On an I/O error; the old file is then unchanged.
 pub fn replace(path: &Path, contents: &[u8]) -> std::io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let beside = path.with_file_name(format!(".{name}.{}.tmp", std::process::id()));
     let write = || {
-        // There may be passwords in it.
+        // Mode 0600, since the file may contain passwords.
         let mut file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
         if let Ok(metadata) = std::fs::metadata(path) {
             file.set_permissions(metadata.permissions())?;

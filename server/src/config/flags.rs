@@ -8,11 +8,11 @@ use std::ffi::{OsStr, OsString};
 /// A flag that stands for `save` and `appendonly`.
 pub(super) const PERSIST: &str = "persist";
 
-/// One flag for each setting. Those of Redis that mean nothing here are not in the help text.
+/// One flag per setting. Redis settings without effect here are hidden from `--help`.
 pub fn serve_flags() -> impl Iterator<Item = Arg> {
     let persist = Arg::new(PERSIST).long(PERSIST).value_name("MODE").value_parser(["none", "snapshot", "log"]).help(
-        "What survives a stop of all nodes. none: nothing (--save \"\"); snapshot: what was saved, which is everything after an orderly \
-         stop; log: every answered write (--appendonly yes) [default: snapshot]",
+        "Persistence mode. none: no persistence (--save \"\"); snapshot: checkpoints, which lose nothing after a \
+         clean shutdown; log: write-ahead log of every acknowledged write (--appendonly yes) [default: snapshot]",
     );
     let flags = SETTINGS.iter().map(|setting| {
         let Some(placeholder) = setting.placeholder else {
@@ -24,7 +24,8 @@ pub fn serve_flags() -> impl Iterator<Item = Arg> {
         let arg = Arg::new(setting.name).long(setting.name).value_name(placeholder).allow_hyphen_values(hyphens);
         let arg = arg.action(if many { ArgAction::Append } else { ArgAction::Set });
         let arg = setting.alias.map_or(arg.clone(), |alias| arg.alias(alias));
-        // The help text shows the default, but clap does not know it: a flag that is not given must not win over the file.
+        // The help text shows the default, but clap does not know it: a flag that is not given must not win over the
+        // file.
         let default = match setting.default {
             "" => String::new(),
             text => format!(" [default: {text}]"),
@@ -55,11 +56,11 @@ pub fn with_joined_values(line: impl IntoIterator<Item = OsString>) -> Vec<OsStr
     joined
 }
 
-/// The settings that were given as flags. `--persist snapshot` is among them unless `--save` is: it needs some times, but leaves the file
-/// its own.
+/// The settings given as flags. `--persist snapshot` is passed on as is unless `--save` is given: it needs save points,
+/// but must not override those of the file.
 ///
 /// # Errors
-/// If `--persist` says something else than another flag.
+/// If `--persist` contradicts another flag.
 pub fn explicit(matches: &ArgMatches) -> Result<Vec<(String, String)>, String> {
     let given = SETTINGS.iter().filter_map(|setting| {
         let words: Vec<&str> = matches.get_many::<String>(setting.name)?.map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! The classes of key events that `notify-keyspace-events` chooses.
+//! The classes of keyspace notifications that `notify-keyspace-events` selects.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ macro_rules! classes {
 }
 
 classes! {
-    /// What happens to keys of any type: `del`, `expire`, `rename_to`.
+    /// Events on keys of any type: `del`, `expire`, `rename_to`.
     GENERIC = 0, 'g';
     STRING = 1, '$';
     LIST = 2, 'l';
@@ -27,13 +27,13 @@ classes! {
     EXPIRED = 6, 'x';
     EVICTED = 7, 'e';
     STREAM = 8, 't';
-    /// Of modules: there are none.
+    /// Module events; Larder has no modules.
     MODULE = 9, 'd';
-    /// Keys that were not there before.
+    /// Newly created keys.
     NEW = 10, 'n';
     /// Keys whose value was replaced as a whole.
     OVERWRITTEN = 14, 'o';
-    /// Those of them that have another type now.
+    /// Overwritten keys whose type changed.
     TYPE_CHANGED = 15, 'c';
     /// Published on the channel of the key.
     BY_KEY = 11, 'K';
@@ -43,7 +43,7 @@ classes! {
     MISSED = 13, 'm';
 }
 
-/// What `A` stands for.
+/// The classes that the letter `A` selects.
 const ALL: Classes = Classes((1 << 10) - 1);
 const CHANNELS: Classes = Classes(Classes::BY_KEY.0 | Classes::BY_EVENT.0);
 
@@ -56,12 +56,12 @@ impl Classes {
         })
     }
 
-    /// Whether they have anything in common.
+    /// Whether the two sets intersect.
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 
-    /// Whether there are events among them.
+    /// Whether the set has any event class, as opposed to channel kinds only.
     pub fn has_events(self) -> bool {
         self.has(Self(!CHANNELS.0))
     }

@@ -4,12 +4,12 @@ use super::key_events::Classes;
 use super::table::POLICIES;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
-/// When a client that reads too slowly is closed.
+/// Output buffer limits, beyond which a slow client is disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OutputLimit {
-    /// It is closed at once when so many bytes wait; 0: never.
+    /// Pending reply bytes at which the client is disconnected at once; 0: no limit.
     pub hard_bytes: u64,
-    /// It is closed when so many bytes have waited for `soft_seconds`; 0: never.
+    /// Pending reply bytes at which the client is disconnected after `soft_seconds`; 0: no limit.
     pub soft_bytes: u64,
     pub soft_seconds: u64,
 }
@@ -46,13 +46,13 @@ impl Live {
         self.maxmemory.load(Ordering::Relaxed)
     }
 
-    /// What is evicted at the limit: one of [`POLICIES`].
+    /// The eviction policy: one of [`POLICIES`].
     pub fn policy(&self) -> &'static str {
         POLICIES[usize::from(self.policy.load(Ordering::Relaxed))]
     }
 
-    /// How many bytes of replies may wait for all clients together; 0: no limit. A percentage refers to `maxmemory`; if that is
-    /// not set, any percentage means half of the machine's memory.
+    /// How many bytes of replies may wait for all clients together; 0: no limit. A percentage refers to `maxmemory`; if
+    /// that is not set, any percentage means half of the machine's memory.
     pub fn clients_bytes_max(&self, machine_bytes: u64) -> u64 {
         match (self.clients_percent.load(Ordering::Relaxed), self.maxmemory()) {
             (0, _) => self.clients_bytes.load(Ordering::Relaxed),
@@ -84,19 +84,19 @@ impl Live {
         self.bulk_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// How much may wait for a client; `subscriber`: for one that has subscribed to messages.
+    /// The output buffer limit of normal clients, or of pub/sub clients if `subscriber` is set.
     pub fn output_limit(&self, subscriber: bool) -> OutputLimit {
         let output = &self.output[usize::from(subscriber)];
         let [hard_bytes, soft_bytes, soft_seconds] = output.each_ref().map(|number| number.load(Ordering::Relaxed));
         OutputLimit { hard_bytes, soft_bytes, soft_seconds }
     }
 
-    /// Seconds that a stop may wait for leaderships to be handed over.
+    /// Seconds that a shutdown may wait for leadership transfers.
     pub fn shutdown_grace_seconds(&self) -> u64 {
         self.shutdown_grace.load(Ordering::Relaxed)
     }
 
-    /// Seconds during which clients are still served after a stop was requested.
+    /// Seconds during which clients are still served after a shutdown was requested.
     pub fn shutdown_delay_seconds(&self) -> u64 {
         self.shutdown_delay.load(Ordering::Relaxed)
     }
@@ -105,17 +105,17 @@ impl Live {
         self.databases.load(Ordering::Relaxed)
     }
 
-    /// The key events that clients can subscribe to.
+    /// The keyspace notifications that clients can subscribe to.
     pub fn key_events(&self) -> Classes {
         Classes(self.key_events.load(Ordering::Relaxed))
     }
 
-    /// Whether key events are stored in a stream.
+    /// Whether keyspace notifications are stored in a stream.
     pub fn keeps_key_events(&self) -> bool {
         self.keeps_key_events.load(Ordering::Relaxed)
     }
 
-    /// Most keys that are remembered for clients that keep what they have read; 0: any number.
+    /// Maximum number of keys tracked for client-side caching; 0: no limit.
     pub fn tracked_keys_max(&self) -> usize {
         self.tracked_keys_max.load(Ordering::Relaxed) as usize
     }

@@ -1,8 +1,8 @@
 //! The settings of a node: each is one row of [`SETTINGS`], from which the flags of `larder serve`, the keys of the
 //! configuration file, and CONFIG GET, SET and REWRITE derive.
 //!
-//! Order of precedence: CONFIG SET, then flags, then the file, then the default. For a cluster-wide setting, the value of the
-//! metadata group comes before all of them.
+//! Order of precedence: CONFIG SET, then flags, then the file, then the default. For a cluster-wide setting, the value
+//! of the metadata group comes before all of them.
 
 mod cluster_wide;
 pub mod database_limits;

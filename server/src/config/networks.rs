@@ -15,7 +15,7 @@ fn bits(address: IpAddr) -> (u128, u32) {
 }
 
 impl Networks {
-    /// Reads a list with spaces between its words; `None` if one makes no sense.
+    /// Parses a space-separated list; `None` if an element is invalid.
     pub fn parse(text: &str) -> Option<Self> {
         let network = |word: &str| {
             let (address, length) = word.split_once('/').map_or((word, None), |(address, rest)| (address, Some(rest)));

@@ -1,9 +1,9 @@
-//! Settings of Redis that Larder does not need. Start scripts, configuration tools and clients set and read them without knowing
-//! what server they talk to.
+//! Settings of Redis that Larder does not need. Start scripts, configuration tools and clients set and read them
+//! without knowing what server they talk to.
 //!
-//! Where nobody could notice a difference, a setting is accepted: its value is checked as in Redis, and kept, but has no effect.
-//! Where it would promise something that Larder does not have, it may only be "set" to the value that it has anyway; any other
-//! value is refused with the reason.
+//! A setting that makes no observable difference is accepted: its value is validated as in Redis and stored, but has no
+//! effect. A setting that would promise a feature that Larder lacks accepts only its fixed value; any other is refused
+//! with the reason.
 
 use super::setting::{Change, Kind, NO_EFFECT, Setting, also, line, row, secret};
 use Kind::{Bytes, Capped, Integer, OneOf, Text, YesNo};
@@ -18,30 +18,30 @@ const fn ignored(name: &'static str, kind: Kind, default: &'static str) -> Setti
     row(name, kind, default, Change::Runtime, NO_EFFECT)
 }
 
-/// The same for a setting that Redis accepts only at start.
+/// Like [`ignored`], for a setting that Redis accepts only at startup.
 const fn ignored_at_start(name: &'static str, kind: Kind, default: &'static str) -> Setting {
     row(name, kind, default, Change::Start, NO_EFFECT)
 }
 
-/// Always has this value, because of `why`.
+/// A setting with a fixed value; `why` is the reason.
 const fn fact(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Setting {
     row(name, kind, default, Change::Fact, why)
 }
 
-const NO_TLS: &str = "TLS needs none of this: see tls-cert-file, tls-key-file and tls-ca-cert-file";
-const ADVERTISED: &str = "advertise-client and advertise-cluster, given at start, say where others reach the node";
-const TAKES_OVER: &str = "another copy of a partition always takes over, within seconds";
-const NO_PRIMARY: &str = "nodes copy each other's data once they have joined a cluster (join). To take over the data of a running \
-                          server, send the command REPLICAOF, or use larder import --follow";
+const NO_TLS: &str = "not supported; configure TLS with tls-cert-file, tls-key-file and tls-ca-cert-file";
+const ADVERTISED: &str = "set the advertised addresses with advertise-client and advertise-cluster at startup";
+const TAKES_OVER: &str = "failover to another replica is always automatic, and takes seconds";
+const NO_PRIMARY: &str = "nodes replicate each other once they have joined a cluster (join). To migrate from a \
+    running server, send the command REPLICAOF, or use larder import --follow";
 const STANDARD_ERROR: &str = "logs go to standard error";
-const FOREGROUND: &str = "the program stays in the foreground; systemd learns of its start without this";
-const NO_SOCKET: &str = "clients come by TCP only";
+const FOREGROUND: &str = "the process stays in the foreground; it notifies systemd without this setting";
+const NO_SOCKET: &str = "clients connect over TCP only";
 const LOCKED: &str = "there is no such command";
-const ANY_CORE: &str = "threads run where the system puts them";
+const ANY_CORE: &str = "threads are not pinned to CPUs";
 
 /// All of them, by subject.
 pub(super) const SETTINGS: &[Setting] = &[
-    // How Redis does its upkeep.
+    // Redis's background maintenance.
     ignored("hz", Capped(0, INT, 1, 500), "10"),
     ignored("dynamic-hz", YesNo, "yes"),
     ignored("activerehashing", YesNo, "yes"),
@@ -110,7 +110,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         secret(row("masterauth", Text, "", Change::Runtime, "Password for the server that REPLICAOF names")),
     ),
     also("primaryuser", row("masteruser", Text, "", Change::Runtime, "User for the server that REPLICAOF names")),
-    fact("import-mode", YesNo, "no", "larder import and REPLICAOF need none"),
+    fact("import-mode", YesNo, "no", "larder import and REPLICAOF do not need it"),
     ignored("dual-channel-replication-enabled", YesNo, "no"),
     also("min-slaves-to-write", fact("min-replicas-to-write", Integer(0, INT), "0", REPLICAS)),
     also("min-slaves-max-lag", ignored("min-replicas-max-lag", Integer(0, INT), "10")),
@@ -138,7 +138,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "cluster-enabled",
         YesNo,
         "no",
-        "leave it out: nodes form a cluster by the setting join, and clients that know Redis Cluster use the cluster port",
+        "omit it: nodes form a cluster with the setting join, and cluster-aware clients use the cluster port",
     ),
     ignored_at_start("cluster-config-file", Text, "nodes.conf"),
     fact("cluster-node-timeout", Integer(0, LONG), "15000", TAKES_OVER),
@@ -150,13 +150,13 @@ pub(super) const SETTINGS: &[Setting] = &[
         "cluster-require-full-coverage",
         YesNo,
         "no",
-        "slots that have a majority are served whatever becomes of others",
+        "slots that have a majority are served even while others are down",
     ),
     fact(
         "cluster-allow-reads-when-down",
         YesNo,
         "no",
-        "a slot without a majority is not read from: it may be out of date",
+        "a slot without a majority serves no reads, since they could be stale",
     ),
     ignored("cluster-allow-pubsubshard-when-down", YesNo, "yes"),
     ignored("cluster-link-sendbuf-limit", MEMORY, "0"),
@@ -165,7 +165,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     fact("cluster-announce-bus-port", PORT, "0", ADVERTISED),
     fact("cluster-announce-tls-port", PORT, "0", ADVERTISED),
     fact("cluster-announce-hostname", Text, "", ADVERTISED),
-    fact("cluster-announce-human-nodename", Text, "", "nodes are called by their addresses"),
+    fact("cluster-announce-human-nodename", Text, "", "nodes are identified by their addresses"),
     fact("cluster-announce-client-ipv4", Text, "", ADVERTISED),
     fact("cluster-announce-client-ipv6", Text, "", ADVERTISED),
     fact("cluster-announce-client-port", PORT, "0", ADVERTISED),
@@ -182,9 +182,9 @@ pub(super) const SETTINGS: &[Setting] = &[
     fact("cluster-slot-stats-enabled", YesNo, "yes", "CLUSTER SLOT-STATS always works"),
     fact("cluster-preferred-endpoint-type", OneOf(&["ip", "hostname", "unknown-endpoint"]), "ip", ADVERTISED),
     // Connections.
-    fact("tcp-backlog", Integer(0, INT), "511", "so many connections may wait to be accepted"),
-    fact("client-query-buffer-limit", MEMORY, "1073741824", "a command may always be so long"),
-    fact("bind-source-addr", Text, "", "the system chooses the address that connections to other nodes come from"),
+    fact("tcp-backlog", Integer(0, INT), "511", "the listen backlog is fixed"),
+    fact("client-query-buffer-limit", MEMORY, "1073741824", "the maximum command length is fixed"),
+    fact("bind-source-addr", Text, "", "the operating system chooses the source address of peer connections"),
     fact("socket-mark-id", Integer(0, u32::MAX as i64), "0", "sockets have no mark"),
     fact("unixsocket", Text, "", NO_SOCKET),
     fact("unixsocketperm", Text, "0", NO_SOCKET),
@@ -207,19 +207,24 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored("tls-session-cache-size", Integer(0, INT), "20480"),
     ignored("tls-session-cache-timeout", Integer(0, INT), "300"),
     ignored("tls-auto-reload-interval", Integer(0, INT), "0"),
-    // Users, scripts, messages to clients.
+    // ACL and commands.
     fact("enable-debug-command", OneOf(&["no", "yes", "local"]), "no", LOCKED),
     fact("enable-module-command", OneOf(&["no", "yes", "local"]), "no", LOCKED),
-    fact("enable-protected-configs", OneOf(&["no", "yes", "local"]), "no", "none is changed at run time"),
-    // What an operator sees.
-    fact("latency-tracking", YesNo, "yes", "the time of all commands is counted"),
-    line(fact("latency-tracking-info-percentiles", Text, "50 99 99.9", "INFO latencystats has these")),
     fact(
-        "log-timestamp-format",
-        OneOf(&["legacy", "iso8601", "milliseconds"]),
-        "iso8601",
-        "log-format says how logs look",
+        "enable-protected-configs",
+        OneOf(&["no", "yes", "local"]),
+        "no",
+        "protected settings never change at run time",
     ),
+    // Logging and monitoring.
+    fact("latency-tracking", YesNo, "yes", "the latency of all commands is always tracked"),
+    line(fact(
+        "latency-tracking-info-percentiles",
+        Text,
+        "50 99 99.9",
+        "INFO latencystats always reports these percentiles",
+    )),
+    fact("log-timestamp-format", OneOf(&["legacy", "iso8601", "milliseconds"]), "iso8601", "use log-format"),
     fact("logfile", Text, "", STANDARD_ERROR),
     fact("syslog-enabled", YesNo, "no", STANDARD_ERROR),
     ignored_at_start("syslog-ident", Text, "redis"),
@@ -239,9 +244,9 @@ pub(super) const SETTINGS: &[Setting] = &[
     fact("pidfile", Text, "", FOREGROUND),
     ignored_at_start("set-proc-title", YesNo, "yes"),
     line(ignored("proc-title-template", Text, "{title} {listen-addr} {server-mode}")),
-    fact("oom-score-adj", OneOf(&["no", "yes", "relative", "absolute"]), "no", "the system's own score stays"),
-    line(fact("oom-score-adj-values", Text, "0 200 800", "the system's own score stays")),
+    fact("oom-score-adj", OneOf(&["no", "yes", "relative", "absolute"]), "no", "the OOM score is never adjusted"),
+    line(fact("oom-score-adj-values", Text, "0 200 800", "the OOM score is never adjusted")),
 ];
 
-const REPLICAS: &str = "a write is acknowledged once a majority of its copies has it; replicas, given at start, says how \
-                        many there are";
+const REPLICAS: &str =
+    "a write is acknowledged once a majority of its replicas has it; the startup setting replicas sets their number";

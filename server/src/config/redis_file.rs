@@ -1,6 +1,6 @@
 //! Redis's own configuration files, read as they are: `redis.conf`, with quotes and includes.
 //!
-//! What means nothing here is left out, and listed for the log. What would change a promise is an error.
+//! Settings without meaning here are skipped and listed for the log. Settings that would change a guarantee are errors.
 
 use super::file::ConfigFileError;
 use super::setting::{Change, Kind, Setting};
@@ -11,10 +11,10 @@ use super::value;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
-/// Files that include each other end here.
+/// Maximum include depth, which ends include cycles.
 const INCLUDES_MAX: usize = 16;
 
-/// Settings that have one value here, and whose others would change nothing that an application or an operator relies on.
+/// Fixed settings for which other values are ignored, since no application or operator relies on their effect.
 const HARMLESS: &[&str] = &[
     "aof_rewrite_cpulist",
     "bgsave_cpulist",
@@ -55,7 +55,7 @@ pub(super) fn is_redis_s(text: &str) -> bool {
     })
 }
 
-/// What redis-server writes about the user `default` if it may do everything.
+/// The ACL rules that redis-server writes for an unrestricted user `default`.
 const DEFAULT_RULES: &[&str] = &[
     "on",
     "nopass",
@@ -150,7 +150,7 @@ impl Directives {
         let earlier = self.list.iter().position(|other| find(&other.name).is_some_and(|(other, _)| other == index));
         if let Some(earlier) = earlier {
             let earlier = self.list.remove(earlier);
-            // Each line adds to the list, but for `save ""`.
+            // Each line adds to the list, except for `save ""`.
             if is_list && !text.is_empty() {
                 text = format!("{} {text}", earlier.text).trim().to_owned();
             }
@@ -171,11 +171,12 @@ impl Directives {
         if *hash == expected { Ok(()) } else { Err(ConfigFileError::Syntax(place.into(), USERS.to_owned())) }
     }
 
-    /// In Redis `port 0` leaves the port for TLS alone. Here every port speaks both, and `tls-required` refuses what is not TLS.
+    /// In Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
+    /// plaintext.
     fn translate_ports(&mut self) -> Result<(), ConfigFileError> {
         let Some(port) = self.find("port").filter(|&port| self.list[port].text == "0") else { return Ok(()) };
         let secure = self.find("tls-port").filter(|&secure| self.list[secure].text != "0");
-        let secure = secure.ok_or_else(|| invalid(&self.list[port].place, "port", "clients come by TCP only"))?;
+        let secure = secure.ok_or_else(|| invalid(&self.list[port].place, "port", "clients connect over TCP only"))?;
         self.list[port].text = self.list[secure].text.clone();
         self.list[secure].name = "tls-required".to_owned();
         self.list[secure].text = "yes".to_owned();
@@ -183,7 +184,8 @@ impl Directives {
     }
 }
 
-/// Whether a setting is left out, whatever its value is. It is listed if that is not the default, and so is one whose value is only kept.
+/// Whether a setting is ignored regardless of its value. Ignored and no-effect settings with non-default values are
+/// added to `left_out`.
 pub(super) fn means_nothing(setting: &Setting, text: &str, left_out: &mut Vec<String>) -> bool {
     let is_harmless = HARMLESS.contains(&setting.name);
     let is_same = value::parse(setting, text).is_ok_and(|value| value == setting.default);
@@ -207,8 +209,8 @@ fn matching(pattern: &str) -> Vec<PathBuf> {
     glob::glob(pattern).map(|paths| paths.flatten().collect()).unwrap_or_default()
 }
 
-/// Splits a line into words. A word in double quotes may have Redis's escapes, one in single quotes `\'`. `None` if a quote does not
-/// end. A comment has no words.
+/// Splits a line into words. A word in double quotes may have Redis's escapes, one in single quotes `\'`. `None` if a
+/// quote does not end. A comment has no words.
 fn words(line: &str) -> Option<Vec<String>> {
     let line = line.trim();
     let (mut words, mut rest) = (Vec::new(), line.chars().peekable());
@@ -252,8 +254,8 @@ fn words(line: &str) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// The `text` of a file, brought up to date with `values` (by row of the table). Comments stay, and so do settings that have not
-/// changed.
+/// The `text` of a file, brought up to date with `values` (by row of the table). Comments stay, and so do settings that
+/// have not changed.
 pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Result<String, ConfigFileError> {
     let listed = Directives::read(path, text)?.list;
     let value_in_file = |index: usize| {
@@ -265,7 +267,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
         let words = words(line).unwrap_or_default();
-        // What it says follows from `requirepass`, which may have changed.
+        // The `user` line derives from `requirepass`, which may have changed.
         if words.first().is_some_and(|name| name.eq_ignore_ascii_case("user")) {
             continue;
         }
@@ -288,7 +290,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
         };
         // An included file may have another value: the last one counts.
         if value_in_file(index).as_deref().unwrap_or(setting.default) != value {
-            // So that redis-server reads the file, too.
+            // Use Redis's names, so that redis-server can read the file, too.
             let name = match setting.name {
                 "data-dir" => "dir",
                 "shutdown-grace" => "shutdown-timeout",
@@ -368,7 +370,7 @@ mod tests {
     fn what_would_break_a_promise_is_named() {
         for (line, reason) in [
             ("replicaof 10.0.0.1 6379", "send the command REPLICAOF"),
-            ("cluster-enabled yes", "cluster-enabled: only 'no' is possible: leave it out"),
+            ("cluster-enabled yes", "cluster-enabled: only 'no' is possible: omit it"),
             ("shutdown-on-sigterm save nosave", "SAVE and NOSAVE can't be used simultaneously"),
             ("maxmemroy 1gb", "unknown setting 'maxmemroy'"),
             ("loadmodule x.so", "redis.conf, line 2: modules cannot be loaded"),
@@ -377,7 +379,7 @@ mod tests {
             ("user default on nopass ~a* +@all", "line 2: users belong in a file of their own"),
             ("requirepass a # b", "line 2: requirepass: wrong number of arguments"),
             ("maxmemory much", "line 2: maxmemory: argument must be a memory value"),
-            ("port 0", "line 2: port: clients come by TCP only"),
+            ("port 0", "line 2: port: clients connect over TCP only"),
             ("requirepass \"x", "line 2: quotes do not match"),
             ("port", "line 2: port has no value"),
             ("include /nowhere/redis.conf", "line 2: include /nowhere/redis.conf: No such file"),
@@ -425,7 +427,7 @@ mod tests {
         }
     }
 
-    /// Who has written for Redis does not expect a full server to delete anything unless told so.
+    /// The author of a `redis.conf` does not expect eviction unless the file asks for it.
     #[test]
     fn a_file_of_redis_without_a_policy_evicts_nothing() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,11 +1,11 @@
-//! When items are saved without anybody asking: the setting `save`.
+//! The schedule of automatic checkpoints: the setting `save`.
 
-/// Pairs of seconds and changes: items are saved once so many seconds have passed since the last time, and so many changes were made.
+/// Pairs of seconds and changes. A checkpoint is due when both numbers of a pair are reached since the last one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SavePoints(Vec<(u64, u64)>);
 
 impl SavePoints {
-    /// Reads `60 1000 3600 1`. `None` if it is something else. Without any pair nothing is saved.
+    /// Parses `60 1000 3600 1`; `None` if the text is invalid. An empty list disables checkpoints.
     pub fn parse(text: &str) -> Option<Self> {
         let numbers: Option<Vec<u64>> = text.split_whitespace().map(|word| word.parse().ok()).collect();
         let numbers = numbers.filter(|numbers| numbers.len().is_multiple_of(2))?;
@@ -17,7 +17,7 @@ impl SavePoints {
         self.0.is_empty()
     }
 
-    /// Whether it is time, after so many seconds and changes.
+    /// Whether a checkpoint is due after `seconds` and `changes`.
     pub fn is_due(&self, seconds: u64, changes: u64) -> bool {
         changes > 0 && self.0.iter().any(|(after, least)| seconds >= *after && changes >= *least)
     }

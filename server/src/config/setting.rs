@@ -1,13 +1,13 @@
-//! What a setting is, and the functions that write its row.
+//! The description of a setting, and constructors for rows of the settings table.
 
 use super::live::Live;
 
-/// What a setting's value looks like.
+/// The type of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A number of bytes with Redis's units (`100mb`, `1gb`, `2k`), within these bounds.
     Bytes(u64, u64),
-    /// The same, or a percentage of `maxmemory`: `5%`.
+    /// A number of bytes, or a percentage of `maxmemory`: `5%`.
     BytesOrPercent,
     /// An integer within these bounds.
     Integer(i64, i64),
@@ -35,7 +35,7 @@ pub enum Kind {
     SavePoints,
     /// Addresses and networks.
     Networks,
-    /// Redis's letters for classes of key events.
+    /// Redis's letters for classes of keyspace notifications.
     KeyEvents,
     /// A number of bytes, or -1 for no limit.
     BytesOrNever,
@@ -48,13 +48,13 @@ pub enum Change {
     Runtime,
     /// By CONFIG SET, or at a start with an edited file or flag. The metadata group keeps one value for all nodes.
     Shared,
-    /// The same, but not by CONFIG SET.
+    /// Cluster-wide like `Shared`, but not changeable by CONFIG SET.
     SharedAtStart,
     /// At start only.
     Start,
     /// At start only; CONFIG SET accepts the value that is in force.
     Restart,
-    /// Never: it tells clients a fixed property of Larder, and `doc` gives the reason.
+    /// Never: it reports a fixed property of Larder, and `doc` gives the reason.
     Fact,
 }
 
@@ -64,8 +64,8 @@ impl Change {
     }
 }
 
-/// What is said of a setting whose value is only kept.
-pub(super) const NO_EFFECT: &str = "Of Redis; has no effect";
+/// The description of a setting whose value is stored but unused.
+pub(super) const NO_EFFECT: &str = "Accepted for compatibility with Redis; has no effect";
 
 /// Checks a value; the error is the reason why it is refused.
 type Check = fn(&Live, &str) -> Result<(), String>;
@@ -89,14 +89,15 @@ pub struct Setting {
     pub is_secret: bool,
     /// Whether it is a text of several words, which Redis takes without quotes around them.
     pub is_line: bool,
-    /// What else CONFIG SET wants of a value.
+    /// Additional validation for CONFIG SET.
     pub check: Option<Check>,
-    /// Makes the new value of the present one and of what is given, if that need not be complete.
+    /// Merges a partial value into the current one, for settings that accept partial values.
     pub merge: Option<fn(&str, &str) -> String>,
 }
 
 impl Setting {
-    /// The whole new value, if what is given need not be complete. `before` is the present one; `None` stands for the default.
+    /// The full new value, for settings that accept partial values. `before` is the current value; `None` stands for
+    /// the default.
     pub fn completed(&self, before: Option<&str>, given: String) -> String {
         match self.merge {
             Some(merge) => merge(before.unwrap_or(self.default), &given),
@@ -104,7 +105,7 @@ impl Setting {
         }
     }
 
-    /// Its name, and the other one if it has one.
+    /// Its name and its alias, if any.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         std::iter::once(self.name).chain(self.alias)
     }
@@ -114,7 +115,7 @@ impl Setting {
         self.is_list() || self.is_line
     }
 
-    /// Whether it is one of Redis's settings whose value is only kept.
+    /// Whether it is a Redis setting whose value is stored but unused.
     pub fn has_no_effect(&self) -> bool {
         self.doc == NO_EFFECT
     }
@@ -170,7 +171,7 @@ pub(super) const fn length(name: &'static str, default: &'static str, doc: &'sta
     setting(name, Kind::Bytes(0, i64::MAX as u64), default, Change::Shared, "BYTES", doc)
 }
 
-/// A setting that has another name, too.
+/// Adds an alias to a setting.
 pub(super) const fn also(alias: &'static str, setting: Setting) -> Setting {
     Setting { alias: Some(alias), ..setting }
 }

@@ -20,10 +20,10 @@ use thiserror::Error;
 pub enum SetError {
     #[error("unknown setting '{0}'")]
     Unknown(String),
-    /// What is wrong with the value, in Redis's words.
+    /// An invalid value, with the reason in Redis's wording.
     #[error("{name}: {reason}")]
     Invalid {
-        /// As it was given, which may be the setting's other name.
+        /// The name as given, which may be an alias.
         name: String,
         reason: String,
     },
@@ -72,7 +72,7 @@ pub struct Settings {
     /// Actual values of start-time settings that were left open, see [`Settings::settle`]. REWRITE leaves them out.
     settled: RwLock<Vec<Option<String>>>,
     rewrite: Mutex<()>,
-    /// Settings of the file and flags that mean nothing here.
+    /// Settings in the file and flags that have no effect here.
     left_out: Vec<String>,
     /// The file's `dir`, even if a flag wins over it.
     directory_in_file: Option<PathBuf>,
@@ -136,7 +136,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// As in Redis, `port 0` leaves clients the port for TLS alone. Here every port speaks both, and `tls-required` refuses what is not TLS.
+    /// As in Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
+    /// plaintext.
     fn close_plain_port(&mut self) {
         let values = self.values.get_mut();
         let [port, secure, required] = [setting!("port"), setting!("tls-port"), setting!("tls-required")];
@@ -159,7 +160,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// What REWRITE would make of a file that holds `text`.
+    /// The result of CONFIG REWRITE on a file that holds `text`.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn to_text(&self, text: &str) -> Result<String, ConfigFileError> {
         file::updated(Path::new("text"), text, &self.given())
@@ -246,7 +247,7 @@ impl Settings {
             let present = self.at(index);
             if setting.change == Change::Restart && canonical != present {
                 let reason =
-                    "takes effect at a start of the node: give it there, or write it to the configuration file";
+                    "takes effect at a start of the node: pass it as a flag, or write it to the configuration file";
                 return Err(invalid(reason.into()));
             }
             setting.check.map_or(Ok(()), |check| check(&self.live, &canonical)).map_err(invalid)?;
@@ -259,7 +260,7 @@ impl Settings {
         Ok(checked)
     }
 
-    /// Makes these the values of this node. Returns what undoes that.
+    /// Stores values on this node. Returns the previous values, for rollback.
     pub fn store(&self, checked: Checked) -> Checked {
         let mut values = self.values.write();
         let swap = |(index, value): (usize, _)| (index, std::mem::replace(&mut values[index], value));
@@ -270,13 +271,13 @@ impl Settings {
         Checked(before)
     }
 
-    /// From now on `maxclients` may be set to no more than this.
+    /// Sets the highest `maxclients` that CONFIG SET accepts.
     pub fn limit_clients(&self, possible: u64) {
         self.live.clients_possible.store(possible, Ordering::Relaxed);
     }
 
-    /// Records the actual value of a start-time setting that was left open (a port that the system picked, the default data
-    /// directory).
+    /// Records the actual value of a start-time setting that was left open (a port that the system picked, the default
+    /// data directory).
     pub fn settle(&self, name: SettingName, value: &str) {
         self.settled.write()[name.index()] = Some(value.to_string());
     }
@@ -286,7 +287,7 @@ impl Settings {
         self.values.read()[name.index()].as_deref() == Some("0")
     }
 
-    /// Settings of the file and flags that mean nothing here.
+    /// Settings in the file and flags that have no effect here.
     pub fn left_out(&self) -> &[String] {
         &self.left_out
     }
@@ -306,14 +307,15 @@ impl Settings {
         self.file.as_deref()
     }
 
-    /// Writes the current values to the file: those of settings that the file has, and those that differ from their defaults. The
-    /// file is replaced in one step, and its comments are kept. Does disk I/O: call it off the event loop.
+    /// Writes the current values to the file: those of settings that the file has, and those that differ from their
+    /// defaults. The file is replaced in one step, and its comments are kept. Does disk I/O: call it off the event
+    /// loop.
     pub fn rewrite(&self) -> Result<(), ConfigFileError> {
         let _one_at_a_time = self.rewrite.lock();
         let path = self.file.as_deref().ok_or(ConfigFileError::None)?;
         file::write(path, &self.given())?;
         let next = Self::load(Some(path), &self.flags)?;
-        // In this order: a task that sees the new values knows that they are no edit.
+        // The order matters: a task that sees the new values must not take them for an operator's edit.
         *self.rewritten_password.write() = Some(next.get(setting!("requirepass")));
         *self.configured.write() = next.configured();
         Ok(())
@@ -373,7 +375,7 @@ fn parse(name: &str, text: &str, at_start: bool) -> Result<(usize, String), SetE
         return Err(invalid("can't set immutable config".into()));
     }
     let canonical = value::parse(setting, text).map_err(invalid)?;
-    // A setting that never changes may be "set" to its value: clients and tools do so without looking.
+    // A fixed setting accepts its own value, since clients and tools set such settings unconditionally.
     if setting.change == Change::Fact && canonical != setting.default {
         return Err(invalid(format!("only '{}' is possible: {}", setting.default, setting.doc)));
     }

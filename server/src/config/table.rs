@@ -85,7 +85,7 @@ impl SettingName {
         panic!("no such setting")
     }
 
-    /// Its place in the table.
+    /// Its index in the table.
     pub fn index(self) -> usize {
         self.0
     }

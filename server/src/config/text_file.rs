@@ -1,4 +1,4 @@
-//! Reads files that people write: configuration, secrets. Errors tell whoever starts the node what to do about the file.
+//! Reads hand-written files: configuration and secrets. Errors explain to the operator how to fix the file.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -9,8 +9,8 @@ const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The byte-order marks of UTF-16, little-endian and big-endian.
 const UTF_16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
-/// The text of a file, without a byte-order mark. Fails if the file cannot be read or is not UTF-8; the error gives the reason,
-/// not the file's name.
+/// The text of a file, without a byte-order mark. Fails if the file cannot be read or is not UTF-8; the error gives the
+/// reason, not the file's name.
 pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path).map_err(|error| explain(path, error))?;
     decode_text(&bytes).map_err(|reason| io::Error::new(ErrorKind::InvalidData, reason))
@@ -33,7 +33,7 @@ fn is_utf_16(bytes: &[u8]) -> bool {
         || units.filter(|unit| (unit[0] == 0) != (unit[1] == 0)).count() > halves
 }
 
-/// Adds to a permission error who owns the file, as which user this process runs, and what to do.
+/// Extends a permission error with the file's owner, the user of this process, and the remedy.
 fn explain(path: &Path, error: io::Error) -> io::Error {
     if error.kind() != ErrorKind::PermissionDenied {
         return error;

@@ -10,7 +10,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "127.0.0.1 -::1",
         Start,
         "ADDRESS",
-        "Addresses to listen on. One that begins with - may be missing on this machine",
+        "Addresses to listen on. An address prefixed with - is skipped if this machine does not have it",
     ),
     setting(
         "port",
@@ -18,7 +18,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "6379",
         Start,
         "PORT",
-        "Client port: every key can be reached here, on any node. 0 picks a free port",
+        "Client port, which serves every key on any node. 0 picks a free port",
     ),
     setting(
         "cluster-port",
@@ -43,7 +43,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "HOST:PORT",
-        "Client address that other machines can reach, if it differs from bind and port",
+        "Client address to advertise, if it differs from bind and port",
     ),
     setting(
         "advertise-cluster",
@@ -51,7 +51,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "HOST:PORT",
-        "Cluster address that other machines can reach, as CLUSTER SLOTS tells it",
+        "Cluster address to advertise, as reported by CLUSTER SLOTS",
     ),
-    setting("advertise-peer", Kind::HostPort, "", Start, "HOST:PORT", "Peer address that the other nodes can reach"),
+    setting("advertise-peer", Kind::HostPort, "", Start, "HOST:PORT", "Peer address to advertise to the other nodes"),
 ];

@@ -1,4 +1,4 @@
-//! What clients may do, and for how long.
+//! Client limits and timeouts.
 
 use crate::config::live::Live;
 use crate::config::setting::Change::{Runtime, Shared, SharedAtStart};
@@ -7,17 +7,10 @@ use crate::config::value;
 use std::sync::atomic::Ordering;
 
 pub(super) const SETTINGS: &[Setting] = &[
-    setting(
-        "databases",
-        Kind::Integer(1, u16::MAX as i64),
-        "16",
-        SharedAtStart,
-        "N",
-        "Databases that SELECT chooses among",
-    ),
+    setting("databases", Kind::Integer(1, u16::MAX as i64), "16", SharedAtStart, "N", "Number of databases for SELECT"),
     Setting {
         check: Some(check_clients),
-        ..setting("maxclients", Kind::Integer(1, 1_000_000), "10000", Runtime, "N", "Most connections of clients")
+        ..setting("maxclients", Kind::Integer(1, 1_000_000), "10000", Runtime, "N", "Maximum number of clients")
     },
     also(
         "lua-time-limit",
@@ -27,7 +20,7 @@ pub(super) const SETTINGS: &[Setting] = &[
             "5000",
             Shared,
             "MILLISECONDS",
-            "How long others wait for a script before they get the error BUSY; 0: for as long as it takes",
+            "Milliseconds that a script may run before other clients get the error BUSY; 0: no limit",
         ),
     ),
     setting(
@@ -36,7 +29,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "0",
         Shared,
         "SECONDS",
-        "Close connections idle for so long; 0 never",
+        "Close connections that are idle for this many seconds; 0: never",
     ),
     setting(
         "tcp-keepalive",
@@ -44,7 +37,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "300",
         Runtime,
         "SECONDS",
-        "Probe idle connections so often; 0 never",
+        "Idle seconds before TCP keepalive probes start; 0: no probes",
     ),
     setting(
         "proto-max-bulk-len",
@@ -52,7 +45,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "536870912",
         Shared,
         "BYTES",
-        "Longest argument that a client may send, and longest string that APPEND and its kin make",
+        "Maximum size of an argument, and of a string built by APPEND and similar commands",
     ),
     Setting {
         merge: Some(merge_limits),
@@ -62,7 +55,8 @@ pub(super) const SETTINGS: &[Setting] = &[
             "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
             Shared,
             "LIMITS",
-            "Redis's CLASS HARD SOFT SECONDS: close a client for which HARD bytes of replies wait, or SOFT bytes for SECONDS",
+            "CLASS HARD SOFT SECONDS as in Redis: disconnect a client with HARD bytes of pending replies, or SOFT \
+             bytes for SECONDS",
         )
     },
     setting(
@@ -71,7 +65,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "1000000",
         Shared,
         "N",
-        "Most keys that are remembered for clients that keep what they have read (CLIENT TRACKING); 0: any number",
+        "Maximum number of keys tracked for client-side caching (CLIENT TRACKING); 0: no limit",
     ),
 ];
 

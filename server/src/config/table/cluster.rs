@@ -1,25 +1,19 @@
-//! The cluster, its copies and its stops.
+//! Membership, replication, rebalancing and shutdown.
 
 use crate::config::setting::Change::{Runtime, Shared, SharedAtStart, Start};
 use crate::config::setting::{Kind, Setting, also, line, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
     setting("join", Kind::Words, "", Start, "HOST:PEERPORT", "A node of the cluster to join; may be repeated"),
-    setting(
-        "replicas",
-        Kind::Integer(1, 7),
-        "3",
-        Start,
-        "N",
-        "Copies of each partition, where there are so many nodes",
-    ),
+    setting("replicas", Kind::Integer(1, 7), "3", Start, "N", "Replicas of each partition, if there are enough nodes"),
     setting(
         "zone",
         Kind::Text,
         "",
         Start,
         "NAME",
-        "Where the node stands (a rack, a data centre): copies of a partition go to distinct zones where they can",
+        "Failure domain of the node (a rack, a data centre): replicas of a partition are placed in distinct zones \
+         where possible",
     ),
     setting("partitions", Kind::Integer(1, 4096), "12", Start, "N", "Partitions of a new cluster"),
     setting(
@@ -28,7 +22,8 @@ pub(super) const SETTINGS: &[Setting] = &[
         "300",
         Shared,
         "SECONDS",
-        "How long a node may be out of reach before others get its copies, where there are enough nodes; 0: for ever",
+        "Seconds that a node may be unreachable before its replicas are rebuilt on other nodes, if there are enough; \
+         0: never",
     ),
     setting(
         "move-rate",
@@ -36,7 +31,8 @@ pub(super) const SETTINGS: &[Setting] = &[
         "0",
         Shared,
         "BYTES",
-        "Bytes a second that a node sends of copies that are moved; four times as many where copies are missing; 0: what clients leave",
+        "Rebalancing rate limit per node in bytes per second, four times as high for missing replicas; 0: throttled \
+         automatically to protect client latency",
     ),
     setting(
         "keys",
@@ -44,8 +40,8 @@ pub(super) const SETTINGS: &[Setting] = &[
         "auto",
         SharedAtStart,
         "WHERE",
-        "auto: joined in one place when a command needs keys of several slots; together: as soon as a node has started; \
-         spread: no command has them joined",
+        "When all keys are merged into one partition. auto: when a command needs keys of several slots; together: at \
+         startup; spread: no command triggers a merge",
     ),
     setting(
         "cluster-secret-file",
@@ -53,7 +49,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "FILE",
-        "File with the secret that nodes prove to each other; LARDER_CLUSTER_SECRET does the same",
+        "File with the shared secret that authenticates nodes to each other; or set LARDER_CLUSTER_SECRET",
     ),
     setting(
         "cluster-secret-before-file",
@@ -61,7 +57,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "FILE",
-        "File with the secret that nodes had before, while it is being changed; LARDER_CLUSTER_SECRET_BEFORE does the same",
+        "File with the previous cluster secret, during rotation; or set LARDER_CLUSTER_SECRET_BEFORE",
     ),
     also(
         "shutdown-timeout",
@@ -71,7 +67,7 @@ pub(super) const SETTINGS: &[Setting] = &[
             "30",
             Runtime,
             "SECONDS",
-            "How long a stop waits for leaderships to be handed over",
+            "Seconds that a shutdown waits for leadership transfers",
         ),
     ),
     line(setting(
@@ -80,7 +76,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "default",
         Runtime,
         "OPTIONS",
-        "SIGTERM stops the node as SHUTDOWN does with these options",
+        "SHUTDOWN options to use on SIGTERM",
     )),
     line(setting(
         "shutdown-on-sigint",
@@ -88,7 +84,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "default",
         Runtime,
         "OPTIONS",
-        "The same for SIGINT (Ctrl-C)",
+        "SHUTDOWN options to use on SIGINT (Ctrl-C)",
     )),
     setting(
         "shutdown-delay",
@@ -96,7 +92,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "0",
         Runtime,
         "SECONDS",
-        "How long a node that is to stop goes on serving while /readyz says 503, so that load balancers notice first",
+        "Seconds that a node keeps serving at shutdown while /readyz returns 503, so that load balancers notice first",
     ),
     setting(
         "client-maint-notifications",
@@ -104,7 +100,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "no",
         Shared,
         "",
-        "Before it stops, the node names another one to clients that ask for it (CLIENT MAINT_NOTIFICATIONS); only if all of them \
-         reach the addresses of --advertise-client",
+        "At shutdown, redirect clients that use CLIENT MAINT_NOTIFICATIONS to another node. Enable only if all of \
+         them can reach the addresses of --advertise-client",
     ),
 ];

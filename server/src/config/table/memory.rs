@@ -11,7 +11,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "0",
         Runtime,
         "BYTES",
-        "Memory limit, with Redis's units (100mb, 2gb); 0 is none",
+        "Memory limit, with Redis's units (100mb, 2gb); 0: no limit",
     ),
     setting(
         "maxmemory-policy",
@@ -19,9 +19,9 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Shared,
         "POLICY",
-        "What is evicted at the limit: noeviction, volatile-ttl, or of all keys (allkeys-) or those with a TTL (volatile-) \
-         the least recently used (lru), least frequently used (lfu), least used by size (gdsf), any (random) [default: \
-         allkeys-lru if a node has a maxmemory]",
+        "Eviction policy: noeviction, volatile-ttl, or allkeys- (all keys) or volatile- (keys with a TTL) followed \
+         by lru (least recently used), lfu (least frequently used), gdsf (least used for its size) or random \
+         [default: allkeys-lru if a node has a maxmemory]",
     ),
     setting(
         "maxmemory-databases",
@@ -29,8 +29,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Shared,
         "DATABASE BYTES POLICY ...",
-        "Limits and policies of single databases: for each its number, the memory that it may take (0: no limit of its own), and \
-         what is evicted from it",
+        "Per-database quotas: for each database its number, its memory limit (0: none) and its eviction policy",
     ),
     setting(
         "lfu-log-factor",
@@ -38,7 +37,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "10",
         Shared,
         "N",
-        "The larger, the more uses saturate an item's counter under lfu",
+        "Logarithmic factor of the LFU counter: the larger, the more accesses saturate it",
     ),
     setting(
         "lfu-decay-time",
@@ -46,7 +45,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "1",
         Shared,
         "MINUTES",
-        "Idle time after which an item's counter under lfu falls by one; 0: never",
+        "Idle minutes after which a key's LFU counter falls by one; 0: never",
     ),
     setting(
         "maxmemory-clients",
@@ -54,7 +53,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "5%",
         Runtime,
         "BYTES|N%",
-        "Replies that may wait for all clients together, in bytes or as a part of maxmemory (without one: half of the \
-         machine's memory); 0: any number",
+        "Limit on the pending replies of all clients together, in bytes or as a percentage of maxmemory (without \
+         maxmemory: half of the machine's memory); 0: no limit",
     ),
 ];

@@ -1,4 +1,4 @@
-//! Key events, logs of commands, and the log.
+//! Keyspace notifications, command logs, and logging.
 
 use crate::config::setting::Change::{Runtime, Shared, Start};
 use crate::config::setting::{Kind, Setting, also, count, setting};
@@ -10,7 +10,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Shared,
         "CLASSES",
-        "Redis's letters for the key events that clients can subscribe to: KEA is most of them, none no event",
+        "Classes of keyspace notifications to publish, in Redis's letters: KEA selects most; empty disables them",
     ),
     setting(
         "notify-keyspace-stream",
@@ -18,7 +18,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Shared,
         "KEY",
-        "A stream that keeps the chosen key events, in the database of each key",
+        "Stream that stores the selected keyspace notifications, in the database of each key",
     ),
     setting(
         "notify-keyspace-stream-max-len",
@@ -26,7 +26,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "10000",
         Shared,
         "N",
-        "About how many events that stream keeps",
+        "Approximate maximum length of notify-keyspace-stream",
     ),
     also(
         "commandlog-execution-slower-than",
@@ -36,17 +36,17 @@ pub(super) const SETTINGS: &[Setting] = &[
             "10000",
             Shared,
             "MICROSECONDS",
-            "How long a command may run before it enters the slow log; 0: all enter it, -1: none",
+            "Execution time in microseconds above which a command enters the slow log; 0: all commands, -1: none",
         ),
     ),
-    also("commandlog-slow-execution-max-len", count("slowlog-max-len", "128", "Most entries of the slow log")),
+    also("commandlog-slow-execution-max-len", count("slowlog-max-len", "128", "Maximum length of the slow log")),
     setting(
         "slowlog-entry-max-argc",
         Kind::Integer(2, i32::MAX as i64),
         "32",
         Shared,
         "N",
-        "Most arguments of a command that SLOWLOG and COMMANDLOG keep",
+        "Maximum arguments per entry of SLOWLOG and COMMANDLOG",
     ),
     setting(
         "slowlog-entry-max-string-len",
@@ -54,7 +54,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "128",
         Shared,
         "BYTES",
-        "Most bytes of an argument that SLOWLOG and COMMANDLOG keep",
+        "Maximum bytes per argument in SLOWLOG and COMMANDLOG",
     ),
     setting(
         "commandlog-request-larger-than",
@@ -62,25 +62,25 @@ pub(super) const SETTINGS: &[Setting] = &[
         "1048576",
         Shared,
         "BYTES",
-        "How long a command may be before COMMANDLOG remembers it; -1: none is remembered",
+        "Request size in bytes above which a command enters COMMANDLOG; -1: disabled",
     ),
-    count("commandlog-large-request-max-len", "128", "Most entries of that log"),
+    count("commandlog-large-request-max-len", "128", "Maximum length of the COMMANDLOG of large requests"),
     setting(
         "commandlog-reply-larger-than",
         Kind::BytesOrNever,
         "1048576",
         Shared,
         "BYTES",
-        "How long a reply may be before COMMANDLOG remembers its command; -1: none is remembered",
+        "Reply size in bytes above which a command enters COMMANDLOG; -1: disabled",
     ),
-    count("commandlog-large-reply-max-len", "128", "Most entries of that log"),
+    count("commandlog-large-reply-max-len", "128", "Maximum length of the COMMANDLOG of large replies"),
     setting(
         "latency-monitor-threshold",
         Kind::Integer(0, i64::MAX),
         "0",
         Shared,
         "MILLISECONDS",
-        "How long a command may run before LATENCY remembers it; 0: none is remembered",
+        "Execution time in milliseconds from which LATENCY records a command; 0: disabled",
     ),
     setting(
         "key-prefix-delimiter",
@@ -88,7 +88,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         ":",
         Shared,
         "TEXT",
-        "What ends the prefix of a key in statistics; \"\": keys have no prefixes",
+        "Delimiter that ends a key's prefix in statistics; \"\": keys have no prefixes",
     ),
     setting(
         "loglevel",
@@ -96,7 +96,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "notice",
         Runtime,
         "LEVEL",
-        "debug, verbose, notice, warning or nothing",
+        "Log level: debug, verbose, notice, warning or nothing",
     ),
-    setting("log-format", Kind::OneOf(&["text", "json"]), "text", Start, "FORMAT", "text or json"),
+    setting("log-format", Kind::OneOf(&["text", "json"]), "text", Start, "FORMAT", "Log format: text or json"),
 ];

@@ -4,24 +4,18 @@ use crate::config::setting::Change::{Runtime, Shared, Start};
 use crate::config::setting::{Kind, Setting, secret, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
-    secret(setting(
-        "requirepass",
-        Kind::Text,
-        "",
-        Runtime,
-        "PASSWORD",
-        "Password that clients must give, at all nodes: that of the user default",
-    )),
-    setting("tls-port", Kind::Port, "0", Start, "PORT", "Port for clients that speak TLS; 0: none"),
+    secret(setting("requirepass", Kind::Text, "", Runtime, "PASSWORD", "Password of the user default, on all nodes")),
+    setting("tls-port", Kind::Port, "0", Start, "PORT", "Port for TLS clients; 0: none"),
     setting(
         "tls-cert-file",
         Kind::Text,
         "",
         Runtime,
         "FILE",
-        "Certificate of this node, with those that lead to its authority (PEM). With it, all ports speak TLS, too. One given while running replaces another",
+        "Certificate chain of this node (PEM). With it, all ports also accept TLS. At run time it can be replaced, \
+         but not added",
     ),
-    setting("tls-key-file", Kind::Text, "", Runtime, "FILE", "Its private key (PEM)"),
+    setting("tls-key-file", Kind::Text, "", Runtime, "FILE", "Private key for tls-cert-file (PEM)"),
     setting(
         "tls-client-cert-file",
         Kind::Text,
@@ -30,14 +24,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         "FILE",
         "Certificate with which this node connects to other nodes and to the server of REPLICAOF, instead of tls-cert-file (PEM)",
     ),
-    setting("tls-client-key-file", Kind::Text, "", Runtime, "FILE", "Its private key (PEM)"),
+    setting("tls-client-key-file", Kind::Text, "", Runtime, "FILE", "Private key for tls-client-cert-file (PEM)"),
     setting(
         "tls-ca-cert-file",
         Kind::Text,
         "",
         Runtime,
         "FILE",
-        "Certificates of the authorities that sign those of clients and of other nodes (PEM)",
+        "CA certificates that verify clients and other nodes (PEM)",
     ),
     setting(
         "tls-auth-clients",
@@ -45,7 +39,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "yes",
         Runtime,
         "YES|NO|OPTIONAL",
-        "Whether clients have to show a certificate, too",
+        "Whether clients must present a certificate (mutual TLS)",
     ),
     setting(
         "tls-auth-clients-user",
@@ -53,7 +47,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "off",
         Runtime,
         "OFF|CN",
-        "CN: a client acts for the user whose name is the common name in its certificate",
+        "CN: authenticate a client as the user named by the common name of its certificate",
     ),
     setting(
         "tls-required",
@@ -61,7 +55,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "no",
         Start,
         "YES|NO",
-        "Whether clients on other machines must speak TLS on the client and the cluster port",
+        "Whether clients on other machines must use TLS on the client and cluster ports",
     ),
     setting(
         "tls-replication",
@@ -69,7 +63,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "no",
         Runtime,
         "YES|NO",
-        "Whether REPLICAOF speaks TLS to the server that it names",
+        "Whether REPLICAOF connects to its source over TLS",
     ),
     setting(
         "tls-cluster",
@@ -77,7 +71,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "no",
         Runtime,
         "YES|NO|OPTIONAL",
-        "Whether nodes speak TLS to each other. optional: where both can, for the way from no to yes",
+        "Whether nodes use TLS between each other. optional: where both can, for a rolling change from no to yes",
     ),
     setting(
         "aclfile",
@@ -85,16 +79,16 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "FILE",
-        "Users that a new cluster begins with, and the file of ACL LOAD and SAVE",
+        "ACL file: the initial users of a new cluster, and the file of ACL LOAD and ACL SAVE",
     ),
-    setting("acllog-max-len", Kind::Integer(0, i64::MAX), "128", Shared, "N", "Most entries of ACL LOG"),
+    setting("acllog-max-len", Kind::Integer(0, i64::MAX), "128", Shared, "N", "Maximum length of ACL LOG"),
     setting(
         "acl-pubsub-default",
         Kind::OneOf(&["allchannels", "resetchannels"]),
         "resetchannels",
         Shared,
         "RULE",
-        "Whether new users may use all channels",
+        "Whether new users may use all pub/sub channels",
     ),
     secret(setting(
         "http-token",
@@ -102,7 +96,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Runtime,
         "TOKEN",
-        "Token for /metrics and for what the dashboard shows",
+        "Access token for /metrics and the dashboard's data",
     )),
     setting(
         "http-keys",
@@ -110,7 +104,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "token",
         Runtime,
         "token|yes|no",
-        "Whether /metrics and the dashboard name keys and their prefixes; token: if there is an http-token",
+        "Whether /metrics and the dashboard show key names and prefixes; token: only if http-token is set",
     ),
     setting(
         "protected-mode",
@@ -126,6 +120,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "NETWORKS",
-        "Proxies in these networks begin with the PROXY protocol, which says whose connection they pass on",
+        "Networks of trusted proxies, whose connections start with a PROXY protocol header that gives the client's \
+         address",
     ),
 ];

@@ -1,4 +1,4 @@
-//! What a node keeps on its disk.
+//! Persistence: the data directory, checkpoints and the write-ahead log.
 
 use crate::config::setting::Change::{Restart, Runtime, Start};
 use crate::config::setting::{Kind, Setting, also, setting};
@@ -12,7 +12,8 @@ pub(super) const SETTINGS: &[Setting] = &[
             "",
             Start,
             "DIRECTORY",
-            "Where the node keeps its identity and the directory's log [default: ./larder-data-PORT]",
+            "Data directory: holds the node's identity, the metadata log, and the data (checkpoint and write-ahead \
+             log) [default: ./larder-data-PORT]",
         ),
     ),
     setting(
@@ -21,8 +22,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "3600 1 300 100 60 10000",
         Runtime,
         "\"SECONDS CHANGES ...\"",
-        "Save the items in the data directory after so many seconds if there were so many changes, and when the node stops; \
-         \"\": never",
+        "Write a checkpoint after SECONDS if there were at least CHANGES changes, and at shutdown; \"\": never",
     ),
     setting(
         "appendonly",
@@ -30,7 +30,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "no",
         Restart,
         "yes|no",
-        "Log all changes in the data directory before they are answered, so that they survive a crash of all nodes",
+        "Append writes to the write-ahead log before acknowledging them, so that they survive a crash of all nodes",
     ),
     setting(
         "appendfsync",
@@ -38,7 +38,8 @@ pub(super) const SETTINGS: &[Setting] = &[
         "everysec",
         Runtime,
         "always|everysec|no",
-        "When the log of changes is synced to the disk: before each answer, each second, or when the system likes",
+        "When the write-ahead log is synced to disk: before each reply (always), each second (everysec), or by the \
+         operating system (no)",
     ),
     setting(
         "auto-aof-rewrite-percentage",
@@ -46,7 +47,8 @@ pub(super) const SETTINGS: &[Setting] = &[
         "100",
         Runtime,
         "PERCENT",
-        "Save the items when the log of changes is longer than their file by so much; 0: never for that reason",
+        "Write a checkpoint when the write-ahead log exceeds this percentage of the last checkpoint's size; 0: \
+         disabled",
     ),
     setting(
         "auto-aof-rewrite-min-size",
@@ -54,6 +56,6 @@ pub(super) const SETTINGS: &[Setting] = &[
         "67108864",
         Runtime,
         "BYTES",
-        "Length below which the log of changes is never a reason to save",
+        "Minimum size of the write-ahead log before its growth triggers a checkpoint",
     ),
 ];
