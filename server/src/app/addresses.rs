@@ -25,7 +25,7 @@ pub(super) struct Bind {
 pub(super) struct Bound {
     pub addresses: Vec<IpAddr>,
     pub client: Vec<TcpListener>,
-    /// For clients that speak TLS.
+    /// Listeners of `tls-port`.
     pub secure: Vec<TcpListener>,
     pub cluster: Vec<TcpListener>,
     pub peer: Vec<TcpListener>,
@@ -40,12 +40,13 @@ pub(super) struct Advertised {
     pub peer: HostPort,
 }
 
-/// How long a connection to itself may take.
+/// Timeout of the node's test connection to itself.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Kubernetes and the like publish the name of a container only some seconds after its start.
+/// Grace period before the warning: Kubernetes and similar systems publish a container's name some seconds after its
+/// start.
 const NAMING_TIME: Duration = Duration::from_secs(10);
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
-/// The same for an address that was reported.
+/// Check interval once an address has been reported as unreachable.
 const RECHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// Advertised addresses at which the node cannot reach itself.
@@ -53,8 +54,8 @@ const RECHECK_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct Unreachable(Arc<Mutex<Vec<String>>>);
 
 impl Unreachable {
-    /// Checks that the node can connect to itself at the addresses that it advertises. This runs as soon as its sockets listen,
-    /// before the node has a place in a cluster: a wrong peer address may be why it gets none.
+    /// Checks that the node can connect to itself at the addresses that it advertises. This runs as soon as its sockets
+    /// listen, before the node has joined a cluster: a wrong peer address may be why it cannot join.
     pub async fn check(self, advertised: Advertised) {
         let Advertised { client, cluster, peer } = advertised;
         tokio::join!(
@@ -177,7 +178,7 @@ pub(super) fn resolve(words: &[String]) -> Result<Vec<Bind>, String> {
     Ok(binds)
 }
 
-/// How many ports are tried where the system picks one that is free on the first address but taken on another.
+/// Attempts to find an ephemeral port that is free on all bind addresses.
 const PICKS_MAX: u32 = 100;
 
 /// Binds `port` on every address; port 0 picks one that is then the same on all of them.
@@ -193,7 +194,7 @@ pub(super) fn bind_port(
             Err((address, error)) => return Err(format!("cannot listen on {address} ({name}): {error}")),
             Ok((_, sockets)) if sockets.is_empty() => {
                 return Err(format!(
-                    "cannot listen on port {port} ({name}): none of the addresses of bind is of this machine"
+                    "cannot listen on port {port} ({name}): this machine has none of the addresses of bind"
                 ));
             }
             Ok(bound) => return Ok(bound),
@@ -201,7 +202,8 @@ pub(super) fn bind_port(
     }
 }
 
-/// Binds `port` on every address, except for optional ones that this machine does not have. On failure, returns the address too.
+/// Binds `port` on every address, except for optional ones that this machine does not have. On failure, returns the
+/// address too.
 fn bind_all(binds: &[Bind], mut port: u16) -> Result<(Vec<IpAddr>, Vec<TcpListener>), (SocketAddr, io::Error)> {
     let (mut addresses, mut sockets) = (Vec::new(), Vec::new());
     for bind in binds {
@@ -252,7 +254,7 @@ fn host(addresses: &[IpAddr]) -> String {
 }
 
 /// The address from which this machine would reach others. Nothing is sent: connecting a datagram socket only chooses a
-/// route. The targets are of the ranges reserved for documentation.
+/// route. The targets are in the ranges reserved for documentation.
 fn outward(ipv6: bool) -> Option<String> {
     let (from, to) = if ipv6 { ("[::]:0", "[2001:db8::1]:9") } else { ("0.0.0.0:0", "192.0.2.1:9") };
     let socket = UdpSocket::bind(from).ok()?;

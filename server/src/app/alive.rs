@@ -1,5 +1,5 @@
-//! Checks whether a node that is to be removed still answers clients although no other node hears from it: a firewall may block
-//! its peer port.
+//! Checks whether a node that is to be removed still serves clients although its peers cannot reach it: a firewall may
+//! block its peer port.
 
 use super::asking::{Access, status};
 use crate::ids::NodeName;
@@ -10,16 +10,17 @@ use std::time::Duration;
 
 /// How long it may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Errors of a server that does not let this node in.
+/// Error prefixes of a server that denies access to this node.
 const REFUSALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
 
-/// Who answers at a client address.
+/// The result of probing a client address.
 enum Answer {
-    /// Nobody, or no node of Larder.
+    /// No answer, or not a Larder node.
     Nobody,
     /// The node with this id.
     Node(String),
-    /// A server that refuses the password or the TLS of this node. That may be the node, if passwords have changed since it was cut off.
+    /// A server that refuses the password or the TLS of this node. That may be the node, if passwords have changed
+    /// since it was cut off.
     Somebody,
 }
 
@@ -29,12 +30,12 @@ pub(super) async fn ensure_not_serving(topology: &Topology, name: NodeName, acce
     let Some(client) = node.map(|node| node.client.clone()) else { return Ok(()) };
     match tokio::time::timeout(TIMEOUT, ask(&client, access)).await {
         Ok(Answer::Node(id)) if id == name.to_string() => Err(format!(
-            "ERR node {id:.8} ({client}) is alive: it answers its clients, though no node hears it at its peer port. Mend \
+            "ERR node {id:.8} ({client}) is alive: it answers its clients, though its peer port is unreachable. Fix \
              that, or stop it first"
         )),
         Ok(Answer::Somebody) => Err(format!(
-            "ERR somebody answers at {client}, the address of node {:.8}, but tells this one nothing: stop that process \
-             first",
+            "ERR a process answers at {client}, the address of node {:.8}, but denies access to this node: stop that \
+             process first",
             name.to_string()
         )),
         _ => Ok(()),
@@ -44,7 +45,7 @@ pub(super) async fn ensure_not_serving(topology: &Topology, name: NodeName, acce
 async fn ask(client: &HostPort, access: &Access) -> Answer {
     match status(client, access).await {
         Ok(status) => status["me"].as_str().map_or(Answer::Nobody, |id| Answer::Node(id.to_owned())),
-        // No agreement about TLS.
+        // The TLS handshake failed.
         Err(Error::Connect { source, .. }) if access.tls.is_some() && source.kind() == io::ErrorKind::Other => {
             Answer::Somebody
         }

@@ -1,4 +1,4 @@
-//! Asks another node at its client port, as a client would.
+//! Queries another node on its client port.
 
 use crate::config::{Settings, parse_host_port};
 use crate::net::Certificates;
@@ -6,18 +6,18 @@ use crate::setting;
 use crate::topology::HostPort;
 use larder_client::{Address, Connection, Error, Options, Tls};
 
-/// How far the peer port usually is from the client port.
+/// Default offset of the peer port from the client port.
 const PEER_OFFSET: u16 = 10_000;
 
-/// What a node needs to be a client of others.
+/// Credentials for connecting to other nodes as a client.
 pub(super) struct Access {
     pub password: Option<String>,
-    /// There if clients have to speak TLS.
+    /// Set if clients must use TLS.
     pub tls: Option<Tls>,
 }
 
 impl Access {
-    /// What this node asks of its own clients.
+    /// The credentials that this node requires of its own clients.
     pub fn new(settings: &Settings, certificates: Option<&Certificates>) -> Self {
         let is_required = settings.get(setting!("tls-required")) == "yes" || settings.get(setting!("port")) == "0";
         let peers = certificates.filter(|_| is_required).and_then(Certificates::peers);
@@ -25,7 +25,7 @@ impl Access {
     }
 }
 
-/// What the node at `client` reports about its cluster.
+/// Fetches the cluster status from the node at `client`.
 pub(super) async fn status(client: &HostPort, access: &Access) -> Result<serde_json::Value, Error> {
     let address = Address::new(client.host.clone(), client.port);
     let options = Options { password: access.password.clone(), ..Options::default() };
@@ -39,8 +39,8 @@ pub(super) async fn status(client: &HostPort, access: &Access) -> Result<serde_j
     serde_json::from_slice(reply.as_bytes().ok_or_else(invalid)?).map_err(|_| invalid())
 }
 
-/// The peer address of the node whose client port is at `client`: what the node itself reports, else the usual distance from
-/// there.
+/// The peer address of the node whose client port is at `client`: what the node itself reports, else the default
+/// offset.
 pub(super) async fn peer_address(client: &HostPort, access: &Access) -> Result<HostPort, String> {
     let reported = status(client, access).await.ok().and_then(|status| {
         let me = status["nodes"].as_array()?.iter().find(|node| node["id"] == status["me"])?;

@@ -1,4 +1,4 @@
-//! Looks after the node's certificates for TLS while it runs.
+//! Reloads the node's TLS certificates at run time, and warns before they expire.
 
 use crate::clock;
 use crate::cluster::Waiting;
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const DAY_MS: u64 = 86_400_000;
-/// How long before its end a certificate is complained about.
+/// Days before a certificate's expiry at which warnings start.
 const WARNING_DAYS: u64 = 30;
-/// How often the certificates are looked at.
+/// How often the certificate files are checked.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// The node's certificates, if it has any, and the links to other nodes that use them.
@@ -23,8 +23,8 @@ pub(super) struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Takes over certificates whose files have changed, and warns once a day before they end. It has to run while the node waits for
-    /// others, too, since these may refuse a certificate that is over.
+    /// Reloads certificates whose files have changed, and warns once a day before they expire. Must also run while the
+    /// node waits to join, since its peers may refuse an expired certificate.
     pub async fn watch(self) {
         let Some(certificates) = &self.loaded else { return };
         let mut warned_ms = 0;
@@ -32,12 +32,12 @@ impl CertificateFiles {
             let now = clock::unix_ms();
             if now > warned_ms + DAY_MS {
                 for (file, _) in certificates.ends_ms().into_iter().filter(|(_, end_ms)| *end_ms < now) {
-                    tracing::error!(%file, "a certificate is over: replace it");
+                    tracing::error!(%file, "a certificate has expired: replace it");
                     warned_ms = now;
                 }
                 let is_soon = |end_ms: u64| (now..now + WARNING_DAYS * DAY_MS).contains(&end_ms);
                 for (file, end_ms) in certificates.ends_ms().into_iter().filter(|(_, end_ms)| is_soon(*end_ms)) {
-                    tracing::warn!(%file, days = (end_ms - now) / DAY_MS, "a certificate ends soon: replace it");
+                    tracing::warn!(%file, days = (end_ms - now) / DAY_MS, "a certificate expires soon: replace it");
                     warned_ms = now;
                 }
             }
@@ -48,7 +48,7 @@ impl CertificateFiles {
         }
     }
 
-    /// Uses the certificates that the settings name, if they have changed.
+    /// Reloads the configured certificates if they have changed.
     pub fn take_over(&self) -> Result<(), String> {
         let Some(certificates) = &self.loaded else {
             let is_wanted = self.settings.text(setting!("tls-cert-file")).is_some()

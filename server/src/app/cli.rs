@@ -9,14 +9,14 @@ const EXIT_CODES: &str = "Exit codes:
   1  refused, or failed; the reason is on standard error
   2  wrong command line or configuration
   3  the node cannot be reached
-  4  status: the cluster is not well (a partition without a leader, a node that is not ready, out of reach or in trouble)
-     plan: there is no room for what would move";
+  4  status: the cluster is unhealthy (a partition without a leader, a node that is not ready, unreachable or in trouble)
+     plan: the nodes lack the memory for the change";
 
-const REMOVAL: &str = "A node that answers anybody is not removed: drain it, or stop it first.
+const REMOVAL: &str = "A node that still answers is not removed: drain it, or stop it first.
 
-Where a majority of the cluster's nodes is lost for good, the others can decide nothing, removals included.
-Look at the lost machines first. Nodes that are only out of reach from here would be shut out for ever,
-with all that only they know. Then tell a survivor:
+If a majority of the nodes is lost for good, the others have no quorum and can decide nothing, removals included.
+Check the lost machines first: nodes that are merely unreachable from here would be shut out for ever,
+along with any data that only they hold. Then run, against a surviving node:
   larder remove --force-quorum LOST --node SURVIVOR
 and remove each further lost node without --force-quorum.
 
@@ -29,7 +29,7 @@ To run it:
   larder serve                                 one node, on 127.0.0.1:6379
   larder serve --port 6380 --join 127.0.0.1:16379
                                                a second one, which joins the first
-  larder status                                who is there, who leads what";
+  larder status                                nodes, partitions and their leaders";
 
 /// The whole command line.
 pub(super) fn command() -> Command {
@@ -42,35 +42,35 @@ pub(super) fn command() -> Command {
         .subcommand(serve())
         .subcommand(dev())
         .subcommand(
-            operator("status").about("Show the nodes of a cluster, its partitions, and what moves").arg(
+            operator("status").about("Show the nodes of a cluster, its partitions, and rebalancing progress").arg(
                 Arg::new("watch")
                     .long("watch")
                     .action(ArgAction::SetTrue)
-                    .help("Show it anew each second, until Ctrl-C; with --json a line each time"),
+                    .help("Refresh each second until Ctrl-C; with --json, print one line each time"),
             ),
         )
         .subcommand(
             operator("top")
-                .about("Show which keys of the cluster are used most, which are big, and what each prefix takes"),
+                .about("Show the cluster's hot keys, big keys, and memory use by key prefix"),
         )
-        .subcommand(operator("health").about("Ask whether a node answers, whatever the others do: for health checks"))
+        .subcommand(operator("health").about("Check that one node answers, regardless of the others: for liveness probes"))
         .subcommand(
             operator("drain")
-                .about("Move everything off a node, and wait until it may be stopped")
-                .after_help("Ctrl-C ends only the waiting. --cancel keeps the node, which then gets its share of the data again.")
+                .about("Move all replicas off a node, and wait until it may be stopped")
+                .after_help("Ctrl-C only ends the wait. --cancel keeps the node, and data is rebalanced back to it.")
                 .arg(node_argument())
                 .arg(
                     Arg::new("cancel")
                         .long("cancel")
                         .action(ArgAction::SetTrue)
-                        .help("Call off a drain that has begun"),
+                        .help("Cancel a drain in progress"),
                 ),
         )
         .subcommand(
             operator("plan")
-                .about("Show what would move if a node joined or were drained, how long, and whether there is room")
+                .about("Preview the rebalancing for a join or drain: data moved, duration, and whether it fits in memory")
                 .arg(Arg::new("CHANGE").required(true).value_parser([
-                    PossibleValue::new("join").help("A node joins; --maxmemory and --zone say what it is like"),
+                    PossibleValue::new("join").help("A node joins, described by --maxmemory and --zone"),
                     PossibleValue::new("drain").help("The NODE is drained"),
                 ]))
                 .arg(node_argument().required(false).required_if_eq("CHANGE", "drain"))
@@ -86,16 +86,16 @@ pub(super) fn command() -> Command {
                 )
                 .arg(Arg::new("zone").long("zone").value_name("NAME").help("Zone of the node that joins")),
         )
-        .subcommand(operator("keys").about("Join all keys in one place, or spread them over all nodes").arg(
+        .subcommand(operator("keys").about("Merge all keys into one partition, or split them again over all nodes").arg(
             Arg::new("PLACE").required(true).value_parser([
-                PossibleValue::new("auto").help("Join them when a command needs keys of several slots"),
-                PossibleValue::new("together").help("Join them now"),
-                PossibleValue::new("spread").help("Spread them, and refuse commands that need several slots"),
+                PossibleValue::new("auto").help("Merge them when a command needs keys of several slots"),
+                PossibleValue::new("together").help("Merge them now"),
+                PossibleValue::new("spread").help("Split them again, and refuse commands that need several slots"),
             ]),
         ))
         .subcommand(
             operator("import")
-                .about("Take over the data of Redis or Valkey: from an RDB file, an AOF, or a running server")
+                .about("Import data from Redis or Valkey: an RDB file, an AOF, or a running server")
                 .arg(
                     Arg::new("SOURCE")
                         .required_unless_present("finish")
@@ -111,10 +111,11 @@ pub(super) fn command() -> Command {
                     Arg::new("fast")
                         .long("fast")
                         .action(ArgAction::SetTrue)
-                        .help("Take half the time, for a cluster that nobody uses yet: other clients wait for longer"),
+                        .help("Import in half the time at the cost of other clients' latency, for a cluster that is not in use yet"),
                 )
                 .arg(Arg::new("follow").long("follow").action(ArgAction::SetTrue).help(
-                    "Then repeat what the server writes, until Ctrl-C. With --replace all data here is deleted first",
+                    "Then replicate the server's writes until Ctrl-C. With --replace, all data in the cluster is \
+                     deleted first",
                 ))
                 .arg(
                     Arg::new("master-name")
@@ -133,22 +134,22 @@ pub(super) fn command() -> Command {
         .subcommand(
             operator("export")
                 .about("Write all data to an RDB file, which redis-server and valkey-server load")
-                .arg(Arg::new("FILE").required(true).help("The file to write; one of that name is replaced at the end"))
+                .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
                 .arg(
                     Arg::new("valkey")
                         .long("valkey")
                         .action(ArgAction::SetTrue)
-                        .help("Write it as Valkey 9 does. Needed there if fields of hashes expire"),
+                        .help("Write Valkey 9's format, which Valkey needs if hash fields have TTLs"),
                 ),
         )
         .subcommand(backup())
         .subcommand(restore())
         .subcommand(
-            operator("upgrade").about("Show how far an upgrade of the cluster is, or finish it").arg(
+            operator("upgrade").about("Show the progress of a rolling upgrade, or finish it").arg(
                 Arg::new("finish")
                     .long("finish")
                     .action(ArgAction::SetTrue)
-                    .help("Use what is new in this version; nodes of older ones are refused from then on"),
+                    .help("Enable this version's new features; nodes of older versions are refused from then on"),
             ),
         )
         .subcommand(
@@ -160,7 +161,7 @@ pub(super) fn command() -> Command {
                     Arg::new("force-quorum")
                         .long("force-quorum")
                         .action(ArgAction::SetTrue)
-                        .help("Also where the directory has lost its majority: what only the lost nodes knew is gone"),
+                        .help("Remove even if the metadata group has lost its quorum; state that only the lost nodes had is gone"),
                 ),
         )
         .subcommand(unlock())
@@ -180,8 +181,9 @@ fn serve() -> Command {
     Command::new("serve")
         .about("Start one node")
         .after_help(
-            "SIGTERM and SIGINT stop the node gracefully: it waits until the others can do without it, hands over what it leads, and exits \
-             with 0. A further SIGINT, a second later or more, ends it at once, without saving.",
+            "SIGTERM and SIGINT start a clean shutdown: the node waits until the cluster can do without it, \
+             transfers its leaderships, and exits with 0. A further SIGINT, a second later or more, ends it at once, \
+             without a checkpoint.",
         )
         .args_override_self(true)
         .arg(Arg::new("FILE").help("The same as --config"))
@@ -189,7 +191,7 @@ fn serve() -> Command {
             Arg::new("config")
                 .long("config")
                 .value_name("FILE")
-                .help("File with settings under the same names, in TOML or as redis.conf; flags win. CONFIG REWRITE writes it"),
+                .help("Configuration file in TOML or redis.conf format; flags override it. CONFIG REWRITE updates it"),
         )
         .args(serve_flags())
 }
@@ -205,7 +207,7 @@ fn dev() -> Command {
             number("port", "6379", "Client port of the first node; the others follow")
                 .value_parser(value_parser!(u16).range(1..)),
         )
-        .arg(number("replicas", "3", "Copies of each partition").value_parser(value_parser!(u8).range(1..=7)))
+        .arg(number("replicas", "3", "Replicas of each partition").value_parser(value_parser!(u8).range(1..=7)))
         .arg(
             Arg::new("data-dir")
                 .long("data-dir")
@@ -216,8 +218,8 @@ fn dev() -> Command {
 
 fn backup() -> Command {
     operator("backup")
-        .about("Write all keys, functions, users and cluster settings to one file, while clients work")
-        .arg(Arg::new("FILE").required(true).help("The file to write; one of that name is replaced at the end"))
+        .about("Back up all keys, functions, users and cluster settings to one file, while the cluster serves clients")
+        .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
 }
 
 fn restore() -> Command {
@@ -232,11 +234,11 @@ fn restore() -> Command {
 
 fn unlock() -> Command {
     Command::new("unlock")
-        .about("Make a user with all rights, where nobody can log in as one any more")
+        .about("Create a user with all permissions, when no administrator can log in")
         .after_help(format!(
             "Run this on the machine of a node that works, as root or as the node's user. It needs no password, and no restart.\n\n{EXIT_CODES}"
         ))
-        .arg(Arg::new("USER").default_value("admin").help("Its name. A user that exists is made anew"))
+        .arg(Arg::new("USER").default_value("admin").help("Name of the user. An existing user is reset"))
         .arg(
             Arg::new("data-dir")
                 .long("data-dir")
@@ -268,8 +270,8 @@ fn operator(name: &'static str) -> Command {
         )
         .args([
             Arg::new("tls").long("tls").action(ArgAction::SetTrue).help("Connect over TLS"),
-            file("cacert", "Who signs the servers' certificates (PEM), whatever names are in them; means --tls, too"),
-            file("cert", "Certificate to show (PEM)").requires("key"),
+            file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls"),
+            file("cert", "Client certificate (PEM)").requires("key"),
             file("key", "Its private key (PEM)").requires("cert"),
         ])
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
@@ -282,7 +284,7 @@ fn file(name: &'static str, help: &'static str) -> Arg {
 fn node_argument() -> Arg {
     Arg::new("NODE")
         .required(true)
-        .help("The number of the node in larder status, its id, a unique beginning of that, or an address, HOST:PORT")
+        .help("The number of the node in larder status, its id, a unique prefix of the id, or its address (HOST:PORT)")
 }
 
 #[cfg(test)]

@@ -1,19 +1,19 @@
-//! Limits clients so that they leave enough file descriptors to peers, the directory and the listeners. Each connection takes
-//! one.
+//! Limits clients so that they leave enough file descriptors to peers, the metadata group and the listeners. Each
+//! connection takes one.
 
 use crate::config::Settings;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors that clients cannot have: for links and handshakes of peers, the HTTP port, operators, the directory's file, and
-/// the event queues of the cores.
+/// Descriptors that clients cannot have: for links and handshakes of peers, the HTTP port, operators, the metadata
+/// file, and the event queues of the cores.
 const RESERVED: u64 = 448;
 /// Enough for the highest `maxclients` that can be set.
 const WANTED_MAX: u64 = 1_000_000 + RESERVED;
-/// So many clients are allowed however few descriptors there are.
+/// Lower bound of `maxclients`, however few descriptors there are.
 const CLIENTS_MIN: u64 = 1;
 
-/// Raises the soft limit to what the highest `maxclients` needs. Where that is not possible, lowers `maxclients` to what the
-/// limit allows, as Redis does, and has CONFIG SET refuse more.
+/// Raises the soft limit to what the highest `maxclients` needs. Where that is not possible, lowers `maxclients` to
+/// what the limit allows, as Redis does, and has CONFIG SET refuse more.
 pub(super) fn provide(settings: &Settings) {
     let limit = getrlimit(Resource::Nofile);
     let mut current = limit.current.unwrap_or(u64::MAX);
@@ -28,19 +28,14 @@ pub(super) fn provide(settings: &Settings) {
     settings.limit_clients(maxclients);
     let wanted = settings.live().maxclients();
     if maxclients < wanted {
-        tracing::warn!(
-            open_files = current,
-            wanted,
-            maxclients,
-            "maxclients is taken down: ulimit -n is too low for it"
-        );
+        tracing::warn!(open_files = current, wanted, maxclients, "maxclients was lowered: ulimit -n is too low for it");
         if let Err(error) = settings.set(&[("maxclients".into(), maxclients.to_string())]) {
             tracing::warn!(%error, "maxclients stays as it is");
         }
     }
 }
 
-/// How many clients so many descriptors allow: at least half of their number.
+/// The number of clients that a descriptor limit allows: at least half of the limit.
 fn clients(descriptors: u64) -> u64 {
     descriptors.saturating_sub(RESERVED).max(descriptors / 2).max(CLIENTS_MIN)
 }

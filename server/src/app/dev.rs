@@ -15,12 +15,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// How long all nodes together may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Seconds that each node waits for its stop permit. All nodes stop together, so only the first gets one, and the others would
-/// wait in vain.
+/// Seconds that each node waits for its stop permit. All nodes stop together, so only the first gets one, and the
+/// others would wait in vain.
 const GRACE_SECONDS: &str = "1";
 /// How long all nodes may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the test whether a node is ready is repeated.
+/// Interval of the readiness poll.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// The ports of one node.
@@ -112,8 +112,8 @@ async fn cluster(ports: &[Ports], replicas: u8, directory: &Path) -> Outcome {
     outcome
 }
 
-/// Starts all nodes, waits until they are ready and prints their addresses. Then reports nodes that end, and returns when none is
-/// left.
+/// Starts all nodes, waits until they are ready and prints their addresses. Then reports nodes that end, and returns
+/// when none is left.
 async fn start_and_watch(ports: &[Ports], replicas: u8, directory: &Path, members: &mut Vec<Member>) -> Outcome {
     for node in ports {
         members.push(start(*node, ports[0].peer, replicas, directory)?);

@@ -1,4 +1,4 @@
-//! The end of a node: it waits until it is told to stop, hands over what it leads, closes its connections and saves its items.
+//! Node shutdown: waits for a stop request, transfers leaderships, closes connections and writes a checkpoint.
 
 use super::node::Node;
 use super::saving::Saver;
@@ -18,12 +18,15 @@ use tokio::task::JoinHandle;
 
 /// How long connections may take to finish their current batch.
 pub(super) const CONNECTIONS_GRACE: Duration = Duration::from_secs(5);
-/// The same if all nodes stop. What waits for another node then waits in vain, and keeps this one from saving.
+/// The grace period when all nodes stop. Commands that wait for another node then wait in vain, and delay the
+/// checkpoint.
 const CONNECTIONS_GRACE_OF_ALL: Duration = Duration::from_millis(500);
-/// How long replicas may take to stop if no checkpoint follows. One that is being reconfigured may wait for a script that never ends.
+/// How long replicas may take to stop if no checkpoint follows. One that is being reconfigured may wait for a script
+/// that never ends.
 const REPLICAS_GRACE: Duration = Duration::from_secs(10);
 
-/// Returns when the process is to end. `rejoined` names a member of another cluster if the node is to start anew and join that.
+/// Returns when the process is to end. `rejoined` names a member of another cluster if the node is to restart and join
+/// that.
 pub(super) async fn run(
     node: &Arc<Node>,
     server: &Server,
@@ -66,17 +69,17 @@ pub(super) async fn run(
                 break (mode, all_stop);
             }
         }
-        // However far the attempt has come, the next one begins from the start: SHUTDOWN may have come again with other options.
+        // The next attempt starts from scratch, since SHUTDOWN may have been sent again with other options.
         node.cluster.call_off_stop();
         if !stop.is_under_way() {
-            tracing::info!("the shutdown was called off");
+            tracing::info!("the shutdown was cancelled");
             system::notify_status("serving");
             releasing = Some(cores.handle(0).spawn(Arc::clone(&node.cluster).release_stop_permit()));
             stop.resume();
         }
     };
     system::notify_stopping();
-    // It would take the closed connections for a reason to begin anew.
+    // End REPLICAOF first: it would take the closed connections as a reason for a full resync.
     let _ = node.follow(None, b"");
     tokio::select! {
         () = signals.insistence() => return at_once(),
@@ -86,7 +89,7 @@ pub(super) async fn run(
         end_cluster(cores, node).await;
         match Saver::save_now(node, Pace::Last).await {
             Err(error) if has_log(node) => {
-                tracing::warn!(error, "the items are not saved: they are in the log of changes")
+                tracing::warn!(error, "the final checkpoint failed; the data is in the write-ahead log")
             }
             saved => saved.map_err(failed)?,
         }
@@ -102,7 +105,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Whether the items can be saved. If not, the node goes on, as Redis does, unless others do that.
+/// Whether the shutdown may proceed. If the checkpoint cannot be written, the node keeps running, as Redis does, unless
+/// other nodes keep the data.
 async fn may_end(node: &Node, mode: ShutdownMode, all_stop: bool) -> bool {
     if mode.force || !saves_at_end(node, mode) || !(all_stop || node.cluster.is_alone()) || has_log(node) {
         return true;
@@ -111,18 +115,18 @@ async fn may_end(node: &Node, mode: ShutdownMode, all_stop: bool) -> bool {
     match Saver::can_save(node, node.memory().dataset / 2).await {
         Ok(()) => true,
         Err(error) => {
-            tracing::error!(%error, "the node goes on, since its items cannot be saved; SHUTDOWN NOSAVE ends it without them");
+            tracing::error!(%error, "shutdown aborted, since the items cannot be saved; SHUTDOWN NOSAVE exits without a checkpoint");
             false
         }
     }
 }
 
-/// Whether the log of changes has what the next start needs beyond the items that were saved before.
+/// Whether the write-ahead log holds all changes since the last checkpoint.
 fn has_log(node: &Node) -> bool {
     node.cluster.copies().journal().is_some_and(|log| !log.has_gaps())
 }
 
-/// Whether the node saves its items when it stops.
+/// Whether the node writes a checkpoint at shutdown.
 fn saves_at_end(node: &Node, mode: ShutdownMode) -> bool {
     mode.save.unwrap_or_else(|| Saver::is_on(node))
 }
@@ -142,11 +146,12 @@ async fn other_cluster(rejoined: &mut watch::Receiver<Option<HostPort>>) -> Host
     }
 }
 
-/// Waits for the stop permit, hands leaderships over, and gives clients and load balancers time to notice. FORCE skips all of this;
-/// NOW skips the waits. Returns whether all other nodes stop, too, or `None` as soon as the stop is called off or replaced.
+/// Waits for the stop permit, hands leaderships over, and gives clients and load balancers time to notice. FORCE skips
+/// all of this; NOW skips the waits. Returns whether all other nodes stop, too, or `None` as soon as the stop is
+/// cancelled or replaced.
 async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<bool> {
     let how = match (mode.force, mode.now) {
-        (true, _) => "at once, whatever becomes of partitions",
+        (true, _) => "at once, even if partitions become unavailable",
         (false, true) => "without waiting for the others",
         (false, false) => "once the others can do without this node",
     };
@@ -184,12 +189,12 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
             () = until_withdrawn(&mut stage, mode) => None,
         }
     };
-    // Both end by themselves, so nothing of this attempt runs on afterwards.
+    // Both futures end by themselves, so no task of this attempt outlives it.
     let (all_stop, noticed) = tokio::join!(preparing, noticed);
     noticed.and(all_stop.unwrap_or(Some(false)))
 }
 
-/// Resolves when the stop with this `mode` is called off, or replaced by one with other options.
+/// Resolves when the stop with this `mode` is cancelled, or replaced by one with other options.
 async fn until_withdrawn(stage: &mut watch::Receiver<Stage>, mode: ShutdownMode) {
     let _ = stage.wait_for(|stage| *stage != Stage::Asked(mode)).await;
 }
@@ -202,10 +207,10 @@ async fn end_cluster(cores: &Cores, node: &Node) {
 /// Replaces this process by a new start of the program, which joins the cluster at `other`. Returns only if that fails.
 fn start_anew(node: &Node, other: &HostPort) -> String {
     use std::os::unix::process::CommandExt;
-    tracing::info!(%other, "starting anew to join another cluster");
+    tracing::info!(%other, "restarting to join another cluster");
     let program = match std::env::current_exe() {
         Ok(program) => program,
-        Err(error) => return format!("cannot start anew: {error}"),
+        Err(error) => return format!("cannot restart: {error}"),
     };
     let mut command = std::process::Command::new(program);
     command.args(std::env::args_os().skip(1)).env(REJOIN, other.to_string());
@@ -214,5 +219,5 @@ fn start_anew(node: &Node, other: &HostPort) -> String {
     for name in PORTS.into_iter().filter(|name| settings.was_picked(*name)) {
         command.arg(format!("--{name}={}", settings.get(name)));
     }
-    format!("cannot start anew: {}", command.exec())
+    format!("cannot restart: {}", command.exec())
 }

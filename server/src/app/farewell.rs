@@ -1,7 +1,7 @@
-//! Sends clients away before the node stops, if they have asked for that (CLIENT MAINT_NOTIFICATIONS).
+//! Client handoff: redirects clients before shutdown, if they have opted in (CLIENT MAINT_NOTIFICATIONS).
 //!
-//! A client that is still there when its connection closes loses the commands that it was just sending, and cannot know what became of
-//! them. One that leaves by itself waits for the replies first.
+//! A client whose connection closes loses its in-flight commands and cannot know their outcome. A client that leaves on
+//! its own waits for the replies first.
 
 use super::node::Node;
 use crate::clock;
@@ -14,22 +14,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the node waits for clients that know where to go.
+/// How long the node waits for redirected clients to leave.
 const LEAVING_TIME: Duration = Duration::from_secs(2);
-/// Clients that are not told, although they ask. After it has gone elsewhere, node-redis (6.4) never again connects anew, and forgets its
-/// subscriptions and its database.
+/// Client library that is not notified although it opts in. After a redirect, node-redis (6.4) never reconnects again,
+/// and forgets its subscriptions and its database.
 const UNTOLD: &[u8] = b"node-redis";
-/// How long some clients stay elsewhere before they use the address again that they were configured with.
+/// How long some clients stay at the other node before they return to their configured address.
 const AWAY_SECONDS: u64 = 30;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Tells the clients, and waits until they have gone, or until it has waited long enough. `delay` is how long load balancers have to
-/// notice that the node stops.
+/// Notifies the clients and waits until they have left or time is up. `delay` is how long load balancers have to notice
+/// the shutdown.
 pub(super) async fn send_away(node: &Node, delay: Duration) {
     if node.cluster.is_alone() {
         return;
     }
-    // Clients that connect anew to the same address do so after half of this time: it is the load balancer's by then.
+    // Clients that reconnect to the same address do so after half of this time. By then the load balancer routes them
+    // elsewhere.
     let seconds = delay.as_secs().max(1);
     let topology = node.topology();
     let begun = Instant::now();
@@ -37,7 +38,7 @@ pub(super) async fn send_away(node: &Node, delay: Duration) {
     for client in node.clients.list() {
         let (line, time) = match client.farewell.get() {
             Farewell::Nothing => continue,
-            // It has changed its mind about the protocol.
+            // The client has left RESP3 since it opted in.
             _ if client.version() != ProtocolVersion::Resp3 => continue,
             _ if client.labels.lock().library_name.starts_with(UNTOLD) => continue,
             Farewell::Leave => (moving(seconds, None), Duration::from_secs(seconds)),
@@ -52,18 +53,19 @@ pub(super) async fn send_away(node: &Node, delay: Duration) {
     if told.is_empty() {
         return;
     }
-    tracing::info!(clients = told.len(), "clients were told to go elsewhere");
+    tracing::info!(clients = told.len(), "clients were asked to move to another node");
     let is_there = |client: &Client| node.clients.find(client.id).is_some();
     while told.iter().any(|(client, time)| is_there(client) && begun.elapsed() < *time) {
         tokio::time::sleep(PAUSE).await;
     }
     let left = told.iter().filter(|(client, _)| is_there(client)).count();
     if left > 0 {
-        tracing::info!(clients = left, "clients did not go elsewhere in time");
+        tracing::info!(clients = left, "clients did not move to another node in time");
     }
 }
 
-/// The message. The clients tell several by their numbers, and forget them after the seconds.
+/// Encodes the MOVING push message. Clients distinguish such messages by their sequence number, and forget them after
+/// `seconds`.
 fn moving(seconds: u64, address: Option<&HostPort>) -> Bytes {
     let mut out = ReplyBuffer::new(ProtocolVersion::Resp3);
     out.push_header(4);

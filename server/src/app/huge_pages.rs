@@ -1,11 +1,11 @@
-//! Decides whether the node uses huge pages. On a small node, 2 MiB pages that are hardly touched would make up most of its
-//! memory. On a large one they save time, since a random access often waits for the page table, too. A memory limit applies to
-//! what is resident, and a node can keep to a small one only without huge pages.
+//! Decides whether the node uses huge pages. On a small node, 2 MiB pages that are hardly touched would make up most of
+//! its memory. On a large one they save time, since a random access often waits for the page table, too. A memory limit
+//! applies to what is resident, and a node can keep to a small one only without huge pages.
 //!
-//! The allocator asks the kernel for huge pages wherever it can. A node forbids them to itself when it starts (redis-server does
-//! so for its whole life), and allows them once it has enough data.
+//! The allocator asks the kernel for huge pages wherever it can. A node forbids them to itself when it starts
+//! (redis-server does so for its whole life), and allows them once it has enough data.
 
-/// From this much data on, huge pages gain more than is lost in pages that are partly used.
+/// Dataset size from which huge pages gain more than partly used pages waste.
 const WORTH_BYTES: u64 = 64 * 1024 * 1024;
 /// A memory limit must be at least this high: two or three huge pages of each partition may hardly be touched.
 const WORTH_LIMIT_BYTES: u64 = 1024 * 1024 * 1024;
@@ -15,8 +15,8 @@ pub(super) fn forbid() {
     set_forbidden(true);
 }
 
-/// Allows huge pages, for memory that is used from now on, once there is enough data and the limit (0: none) is not too low.
-/// Forbids them again if the limit has become too low. `allowed` is the state so far; returns the new one.
+/// Allows huge pages, for memory that is used from now on, once there is enough data and the limit (0: none) is not too
+/// low. Forbids them again if the limit has become too low. `allowed` is the state so far; returns the new one.
 pub(super) fn settle(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
     let worth = are_worth(allowed, data_bytes, limit_bytes);
     if worth != allowed {
@@ -31,7 +31,7 @@ fn are_worth(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
 
 fn set_forbidden(forbidden: bool) {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(forbidden) {
-        tracing::debug!(%error, forbidden, "the kernel keeps its way with huge pages");
+        tracing::debug!(%error, forbidden, "cannot change the transparent huge page setting");
     }
 }
 

@@ -1,6 +1,6 @@
-//! Goes through the items that the node leads, and notes which are big and what each prefix takes ([`Sizes`]).
+//! Scans the items that this node leads for big keys and memory use by prefix ([`Sizes`]).
 //!
-//! That is done slowly, in less than a hundredth of a core's time, and only if something has changed.
+//! The scan takes less than 1 % of a core, and runs only if the data has changed.
 
 use super::node::Node;
 use crate::clock;
@@ -14,14 +14,14 @@ use crate::telemetry::{Item, KeyUse, Sizes};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// About so many items are visited under one hold of the lock: some tens of microseconds.
+/// Approximate number of items visited per lock hold: some tens of microseconds.
 const SLICE_ITEMS: usize = 256;
 /// The pause after each of these slices.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The shortest pause after a walk. After a long one the pause is as long as the walk.
 const REST: Duration = Duration::from_secs(5);
 
-/// Goes through the items again and again until the task is dropped.
+/// Repeats the scan until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
     let mut before = None;
     loop {
@@ -47,7 +47,7 @@ fn leads(state: &PartitionState) -> bool {
     matches!(state.role, Role::Solo | Role::Leader)
 }
 
-/// What a partition holds; `None` if this node does not lead it.
+/// Scans one partition; `None` if this node does not lead it.
 async fn look_through(partition: &Partition, key_use: &KeyUse) -> Option<Sizes> {
     let mut sizes = key_use.begin_sizes();
     let databases = {

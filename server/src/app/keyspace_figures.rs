@@ -1,5 +1,5 @@
-//! How many items there are. On the client port these are the items of the whole cluster, as for DBSIZE. On the cluster port they
-//! are those that this node leads, so that a client that adds up the figures of all nodes counts each item once.
+//! Key counts for INFO. On the client port these are the items of the whole cluster, as for DBSIZE. On the cluster port
+//! they are those that this node leads, so that a client that adds up the stats of all nodes counts each item once.
 
 use crate::clock;
 use crate::cluster::routes::{Forward, ForwardKind, Routes};
@@ -19,7 +19,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// How long other nodes may take to report their numbers of keys. INFO is answered even while partitions have no leader.
+/// How long other nodes may take to report their numbers of keys. INFO is answered even while partitions have no
+/// leader.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 type Databases = BTreeMap<DatabaseNo, DatabaseFigures>;
@@ -27,13 +28,13 @@ type Databases = BTreeMap<DatabaseNo, DatabaseFigures>;
 /// A partition that another node leads.
 #[derive(Default)]
 struct Elsewhere {
-    /// The figures of this node's copy, if it has one.
+    /// The stats of the local replica, if there is one.
     copy: Option<Databases>,
     /// How many keys its leader reports for each database, if it has answered.
     keys: Option<BTreeMap<DatabaseNo, u64>>,
 }
 
-/// The figures for a client of `port`.
+/// The stats for a client of `port`.
 pub(super) fn figures(routes: &Routes, port: PortKind, databases: u16) -> BoxFuture<'static, KeyspaceFigures> {
     let now = clock::unix_ms();
     let mut sum = KeyspaceFigures::default();
@@ -105,8 +106,9 @@ fn add(sum: &mut Databases, databases: &Databases) {
     databases.iter().for_each(|(database, figures)| sum.entry(*database).or_default().add(figures));
 }
 
-/// Adds partitions that other nodes lead. The number of keys is what the leader reports. How many of them have a deadline is
-/// taken from this node's copy. Where it has none, the proportion is assumed to be that of the other partitions.
+/// Adds partitions that other nodes lead. The number of keys is what the leader reports. How many of them have a
+/// deadline is taken from the local replica. Where it has none, the proportion is assumed to be that of the other
+/// partitions.
 fn complete(sum: &mut Databases, elsewhere: &[Elsewhere]) {
     for part in elsewhere {
         let Some(copy) = &part.copy else { continue };
@@ -171,13 +173,13 @@ mod tests {
         complete(
             &mut sum,
             &[
-                // A copy that lags behind, and one whose leader does not answer.
+                // A replica that lags behind, and one whose leader does not answer.
                 Elsewhere {
                     copy: Some(Databases::from([(zero, figures(8, 4))])),
                     keys: Some(BTreeMap::from([(zero, 10), (one, 0), (two, 3)])),
                 },
                 Elsewhere { copy: Some(Databases::from([(one, figures(2, 2))])), keys: None },
-                // A partition without a copy here, and one of which nothing is known.
+                // A partition without a local replica, and one without any stats.
                 Elsewhere { copy: None, keys: Some(BTreeMap::from([(zero, 20), (one, 0)])) },
                 Elsewhere::default(),
             ],

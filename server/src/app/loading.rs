@@ -15,13 +15,14 @@ impl StartupLoad {
         Self { is_over: AtomicBool::new(!has_data) }
     }
 
-    /// Whether some partition cannot be served yet, and that ends by itself. It does not while the node waits for another one.
+    /// Whether a partition is still loading. False while the node waits for another node, since that need not end by
+    /// itself.
     #[inline]
     pub fn is_under_way(&self, cluster: &ClusterNode) -> bool {
         !self.is_over.load(Ordering::Relaxed) && self.check(cluster)
     }
 
-    /// Takes no partition's lock while it loads.
+    /// The slow path of `is_under_way`. Avoids the lock of a partition that is loading.
     #[cold]
     fn check(&self, cluster: &ClusterNode) -> bool {
         let routes = cluster.routes();

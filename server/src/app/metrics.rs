@@ -16,7 +16,7 @@ use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::runtime::Handle;
 
-/// Most prefixes that have series of their own.
+/// Maximum number of prefixes that get their own series.
 const PREFIXES_SHOWN: usize = 50;
 const SLOTS_SHOWN: usize = 10;
 
@@ -77,7 +77,7 @@ fn process(page: &mut Page, node: &Node) {
     page.about(
         name,
         "gauge",
-        "Unix time at which the first certificate in a file ends, by the setting that names the file.",
+        "Unix time of the earliest certificate expiry in a file, by the setting that names the file.",
     );
     for (file, end_ms) in node.certificates.loaded.iter().flat_map(|certificates| certificates.ends_ms()) {
         page.sample(name, &[("file", &file.to_string())], end_ms / 1000);
@@ -85,27 +85,27 @@ fn process(page: &mut Page, node: &Node) {
     let saves = node.saves();
     page.gauge(
         "last_save_timestamp_seconds",
-        "Unix time at which the node last saved its items, or started.",
+        "Unix time of the last successful checkpoint, or of the node's start.",
         saves.last_ms / 1000,
     );
-    page.gauge("last_save_failed", "1 if the last attempt to save the items has failed.", u8::from(saves.has_failed));
-    page.gauge("saved_bytes", "Length of the file of saved items, if one was written since the start.", saves.bytes);
+    page.gauge("last_save_failed", "1 if the last checkpoint failed.", u8::from(saves.has_failed));
+    page.gauge("saved_bytes", "Size of the checkpoint, if one was written since the start.", saves.bytes);
     page.gauge(
         "log_waits_for_disk",
-        "1 while the disk has no room for the log of changes. Then a node that is alone refuses writes.",
+        "1 while the disk is too full for the write-ahead log. A single node then refuses writes.",
         u8::from(saves.log.is_some_and(|log| log.is_full)),
     );
-    page.gauge("unsaved_changes", "Changes since the last save began.", saves.changes);
-    page.gauge("ready", "Whether all copies of the node are caught-up voters.", u8::from(node.readiness().is_ok()));
+    page.gauge("unsaved_changes", "Changes since the last checkpoint started.", saves.changes);
+    page.gauge("ready", "1 if all replicas on this node are caught-up voters.", u8::from(node.readiness().is_ok()));
 }
 
 fn traffic(page: &mut Page, node: &Node) {
     let stats = &node.stats;
     page.gauge("connected_clients", "Open client connections.", node.clients.len());
-    page.gauge("maxclients", "Most client connections that there may be.", node.settings.live().maxclients());
+    page.gauge("maxclients", "Maximum number of client connections.", node.settings.live().maxclients());
     page.counter("connections_received_total", "Connections accepted.", &stats.connections_received);
     page.counter("connections_rejected_total", "Connections refused.", &stats.connections_rejected);
-    page.counter("tls_handshakes_total", "Clients that began TLS.", &stats.tls_handshakes);
+    page.counter("tls_handshakes_total", "Completed TLS handshakes with clients.", &stats.tls_handshakes);
     page.counter(
         "tls_refused_certificates_total",
         "Clients refused because of their certificate, or because they had none.",
@@ -113,7 +113,7 @@ fn traffic(page: &mut Page, node: &Node) {
     );
     page.counter(
         "tls_failed_handshakes_total",
-        "Clients that did not get to speak TLS for other reasons, such as no trust in the node's certificate.",
+        "Client TLS handshakes that failed for other reasons, such as distrust of the node's certificate.",
         &stats.tls_failed_handshakes,
     );
     page.counter("network_input_bytes_total", "Bytes read from clients.", &stats.input_bytes);
@@ -121,17 +121,25 @@ fn traffic(page: &mut Page, node: &Node) {
     let closed = &stats.output_limit_disconnections;
     page.counter("output_limit_disconnections_total", "Clients closed because they read too slowly.", closed);
     let evicted = &stats.evicted_clients;
-    page.counter("evicted_clients_total", "Clients closed for replies beyond maxmemory-clients.", evicted);
-    page.gauge("waiting_reply_bytes", "Replies that clients have not taken yet.", node.clients.replies.bytes());
-    page.counter("forwarded_commands_total", "Commands sent on to another node.", &stats.forwarded_commands);
+    page.counter(
+        "evicted_clients_total",
+        "Clients closed because pending replies exceeded maxmemory-clients.",
+        evicted,
+    );
+    page.gauge("waiting_reply_bytes", "Pending replies that clients have not read yet.", node.clients.replies.bytes());
+    page.counter("forwarded_commands_total", "Commands forwarded to another node.", &stats.forwarded_commands);
     let peers = node.cluster.peers().traffic();
     page.about("peer_messages_total", "counter", "Messages sent to other nodes.");
     page.sample("peer_messages_total", &[], peers.messages());
-    page.about("peer_messages_received_total", "counter", "Messages that came from other nodes.");
+    page.about("peer_messages_received_total", "counter", "Messages received from other nodes.");
     page.sample("peer_messages_received_total", &[], peers.received());
-    page.about("peer_writes_total", "counter", "Writes to other nodes; one carries what many groups have to say.");
+    page.about(
+        "peer_writes_total",
+        "counter",
+        "Socket writes to other nodes; one may carry messages of many Raft groups.",
+    );
     page.sample("peer_writes_total", &[], peers.writes());
-    page.about("error_replies_total", "counter", "Error replies, by their first word.");
+    page.about("error_replies_total", "counter", "Error replies, by error prefix.");
     for (prefix, count) in stats.errors() {
         page.sample("error_replies_total", &[("prefix", &prefix)], count);
     }
@@ -147,7 +155,7 @@ fn commands(page: &mut Page, node: &Node) {
             [&counters.calls, &counters.rejected_calls].iter().any(|c| c.load(Ordering::Relaxed) > 0)
         })
         .collect();
-    page.about("commands_total", "counter", "Commands carried out.");
+    page.about("commands_total", "counter", "Commands executed.");
     for (name, counters) in &called {
         page.sample("commands_total", &[("command", name)], counters.calls.load(Ordering::Relaxed));
     }
@@ -173,7 +181,7 @@ fn durations(page: &mut Page, node: &Node) {
         families.entry(Family::wire(spec.family)).or_default().push(ordinal);
     }
     let name = "command_duration_seconds";
-    page.about(name, "histogram", "How long commands took on this node, without waiting, by family.");
+    page.about(name, "histogram", "Command execution time on this node, excluding waits, by command family.");
     for (family, ordinals) in families {
         let durations = node.stats.durations(family, &ordinals);
         if durations.calls() == 0 {
@@ -195,22 +203,22 @@ fn durations(page: &mut Page, node: &Node) {
 fn data(page: &mut Page, node: &Node) {
     let (keyspace, memory) = (node.keyspace().total(), node.memory());
     page.counter("keyspace_hits_total", "Lookups that found a key.", &node.stats.keyspace_hits);
-    page.counter("keyspace_misses_total", "Lookups that found none.", &node.stats.keyspace_misses);
-    page.counter("expired_keys_total", "Items removed because they were due.", &node.stats.expired_keys);
-    page.counter("expired_fields_total", "Fields of hashes removed because they were due.", &node.stats.expired_fields);
-    page.counter("evicted_keys_total", "Items removed because memory was short.", &node.stats.evicted_keys);
-    page.gauge("keys", "Items of the partitions that are here.", keyspace.keys);
-    page.gauge("keys_with_deadline", "Items that have a deadline.", keyspace.expires);
-    page.gauge("memory_used_bytes", "What counts against maxmemory.", memory.used);
-    page.gauge("memory_peak_bytes", "The most that was used.", memory.peak);
-    page.gauge("memory_dataset_bytes", "Memory of items.", memory.dataset);
-    page.gauge("memory_max_bytes", "The limit; 0 is none.", node.settings.live().maxmemory());
+    page.counter("keyspace_misses_total", "Lookups that found no key.", &node.stats.keyspace_misses);
+    page.counter("expired_keys_total", "Keys removed because their TTL expired.", &node.stats.expired_keys);
+    page.counter("expired_fields_total", "Hash fields removed because their TTL expired.", &node.stats.expired_fields);
+    page.counter("evicted_keys_total", "Keys evicted because of a memory limit.", &node.stats.evicted_keys);
+    page.gauge("keys", "Keys in the replicas on this node.", keyspace.keys);
+    page.gauge("keys_with_deadline", "Keys that have a TTL.", keyspace.expires);
+    page.gauge("memory_used_bytes", "Memory that counts against maxmemory.", memory.used);
+    page.gauge("memory_peak_bytes", "Peak of the memory used.", memory.peak);
+    page.gauge("memory_dataset_bytes", "Memory used by keys and values.", memory.dataset);
+    page.gauge("memory_max_bytes", "The maxmemory limit; 0: none.", node.settings.live().maxmemory());
     let databases = node.database_memory();
     page.about("database_memory_bytes", "gauge", "Memory of a database's items (maxmemory-databases).");
     for DatabaseMemory { database, used, .. } in &databases {
         page.sample("database_memory_bytes", &[("database", &database.to_string())], used);
     }
-    page.about("database_memory_max_bytes", "gauge", "What a database may take; 0 is no limit of its own.");
+    page.about("database_memory_max_bytes", "gauge", "Memory quota of a database; 0: none.");
     for DatabaseMemory { database, max, .. } in &databases {
         page.sample("database_memory_max_bytes", &[("database", &database.to_string())], max);
     }
@@ -222,14 +230,14 @@ fn data(page: &mut Page, node: &Node) {
 /// The slots that take most memory.
 fn slots(page: &mut Page, report: &KeyReport) {
     let shown = || report.slots.iter().take(SLOTS_SHOWN).map(|one| (one.slot.to_string(), one));
-    let help = "Memory of a slot's keys in all databases, as counted some time ago. Only the ten biggest slots that the node leads.";
+    let help = "Memory of a slot's keys in all databases, as of the last scan. Only the ten biggest slots that the node leads.";
     page.about("slot_bytes", "gauge", help);
     shown().for_each(|(slot, one)| page.sample("slot_bytes", &[("slot", &slot)], one.bytes));
-    page.about("slot_keys", "gauge", "Keys in these slots.");
+    page.about("slot_keys", "gauge", "Keys in the slots of larder_slot_bytes.");
     shown().for_each(|(slot, one)| page.sample("slot_keys", &[("slot", &slot)], one.keys));
 }
 
-/// REPLICAOF, on the node that was told so.
+/// REPLICAOF metrics, on the node that received the command.
 fn following(page: &mut Page, node: &Node) {
     let followed = node.followed().map(|one| (format!("{}:{}", one.host, one.port), one));
     let mut gauge = |name: &str, help: &str, value: fn(&Followed) -> u64| {
@@ -238,43 +246,43 @@ fn following(page: &mut Page, node: &Node) {
     };
     gauge(
         "source_in_step",
-        "1 if the server that REPLICAOF names was copied whole and its writes are repeated, 0 while not. Missing without REPLICAOF.",
+        "1 if the full sync from the REPLICAOF source is complete and its writes are being replicated, else 0. \
+         Absent without REPLICAOF.",
         |one| (one.state == FollowState::Connected && one.trouble.is_none()).into(),
     );
     gauge(
         "source_behind_bytes",
-        "Writes of that server that have arrived and are not repeated yet.",
+        "Bytes received from the REPLICAOF source and not applied yet.",
         Followed::behind_bytes,
     );
 }
 
-/// One of the figures about a prefix.
+/// Selects one of the stats of a prefix.
 type Figure = fn(&PrefixFigures) -> u64;
 
-/// Keys by prefix. There is a bounded number of series, those of the prefixes that take most memory. Without names there are none.
+/// Keys by prefix. There is a bounded number of series, those of the prefixes that take most memory. There are none if
+/// `http-keys` hides key names.
 fn prefixes(page: &mut Page, node: &Node, report: KeyReport) {
     let is_shown = overview::names_keys(&node.settings);
     let mut report = if is_shown { report } else { KeyReport::default() };
     report.shorten(0, PREFIXES_SHOWN);
-    // In Prometheus an empty label is none, so keys that begin with the delimiter are among those without a prefix.
+    // In Prometheus an empty label equals a missing one, so keys that begin with the delimiter are among those without
+    // a prefix.
     let mut without = (Vec::new(), report.without);
     report.prefixes.extract_if(.., |(prefix, _)| prefix.is_empty()).for_each(|(_, figures)| without.1 += figures);
     let all = || report.prefixes.iter().chain(is_shown.then_some(&without));
     let metrics: [(&str, &str, &str, Figure); 5] = [
-        ("prefix_keys", "gauge", "Keys that the node leads, by prefix, as counted some time ago (http-keys).", |one| {
+        ("prefix_keys", "gauge", "Keys that the node leads, by prefix, as of the last scan (http-keys).", |one| {
             one.keys
         }),
-        ("prefix_bytes", "gauge", "The memory that these keys take.", |one| one.bytes),
+        ("prefix_bytes", "gauge", "Memory of the keys that the node leads, by prefix.", |one| one.bytes),
         ("prefix_hits_total", "counter", "Lookups that found a key, by prefix, estimated from samples.", |one| {
             one.hits
         }),
-        ("prefix_misses_total", "counter", "Lookups that found none, estimated from samples.", |one| one.misses),
-        (
-            "prefix_evicted_keys_total",
-            "counter",
-            "Items removed because memory was short, estimated from samples.",
-            |one| one.evicted,
-        ),
+        ("prefix_misses_total", "counter", "Lookups that found no key, by prefix, estimated from samples.", |one| {
+            one.misses
+        }),
+        ("prefix_evicted_keys_total", "counter", "Keys evicted, by prefix, estimated from samples.", |one| one.evicted),
     ];
     for (name, kind, help, figure) in metrics {
         page.about(name, kind, help);
@@ -287,11 +295,11 @@ fn prefixes(page: &mut Page, node: &Node, report: KeyReport) {
 /// Shows how the node scales with its cores: how busy they are, and how often they wait for each other.
 fn cores(page: &mut Page, node: &Node) {
     let each = || node.cores.iter().map(Handle::metrics).enumerate().map(|(core, metrics)| (core.to_string(), metrics));
-    page.about("core_busy_seconds_total", "counter", "Time in which a core's loop had something to do.");
+    page.about("core_busy_seconds_total", "counter", "Time that a core's event loop was busy.");
     for (core, metrics) in each() {
         page.sample("core_busy_seconds_total", &[("core", &core)], metrics.worker_total_busy_duration(0).as_secs_f64());
     }
-    page.about("core_sleeps_total", "counter", "Times that a core's loop waited for events.");
+    page.about("core_sleeps_total", "counter", "Times that a core's event loop waited for events.");
     for (core, metrics) in each() {
         page.sample("core_sleeps_total", &[("core", &core)], metrics.worker_park_count(0));
     }
@@ -300,13 +308,13 @@ fn cores(page: &mut Page, node: &Node) {
         node.cluster.routes().partitions().iter().map(|partition| partition.contention()).sum();
     page.about("partition_locks_total", "counter", "Times that a partition's lock was taken.");
     page.sample("partition_locks_total", &[], locks);
-    page.about("partition_lock_wait_seconds", "summary", "Waits for a partition's lock that somebody else had.");
+    page.about("partition_lock_wait_seconds", "summary", "Waits for a contended partition lock.");
     page.sample("partition_lock_wait_seconds_sum", &[], waited.as_secs_f64());
     page.sample("partition_lock_wait_seconds_count", &[], waits);
-    page.about("partition_lock_hold_seconds", "summary", "How long a partition's lock was held, one time in 256.");
+    page.about("partition_lock_hold_seconds", "summary", "Hold time of partition locks, sampled once in 256 holds.");
     page.sample("partition_lock_hold_seconds_sum", &[], held.as_secs_f64());
     page.sample("partition_lock_hold_seconds_count", &[], timed_holds);
-    let help = "What connections had for a partition's Raft group at a time, by whether it went to another core.";
+    let help = "Sub-batches submitted to Raft groups, by whether they crossed to another core.";
     page.about("group_shares_total", "counter", help);
     page.sample("group_shares_total", &[("core", "same")], shares_kept);
     page.sample("group_shares_total", &[("core", "other")], shares_crossed);
@@ -322,13 +330,14 @@ fn cluster(page: &mut Page, node: &Node) {
         "Partitions that this node leads.",
         count(|role| matches!(role, Role::Leader | Role::Solo)),
     );
-    page.gauge("partitions_held", "Partitions of which this node holds a copy.", count(|role| *role != Role::Absent));
+    page.gauge("partitions_held", "Partitions with a replica on this node.", count(|role| *role != Role::Absent));
     let headless = topology.owners.iter().filter(|owners| owners.leader.is_none()).count();
     page.gauge("partitions_without_leader", "Partitions whose leader this node does not know.", headless);
     let unserved = topology.owners.iter().filter(|owners| !topology.is_served(owners)).count();
     page.gauge(
         "partitions_without_writes",
-        "Partitions whose leader or most copies this node does not reach, so that they take no writes.",
+        "Partitions that accept no writes because their leader or a majority of their replicas is unreachable from \
+         this node.",
         unserved,
     );
     page.gauge("cluster_nodes", "Nodes of the cluster.", topology.nodes.len());
@@ -336,25 +345,28 @@ fn cluster(page: &mut Page, node: &Node) {
     page.gauge("cluster_nodes_connected", "Nodes that this node has a link to, itself included.", connected);
     let state = node.cluster.state();
     let away = state.nodes.values().filter(|record| record.away).count();
-    let help = "Nodes out of reach for longer than repair-after, whose copies are rebuilt on others.";
+    let help = "Nodes unreachable for longer than repair-after, whose replicas are rebuilt on others.";
     page.gauge("cluster_nodes_away", help, away);
     let figures = node.cluster.all_figures();
     let left = moves(&state, &figures, |_| true).1.unwrap_or_default();
-    page.gauge("copies_moving", "Copies that nodes are still to get from others.", left.copies);
-    page.gauge("copies_moving_bytes", "What is still to come of them, in memory.", left.bytes_left);
+    page.gauge("copies_moving", "Replicas that rebalancing has yet to transfer.", left.copies);
+    page.gauge(
+        "copies_moving_bytes",
+        "In-memory size of the data that rebalancing has yet to transfer.",
+        left.bytes_left,
+    );
     if let Some(scaling) = advise(&state, &figures) {
-        let help =
-            "How many nodes the cluster should have, by its memory and processors; missing while copies are moving.";
+        let help = "Recommended number of nodes, by memory and CPU use; absent during rebalancing.";
         page.gauge("cluster_nodes_wanted", help, scaling.wanted);
     }
     let refilled = &node.stats.copies_refilled;
-    page.counter("copies_refilled_total", "Copies that took their items anew from another one.", refilled);
+    page.counter("copies_refilled_total", "Replicas that were resynced from another replica.", refilled);
     page.gauge("cluster_epoch", "Version of the placement.", topology.epoch);
     let losses: u64 = state.partitions.iter().map(|record| u64::from(record.losses)).sum();
     page.about(
         "partition_losses_total",
         "counter",
-        "Partitions begun anew from a copy that may have missed answered writes.",
+        "Partitions restarted in a new generation from a replica that may lack acknowledged writes.",
     );
     page.sample("partition_losses_total", &[], losses);
 }

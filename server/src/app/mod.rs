@@ -39,7 +39,7 @@ use crate::text::printable_lines;
 use std::io::Write;
 use std::process::ExitCode;
 
-/// How a command ends, beside 0 for success.
+/// Exit codes other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Failure {
     /// It was refused, or failed.
@@ -48,7 +48,7 @@ enum Failure {
     Misconfigured = 2,
     /// The node cannot be reached.
     Unreachable = 3,
-    /// The cluster is not well (`larder status`).
+    /// The cluster is unhealthy (`larder status`).
     Unwell = 4,
 }
 
@@ -81,7 +81,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// What a command returns: on failure, how the process ends and what it says.
+/// The result of a subcommand: on failure, the exit code and the message.
 type Outcome = Result<(), (Failure, String)>;
 
 /// A failure, with `reason` as the message.

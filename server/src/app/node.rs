@@ -55,7 +55,7 @@ const SLICE_ITEMS: usize = 512;
 
 /// A running node.
 pub(super) struct Node {
-    /// Itself.
+    /// A weak reference to this node, for spawned tasks.
     pub me: Weak<Node>,
     pub settings: Arc<Settings>,
     pub clients: Clients,
@@ -75,7 +75,7 @@ pub(super) struct Node {
     pub sending: Sending,
     pub startup_load: StartupLoad,
     pub unloaded: Arc<Unloaded>,
-    /// There if the node speaks TLS.
+    /// The TLS certificates, if any.
     pub certificates: CertificateFiles,
     /// Advertised addresses at which the node cannot reach itself.
     pub unreachable: Unreachable,
@@ -93,7 +93,8 @@ impl Node {
             log_factor: self.settings.number(setting!("lfu-log-factor")) as u32,
             decay_minutes: self.settings.number(setting!("lfu-decay-time")) as u32,
         };
-        // A node without a limit still evicts items of partitions that it leads if a node with another copy has a limit.
+        // A node without a limit still evicts items of partitions that it leads if a node with another replica has a
+        // limit.
         let policy = if self.settings.is_given(setting!("maxmemory-policy")) || live.maxmemory() > 0 {
             policy_of(live.policy())
         } else {
@@ -114,7 +115,7 @@ impl Node {
         database_limits::parse(&self.settings.get(setting!("maxmemory-databases"))).unwrap_or_default()
     }
 
-    /// Applies the settings for the sizes up to which collections count as small.
+    /// Applies the size limits of compact collection encodings.
     pub fn apply_limits(&self) {
         let limits = Limits::of(|name| self.settings.find(name));
         for partition in self.partitions() {
@@ -125,7 +126,7 @@ impl Node {
         }
     }
 
-    /// Applies the settings for what counts as slow.
+    /// Applies the thresholds of SLOWLOG, COMMANDLOG and LATENCY.
     pub fn apply_timing(&self) {
         let slow_us = self.settings.get(setting!("slowlog-log-slower-than")).parse().unwrap_or(-1);
         self.stats.timing.set(slow_us, self.settings.number(setting!("latency-monitor-threshold")));
@@ -138,7 +139,7 @@ impl Node {
         self.stats.key_use.configure(&delimiter, self.partitions().len());
     }
 
-    /// Tells the partitions what to record about commands.
+    /// Configures what the partitions record about commands.
     pub fn apply_observers(&self) {
         let observers = Observers::wanted(self);
         self.partitions().iter().for_each(|partition| partition.observe(observers.clone()));
@@ -155,7 +156,7 @@ impl Node {
         node.map(|node| node.no).ok_or_else(|| format!("ERR Unknown node {name}"))
     }
 
-    /// Runs work of the cluster on the core where its timers are.
+    /// Runs a cluster task on the first core, which owns the cluster's timers.
     fn on_core<T: Send + 'static, E: From<String> + Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, E>> + Send + 'static,
@@ -186,28 +187,31 @@ impl Node {
         if self.stop.is_under_way() { Err("this node is stopping".into()) } else { Ok(()) }
     }
 
-    /// What an operator has to know of this node's disk. Clients that only read notice nothing.
+    /// A disk problem to report to the operator, if any. Clients that only read do not notice it.
     fn disk_trouble(&self) -> Option<String> {
         if self.cluster.room().is_disk_full() {
             return Some("its disk is full, and it refuses writes until there is room".to_owned());
         }
         let copies = self.cluster.copies();
         if let Some(reason) = copies.kept().and_then(|kept| kept.failure()) {
-            return Some(format!("partitions wait for what it has saved, which cannot be loaded now: {reason}"));
+            return Some(format!("partitions wait for its checkpoint, which cannot be loaded now: {reason}"));
         }
         if copies.journal().is_some_and(|log| log.is_full()) {
-            return Some("its disk is full, so its copies acknowledge no writes until there is room".to_owned());
+            return Some("its disk is full, so its replicas acknowledge no writes until there is room".to_owned());
         }
         let is_held_back = |partition: &Arc<Partition>| partition.is_rebuilding() && partition.role() == Role::Leader;
         let routes = self.cluster.routes();
         if routes.partitions().iter().any(is_held_back) && routes.topology().nodes.iter().any(|node| !node.connected) {
-            return Some("it leads partitions that began anew, and refuse writes until more nodes are back".to_owned());
+            return Some(
+                "it leads partitions that started a new generation, and refuse writes until more nodes are back"
+                    .to_owned(),
+            );
         }
         let has_failed = self.saver.figures(self).has_failed;
-        has_failed.then(|| "its items could not be saved the last time; its log says why".to_owned())
+        has_failed.then(|| "its last checkpoint could not be saved; its log says why".to_owned())
     }
 
-    /// Brings what other nodes show of this one up to date.
+    /// Updates the status that this node reports to its peers.
     pub(super) fn tell_news(&self) {
         let databases = self.settings.live().databases();
         let highest = self.keyspace().databases.into_keys().next_back();
@@ -487,7 +491,7 @@ impl NodePort for Node {
         let (topology, access) = (self.topology(), Access::new(&self.settings, self.certificates.loaded.as_deref()));
         self.on_core(async move {
             let no = no?;
-            // `ClusterNode::remove` itself refuses nodes that are heard from.
+            // `ClusterNode::remove` itself refuses nodes that are reachable.
             if let Some(record) = topology.node(no).filter(|_| !cluster.is_heard(no)) {
                 ensure_not_serving(&topology, record.name, &access).await?;
             }
@@ -559,7 +563,7 @@ impl NodePort for Node {
 
     fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
         let (cluster, settings) = (Arc::clone(&self.cluster), Arc::clone(&self.settings));
-        // `keep_settings_declared` makes up for a failure.
+        // `keep_settings_declared` retries after a failure.
         self.cores[0].spawn(async move { cluster.declare_settings(&settings).await }).map(drop).boxed()
     }
 

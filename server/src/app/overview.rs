@@ -1,7 +1,8 @@
-//! What the dashboard shows (`/status.json`): the status of the cluster as `larder status --json` has it, and the figures of this
-//! node that INFO and `/metrics` have, too. Counters are since the start; the page makes rates of them.
+//! The dashboard's data (`/status.json`): the status of the cluster as `larder status --json` has it, and the stats of
+//! this node that INFO and `/metrics` have, too. Counters are since the start; the page makes rates of them.
 //!
-//! It names no keys, no clients and no arguments. The keys that matter are at `/keys.json`, where [`names_keys`] allows that.
+//! It names no keys, no clients and no arguments. Hot and big keys are at `/keys.json`, where [`names_keys`] allows
+//! that.
 
 use crate::clock;
 use crate::commands::cluster::larder::Status;
@@ -15,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The node and its cluster at this moment. Only items that are here are counted: to ask the other nodes each second would cost more
-/// than all the rest.
+/// The node and its cluster at this moment. Only items that are here are counted: to ask the other nodes each second
+/// would cost more than all the rest.
 pub(super) async fn render(node: Arc<dyn NodePort>) -> String {
     let cluster = node.status().await;
     let status = Status::new(&node.topology(), cluster);
@@ -41,7 +42,8 @@ pub(super) async fn render(node: Arc<dyn NodePort>) -> String {
     overview.to_string()
 }
 
-/// Whether the HTTP port names keys and their prefixes. They are data of the users, so by default only who has a token sees them.
+/// Whether the HTTP port names keys and their prefixes. They are user data, so by default they are shown only behind a
+/// token.
 pub(super) fn names_keys(settings: &Settings) -> bool {
     match &*settings.get(setting!("http-keys")) {
         "yes" => true,
@@ -74,7 +76,7 @@ fn saves(node: &dyn NodePort) -> Value {
     json!({
         "on": !points.is_empty(),
         "under_way": since_ms.is_some(),
-        // Without a save this would be the start of the node.
+        // Before the first checkpoint, `last_ms` is the start of the node.
         "seconds_ago": (count > 0).then(|| clock::unix_ms().saturating_sub(last_ms) / 1000),
         "failed": has_failed,
         "bytes": bytes,
@@ -97,8 +99,8 @@ fn counters(node: &dyn NodePort) -> Value {
     })
 }
 
-/// The commands that were called, each with its times: nanoseconds, and how many calls took less than that and not less than the
-/// nanoseconds before.
+/// The commands that were called, each with its latency histogram: pairs of an upper bound in nanoseconds and the calls
+/// in that bucket.
 fn commands(node: &dyn NodePort) -> Value {
     let all = table::named().iter().enumerate().map(|(ordinal, (name, _))| (name, node.stats().command(ordinal)));
     let called = all.filter(|(_, counters)| counters.calls.load(Relaxed) > 0);

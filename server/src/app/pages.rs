@@ -1,4 +1,5 @@
-//! `larder completions` and `larder manual`: what a package installs beside the program, made from the command line's definition.
+//! `larder completions` and `larder manual`: shell completions and man pages, generated from the command line's
+//! definition.
 
 use super::{Outcome, cli, failed, say};
 use clap::{ArgMatches, Command};

@@ -1,7 +1,8 @@
-//! REPLICAOF: the cluster follows another server, by way of this node.
+//! REPLICAOF: the cluster replicates an external server through this node.
 //!
-//! Expiry times are held meanwhile (`takeover::Hold`), and released when it ends. A stop of the node ends it, too, but leaves no time for
-//! that. So a file in the data directory says that a release is owed, and the next start makes up for it.
+//! TTLs are on hold meanwhile (`takeover::Hold`), and are released when replication ends. A shutdown also ends it, but
+//! leaves no time for the release. So a marker file in the data directory records the pending release, and the next
+//! start performs it.
 
 use super::node::Node;
 use super::system::random_hex;
@@ -20,12 +21,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Pause before everything begins anew. Also the time that a node which has started takes to hear of other followers.
+/// Pause before a new full sync. Also the time that a restarted node needs to learn of other imports.
 const PAUSE: Duration = Duration::from_secs(2);
-/// The file that says that a release is owed. It has the name of the user who sent REPLICAOF.
+/// The marker file of a pending release. It contains the name of the user who sent REPLICAOF.
 const MARKER: &str = "ttls-held";
 
-/// What this node follows, if anything.
+/// The REPLICAOF state of this node.
 #[derive(Default)]
 pub(super) struct Replica {
     running: Mutex<Option<Running>>,
@@ -47,7 +48,7 @@ struct Running {
 }
 
 impl Replica {
-    /// Begins to follow a server, with the rights of `user` here, or ends that.
+    /// Starts replicating `source` with the local permissions of `user`, or stops if it is `None`.
     pub fn follow(&self, node: &Node, source: Option<(String, u16)>, user: &[u8]) -> Result<(), String> {
         let mut running = self.running.lock();
         if let Some(before) = running.take() {
@@ -85,7 +86,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Releases what an earlier process of this node has held, once the node serves.
+    /// Releases the TTLs that an earlier process of this node left on hold, once the node serves.
     pub fn resume_release(&self, node: &Node) {
         if self.has_resumed.load(Ordering::Relaxed)
             || node.cluster.serves().is_err()
@@ -104,7 +105,8 @@ impl Replica {
         }
     }
 
-    /// Runs `work` as a client of this node, and then releases the hold that it returns. Reading items occupies a thread, so it gets one.
+    /// Runs `work` as a client of this node, and then releases the hold that it returns. Reading items occupies a
+    /// thread, so it gets one.
     fn spawn(
         &self,
         node: &Node,
@@ -183,7 +185,7 @@ pub(super) fn abandoned_ttls(node: &Node) -> Option<String> {
     })
 }
 
-/// Follows whatever happens, as a replica does.
+/// Replicates for ever and retries after every error, as a Redis replica does.
 async fn keep_on(follower: &Follower) {
     let mut last = String::new();
     loop {
@@ -197,8 +199,8 @@ async fn keep_on(follower: &Follower) {
     }
 }
 
-/// TLS for the connection to the followed server, if `tls-replication` wants it: with this node's certificate, and without a look at
-/// the server's name, as in Redis.
+/// TLS for the connection to the followed server, if `tls-replication` wants it: with this node's certificate, and
+/// without checking the host name, as in Redis.
 fn tls(settings: &Settings) -> Result<Option<Tls>, String> {
     if settings.get(setting!("tls-replication")) != "yes" {
         return Ok(None);
@@ -217,7 +219,7 @@ fn tls(settings: &Settings) -> Result<Option<Tls>, String> {
     tls.map(Some).map_err(|error| format!("ERR {error}"))
 }
 
-/// The node itself, for what it does by its own client port with the rights of `user`.
+/// Connection parameters for the node's own client port, with the permissions of `user`.
 pub(super) fn own_server(node: &Node, user: &[u8], password: &str) -> Server {
     let (user, password) = (String::from_utf8_lossy(user).into_owned(), password.to_owned());
     let options = Options { user: Some(user), password: Some(password), ..Options::default() };

@@ -1,4 +1,4 @@
-//! Figures that are measured periodically: the rate of commands, the peak of memory, and how much of it is resident.
+//! Periodic measurements: command rate, peak memory and resident memory.
 
 use super::huge_pages;
 use super::node::Node;
@@ -12,7 +12,7 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(1);
 /// How often a node with a memory limit measures resident memory while it is near the limit and changes.
 const PERIOD_CHANGING: Duration = Duration::from_millis(10);
-/// The same while it is near the limit and does not change.
+/// The interval near the limit while resident memory is stable.
 const PERIOD_NEAR: Duration = Duration::from_millis(25);
 /// How often such a node checks whether it is near the limit.
 const PERIOD_LIMITED: Duration = Duration::from_millis(100);

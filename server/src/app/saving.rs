@@ -1,4 +1,4 @@
-//! Saves the node's items: when the setting `save` says so, when a client asks, after FLUSHALL, and when the node stops.
+//! Schedules checkpoints: at the save points of `save`, on client request, after FLUSHALL, and at shutdown.
 
 use super::node::Node;
 use crate::clock::{self, UnixMs};
@@ -16,39 +16,39 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How often the save points are looked at.
+/// How often the save points are checked.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How often a save under way is looked at by who waits for its end.
+/// Poll interval while waiting for a running checkpoint.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
-/// How long nothing is saved by itself after that has failed.
+/// Pause of automatic checkpoints after a failure.
 const PAUSE_AFTER_FAILURE_SECONDS: u64 = 5;
 /// FLUSHALL empties one partition after the other. The checkpoint waits this long for the rest.
 const FLUSH_DELAY: Duration = Duration::from_millis(20);
 /// How long the reply to FLUSHALL waits for checkpoints. A node that hangs must not block it for longer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is known of this node's saving. One save runs at a time.
+/// The node's checkpoint state. One checkpoint runs at a time.
 pub(super) struct Saver(Mutex<State>);
 
-/// Tells how a save has ended.
+/// Receives the result of a checkpoint.
 pub(super) type Saving = oneshot::Receiver<Result<(), String>>;
 
 struct State {
     figures: SaveFigures,
-    /// The counters of changes when the last save began.
+    /// The change counters when the last checkpoint started.
     changes: (u64, u64),
     tried_ms: UnixMs,
-    /// Whether another save is to follow the one that is under way.
+    /// Whether another checkpoint is queued behind the running one.
     again: bool,
-    /// The pace of the one that is under way.
+    /// The pace of the running checkpoint.
     pace: Pace,
-    /// The count of [`flushes`] when the last save began, and when the last one began that succeeded.
+    /// The count of [`flushes`] at the start of the last checkpoint, and of the last successful one.
     flushes_begun: u64,
     flushes_saved: u64,
 }
 
 impl Saver {
-    /// Begins to count changes where the file of this directory ends, if there is one.
+    /// Counts changes from the log position of the checkpoint in `data_dir`, if there is one.
     pub fn new(data_dir: &Path) -> Self {
         let now = clock::unix_ms();
         let figures = SaveFigures { last_ms: now, ..SaveFigures::default() };
@@ -71,10 +71,12 @@ impl Saver {
         (node.stats.changes.load(Ordering::Relaxed), node.log_position())
     }
 
-    /// Whether the logs have moved since the last save. That includes replicas that came as snapshots, which no command has changed.
+    /// Whether the logs have moved since the last checkpoint. That includes replicas that came as snapshots, which no
+    /// command has changed.
     fn has_unsaved_entries(&self, node: &Node) -> bool {
         let (state, position) = (self.0.lock(), node.log_position());
-        // The position falls when a partition leaves this node. At first it is low, until the node has its replicas again.
+        // The position falls when a partition leaves this node. At first it is low, until the node has its replicas
+        // again.
         if state.figures.count == 0 { position > state.changes.1 } else { position != state.changes.1 }
     }
 
@@ -92,7 +94,7 @@ impl Saver {
         SaveFigures { changes, loading, log, ..state.figures }
     }
 
-    /// Ends a gentle save, which may take minutes, so that one can begin that somebody waits for.
+    /// Aborts a throttled checkpoint, which may take minutes, so that an urgent one can start.
     pub async fn make_way(node: &Node) {
         loop {
             {
@@ -106,7 +108,7 @@ impl Saver {
         }
     }
 
-    /// Begins to save on a thread of its own. The result comes through the channel.
+    /// Starts a checkpoint on its own thread. The result arrives on the channel.
     pub fn begin(node: &Arc<Node>, pace: Pace) -> Result<Saving, &'static str> {
         let before = {
             let counters = Self::counters(node);
@@ -130,13 +132,13 @@ impl Saver {
             }
         };
         if let Err(error) = std::thread::Builder::new().name("save".into()).spawn(work) {
-            tracing::error!(%error, "no thread to save items with");
+            tracing::error!(%error, "cannot start the checkpoint thread");
             node.saver.end(None, before);
         }
         Ok(result)
     }
 
-    /// Begins to save, or has that done after the save that is under way.
+    /// Starts a checkpoint, or queues one behind the running one.
     pub fn queue(node: &Arc<Node>) -> Option<Saving> {
         loop {
             if let Ok(saving) = Self::begin(node, Pace::Fast) {
@@ -158,7 +160,7 @@ impl Saver {
             Ok(bytes) => {
                 self.end(Some(bytes), before);
                 let (seconds, mib) = (format!("{seconds:.1}"), bytes >> 20);
-                tracing::info!(seconds, mib, "saved the items");
+                tracing::info!(seconds, mib, "checkpoint written");
                 Ok(())
             }
             Err(error @ SaveError::GaveWay) => {
@@ -168,13 +170,13 @@ impl Saver {
             }
             Err(error) => {
                 self.end(None, before);
-                tracing::error!(%error, "the items cannot be saved; the file from before stays");
+                tracing::error!(%error, "the items cannot be saved; the previous checkpoint is kept");
                 Err(error.to_string())
             }
         }
     }
 
-    /// Notes the end of a save: the length of the file, or nothing if it has failed.
+    /// Records the end of a checkpoint: its size, or `None` if it failed.
     fn end(&self, bytes: Option<u64>, before: (u64, u64)) {
         let (mut state, now) = (self.0.lock(), clock::unix_ms());
         let since_ms = state.figures.since_ms.take().unwrap_or(now);
@@ -189,12 +191,13 @@ impl Saver {
         }
     }
 
-    /// Whether the node saves its items when it stops, unless it is told what to do.
+    /// Whether the node writes a checkpoint at shutdown by default.
     pub fn is_on(node: &Node) -> bool {
         !points(node).is_empty() || node.cluster.copies().journal().is_some()
     }
 
-    /// Whether so many bytes of items could be saved. A save that is under way writes to the same file, so it has to end first.
+    /// Checks that a checkpoint of `bytes` could be written. A running checkpoint writes to the same file, so it has to
+    /// end first.
     pub async fn can_save(node: &Node, bytes: u64) -> Result<(), SaveError> {
         loop {
             Self::make_way(node).await;
@@ -208,13 +211,14 @@ impl Saver {
         }
     }
 
-    /// Saves everything that has changed until now, and waits for that. With [`Pace::Last`] nothing else may change or save any more.
+    /// Writes a checkpoint with all changes so far, and waits for it. With [`Pace::Last`], no further change or
+    /// checkpoint may follow.
     pub async fn save_now(node: &Arc<Node>, pace: Pace) -> Result<(), String> {
         loop {
             Self::make_way(node).await;
             match Self::begin(node, pace) {
                 Ok(done) => return done.await.unwrap_or_else(|_| Err("no thread".into())),
-                // One that was under way does not have the last changes.
+                // The running checkpoint lacks the latest changes.
                 Err(_) => tokio::time::sleep(POLL_PERIOD).await,
             }
         }
@@ -230,7 +234,7 @@ impl Saver {
         flushes() > if state.figures.since_ms.is_some() { state.flushes_begun } else { state.flushes_saved }
     }
 
-    /// Saves whenever a save point is reached, until the task is dropped.
+    /// Starts a checkpoint whenever a save point is reached, until the task is dropped.
     pub async fn run(node: Arc<Node>) {
         loop {
             let is_awaited = tokio::select! {
@@ -261,8 +265,8 @@ impl Saver {
     }
 }
 
-/// Writes the checkpoints that a client's FLUSHALL waits for. The write-ahead log has the command already, if there is one. After a
-/// failure, each node tries again by itself ([`Saver::run`]).
+/// Writes the checkpoints that a client's FLUSHALL waits for. The write-ahead log has the command already, if there is
+/// one. After a failure, each node tries again by itself ([`Saver::run`]).
 pub(super) async fn persist_flush(node: Arc<Node>, everywhere: bool) {
     if points(&node).is_empty() || node.cluster.copies().journal().is_some() {
         return;
@@ -277,7 +281,8 @@ pub(super) async fn persist_flush(node: Arc<Node>, everywhere: bool) {
     }
 }
 
-/// A node that saves nothing still loads what is there, as Redis does. That brings old values back at each start.
+/// Warns of stale data files. A node without persistence still loads them, as Redis does, which brings old values back
+/// at each start.
 pub(super) fn warn_of_old_items(node: &Node) {
     let directory = PathBuf::from(node.settings.get(setting!("data-dir")));
     let log = segments(&directory).unwrap_or_default().into_iter().map(|segment| segment.path);
@@ -288,12 +293,12 @@ pub(super) fn warn_of_old_items(node: &Node) {
         let files = files.join(" ");
         tracing::warn!(
             files,
-            "nothing is saved, but items of earlier times are loaded after each stop of all nodes: delete these files"
+            "persistence is off, but old data is loaded after each stop of all nodes: delete these files"
         );
     }
 }
 
-/// Lets the log of changes be synced as the settings say, and tells the copies whether anything is saved.
+/// Applies `appendfsync`, and notifies the replicas whether a checkpoint is written at shutdown.
 pub(super) fn apply(node: &Node) {
     node.cluster.copies().set_saves_at_stop(Saver::is_on(node));
     if let Some(log) = node.cluster.copies().journal() {
@@ -301,7 +306,7 @@ pub(super) fn apply(node: &Node) {
     }
 }
 
-/// Resolves when a copy of this node may not vote until it is saved.
+/// Resolves when a local replica needs a checkpoint before it may vote.
 async fn until_awaited(node: &Node) {
     match node.cluster.copies().journal() {
         Some(log) => log.until_save_is_asked_for().await,
@@ -309,7 +314,7 @@ async fn until_awaited(node: &Node) {
     }
 }
 
-/// Whether the log of changes needs the items to be saved: because some are not in it, or because it has grown long.
+/// Whether the write-ahead log needs a checkpoint, because it has gaps or has grown too long.
 fn log_is_due(node: &Node, figures: &SaveFigures, is_awaited: bool) -> bool {
     let Some(log) = node.cluster.copies().journal() else { return false };
     node.cluster.mind_the_disk();
@@ -317,7 +322,7 @@ fn log_is_due(node: &Node, figures: &SaveFigures, is_awaited: bool) -> bool {
     let least = node.settings.number(setting!("auto-aof-rewrite-min-size"));
     let saved_bytes = node.cluster.saved_bytes();
     let is_long = percent > 0 && log.bytes() > least.max(saved_bytes.saturating_mul(percent) / 100);
-    // While items keep coming from other nodes, not all time goes into saving.
+    // While snapshots keep arriving from other nodes, rest between checkpoints so that they do not run back to back.
     let rested_ms = clock::unix_ms().saturating_sub(figures.last_ms);
     is_long || log.has_gaps() && (is_awaited || rested_ms >= figures.last_seconds.unwrap_or(0) * 4000)
 }

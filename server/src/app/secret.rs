@@ -1,4 +1,4 @@
-//! The cluster's secret: where a node has it from.
+//! Loads the cluster secret from a file or the environment.
 
 use crate::commands::access::user::digest;
 use crate::config::{SETTINGS, SettingName, Settings, decode_text, read_text};
@@ -10,14 +10,14 @@ use std::path::Path;
 /// A secret that is shorter gets a warning.
 const SHORT_BYTES: usize = 16;
 
-/// The secret that nodes prove to each other, and the one before if there is one.
+/// The secret that authenticates nodes to each other, and the previous one during rotation.
 pub(super) fn from(settings: &Settings) -> Result<ClusterSecret, String> {
     let now = secret_from(settings, setting!("cluster-secret-file"), "LARDER_CLUSTER_SECRET")?;
     let before = secret_from(settings, setting!("cluster-secret-before-file"), "LARDER_CLUSTER_SECRET_BEFORE")?;
     if (1..SHORT_BYTES).contains(&now.len()) {
         tracing::warn!(
-            "the cluster secret is shorter than {SHORT_BYTES} bytes: whoever reaches the peer port or records a handshake may \
-             guess it. `openssl rand -hex 32` makes a good one"
+            "the cluster secret is shorter than {SHORT_BYTES} bytes: an attacker who reaches the peer port or \
+             records a handshake may guess it. `openssl rand -hex 32` makes a good one"
         );
     }
     let password = settings.text(setting!("requirepass")).map(|password| digest(password.as_bytes()));

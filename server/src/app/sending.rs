@@ -1,4 +1,4 @@
-//! SYNC: makes an RDB file of all that the cluster has, or of some slots, and sends it to a client.
+//! SYNC: writes an RDB file of the whole cluster, or of some slots, and sends it to a client.
 
 use super::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
 use super::node::Node;
@@ -20,19 +20,19 @@ use tokio::sync::Mutex;
 
 /// The name of the file in the data directory.
 const NAME: &str = "sync.rdb";
-/// So many bytes may wait for the client.
+/// Maximum bytes queued for the client.
 const AHEAD_BYTES_MAX: u64 = 4 << 20;
 const PIECE_BYTES: usize = 64 << 10;
-/// How often a line end tells the client that its file is being made, and how often one that takes nothing is looked at.
+/// Interval of keepalive newlines while the file is written, and poll interval while the client does not read.
 const LINE_PERIOD: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// One file is made at a time.
+/// Serves SYNC, for one client at a time.
 #[derive(Default)]
 pub(super) struct Sending(Arc<Mutex<()>>);
 
 impl Sending {
-    /// Begins to make the file with the rights of `user`, and to send it.
+    /// Starts to write the file with the permissions of `user`, and to send it.
     pub fn begin(&self, node: Arc<Node>, client: &Arc<Client>, user: &[u8], keys: SentKeys) -> Result<(), String> {
         let databases = u64::from(node.settings.live().databases());
         let reported = node.cluster.all_figures();
@@ -62,7 +62,7 @@ impl Sending {
             node.clients.access.remove_own_password(&password);
             let _ = fs::remove_file(&path);
             if let Err(error) = sent {
-                tracing::warn!(%error, "a client asked for all items, and did not get them");
+                tracing::warn!(%error, "SYNC failed");
                 push(&client, format!("-ERR {}\r\n", error.replace(['\r', '\n'], " ")).into());
             }
         };
@@ -88,7 +88,7 @@ async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> R
     file.finish().map_err(|error| error.to_string())
 }
 
-/// Adds to what waits for a client. Returns how many bytes that is, or `None` if the client is gone.
+/// Queues bytes for a client. Returns the total queued, or `None` if the client is gone.
 fn push(client: &Weak<Client>, line: Bytes) -> Option<u64> {
     client.upgrade().filter(|client| !client.is_closing()).map(|client| client.open_inbox().push_line(&line))
 }

@@ -1,8 +1,8 @@
-//! `larder serve`: runs one node, from reading its settings until it serves. `ending` sees to its stop.
+//! `larder serve`: runs one node, from reading its settings until it serves. `ending` handles the shutdown.
 //!
 //! ```text
 //! main thread: settings, logs, sockets -> signals -> graceful stop
-//! core 0:      the cluster's links and directory, HTTP, accepting
+//! core 0:      the cluster's links and metadata group, HTTP, accepting
 //! every core:  connections, Raft groups
 //! ```
 
@@ -61,11 +61,13 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// Environment variable, set when the process restarts itself to join another cluster (CLUSTER MEET): a member's peer address.
+/// Environment variable, set when the process restarts itself to join another cluster (CLUSTER MEET): a member's peer
+/// address.
 pub(super) const REJOIN: &str = "LARDER_REJOIN";
 /// Environment variable, set by `larder dev`: the node stops when its parent process ends.
 pub(super) const STOP_WITH_PARENT: &str = "LARDER_STOP_WITH_PARENT";
-/// Placement weight of a node without a memory limit: the same as with 1 GiB, so that all nodes without limits are equal.
+/// Placement weight of a node without a memory limit: the same as with 1 GiB, so that all nodes without limits are
+/// equal.
 const WEIGHT_BYTES: u64 = 1 << 30;
 
 /// The settings of the ports that a node listens on.
@@ -129,7 +131,8 @@ fn data_dir(settings: &Settings) -> Result<DataDir, String> {
     Ok(directory)
 }
 
-/// The order matters if this is interrupted: a member without its part of the directory would be refused.
+/// Deletes the node's membership and data. The order matters after a crash: a member without its metadata file would be
+/// refused.
 fn forget_cluster(directory: &mut DataDir) -> Result<(), Box<dyn std::error::Error>> {
     directory.set_membership(None)?;
     let _ = std::fs::remove_file(directory.path().join(SAVED_ITEMS));
@@ -206,9 +209,9 @@ async fn serve(
         started = waiting.until(starting, &cores, &listeners) => started.map_err(failed)?,
         _ = signals.stop(&settings) => None,
     };
-    // The node was told to stop, and has nothing to hand over.
+    // The node was asked to stop, and has no leaderships to transfer.
     let Some(cluster) = started else {
-        tracing::info!("stopping: this node had no place in a cluster yet");
+        tracing::info!("stopping: this node had not joined a cluster yet");
         return Ok(());
     };
     let cluster = cluster.map_err(failed)?;
@@ -279,7 +282,7 @@ async fn serve(
     let routes = Arc::clone(cluster.routes());
     let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
     core.spawn(cluster.member().messages.serve(&port));
-    // From here on it hears of a pause; it may have missed one until now.
+    // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher), Arc::clone(&node))));
     let (rejoin, rejoined) = watch::channel(None);
@@ -300,10 +303,10 @@ async fn serve(
     ending::run(&node, &server, &cores, signals, rejoined).await
 }
 
-/// Puts the cluster's settings in force before the node serves or evicts, with the edits that its own file brings.
+/// Applies the cluster-wide settings, including edits in this node's file, before the node serves or evicts.
 async fn join_settings(cluster: &Arc<ClusterNode>, settings: &Arc<Settings>, core: &Handle) {
     let (declaring, own) = (Arc::clone(cluster), Arc::clone(settings));
-    // `keep_settings_declared` makes up for a failure.
+    // `keep_settings_declared` retries after a failure.
     let _ = core.spawn(async move { declaring.declare_settings(&own).await }).await;
     settings.adopt(&cluster.state().shared_settings);
     for (name, value) in settings.configured() {
@@ -315,7 +318,7 @@ async fn join_settings(cluster: &Arc<ClusterNode>, settings: &Arc<Settings>, cor
     }
 }
 
-/// Joins the keys as soon as that is possible, unless an operator spreads them: what the setting `keys = "together"` asks for.
+/// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.
 async fn join_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
     while !node.key_plan().stay_spread && dispatcher.arrange_keys(true).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -333,7 +336,8 @@ fn facts(settings: &Settings, bound: &Bound) -> std::io::Result<NodeFacts> {
     })
 }
 
-/// Logs where the node listens. Prints it to standard output, too, where the system picked a port, so that scripts can read it.
+/// Logs where the node listens. Prints it to standard output, too, where the system picked a port, so that scripts can
+/// read it.
 fn announce(settings: &Settings, bound: &Bound) {
     let [client, cluster, peer, http] = PORTS.map(|name| settings.get(name));
     let bind: Vec<String> = bound.addresses.iter().map(ToString::to_string).collect();
@@ -361,7 +365,7 @@ fn seeds(settings: &Settings) -> Result<Vec<HostPort>, String> {
     join.iter().map(|seed| parse_host_port(seed).ok_or_else(|| format!("join: {seed} is not HOST:PEERPORT"))).collect()
 }
 
-/// What links to other nodes need.
+/// Credentials for peer links.
 struct Links {
     secret: ClusterSecret,
     certificates: Option<PeerCertificates>,
@@ -412,13 +416,13 @@ fn start_cluster(
     async move { starting.await.unwrap_or_else(|error| Err(error.to_string())) }
 }
 
-/// How many of a node's cores run Raft groups. Passing work from one core to another costs a system call and a context switch, so
-/// the groups are kept close together, and connections have the rest (decision 0014).
+/// How many of a node's cores run Raft groups. Passing work from one core to another costs a system call and a context
+/// switch, so the groups are kept close together, and connections have the rest (decision 0014).
 fn group_cores(cores: usize) -> usize {
     cores.div_ceil(2)
 }
 
-/// Answers for the HTTP port from the start: says what the node waits for until `node` is set, then asks that.
+/// The HTTP probe from process start: reports what the node waits for until `node` is set, then delegates to it.
 struct StartingProbe {
     waiting: Arc<WaitingNode>,
     node: OnceLock<Arc<Node>>,

@@ -7,7 +7,7 @@ use std::io;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Signals that come together are one: `timeout` sends two, and so does a terminal if a parent passes its own on.
+/// Signals within this interval count as one: `timeout` sends two, and so does a terminal if a parent forwards its own.
 const TOGETHER: Duration = Duration::from_secs(1);
 
 pub(super) struct StopSignals {
@@ -24,7 +24,7 @@ impl StopSignals {
         Ok(Self { terminate, interrupt, begun: None })
     }
 
-    /// Waits until the node is told to stop. Returns how the settings want that done.
+    /// Waits for a stop signal. Returns the shutdown mode configured for it.
     pub async fn stop(&mut self, settings: &Settings) -> ShutdownMode {
         self.begun = None;
         let options = settings.get(tokio::select! {
@@ -35,8 +35,8 @@ impl StopSignals {
         ShutdownMode { now: has("now"), force: has("force"), save: (has("save") || has("nosave")).then(|| has("save")) }
     }
 
-    /// Waits until somebody who sees the node stopping sends SIGINT once more: it is to end at once, whatever it has not saved. Another
-    /// SIGTERM says nothing new.
+    /// Waits for a repeated SIGINT during shutdown, which requests an immediate exit without a checkpoint. A repeated
+    /// SIGTERM is ignored.
     pub async fn insistence(&mut self) {
         let begun = *self.begun.get_or_insert_with(Instant::now);
         loop {

@@ -18,8 +18,8 @@ const COMMIT_POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// Counts the keys of a slot, or lists up to `limit` of them.
 ///
-/// A leader that runs scripts all the time nearly always has uncommitted changes, so the scan does not wait for a moment without any.
-/// It checks afterwards that those it has seen were committed.
+/// A leader that runs scripts all the time nearly always has uncommitted changes, so the scan does not wait for a
+/// moment without any. It checks afterwards that those it has seen were committed.
 pub(super) async fn keys(partition: Arc<Partition>, database: DatabaseNo, slot: u16, limit: Option<usize>) -> SlotKeys {
     let (mut found, mut position) = (SlotKeys::default(), 0);
     // The first and the last uncommitted entry that the scan has met.
@@ -61,7 +61,7 @@ pub(super) async fn keys(partition: Arc<Partition>, database: DatabaseNo, slot: 
     SlotKeys { is_uncommitted: timeout(COMMIT_TIMEOUT, is_committed).await != Ok(true), ..found }
 }
 
-/// Goes once through each partition that has keys of these slots. The result is in their order.
+/// Counts keys and bytes per slot, in the order of `slots`. Scans each partition involved once.
 pub(super) async fn count(routes: Arc<Routes>, database: DatabaseNo, slots: Vec<u16>) -> Vec<(u16, SlotSize)> {
     let mut sizes = vec![SlotSize::default(); usize::from(SLOTS)];
     let mut partitions: Vec<&Arc<Partition>> = slots.iter().map(|slot| routes.partition_of(*slot)).collect();

@@ -1,16 +1,16 @@
-//! Coordinates a stop of the node: SHUTDOWN requests it here, the main task carries it out.
+//! Coordinates the shutdown: SHUTDOWN requests it here, and the main task executes it.
 
 use crate::commands::port::ShutdownMode;
 use tokio::sync::watch;
 
-/// The stages of a stop.
+/// The stages of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// No stop was requested.
     Running,
     /// Requested: the node waits for its permit and hands leaderships over.
     Asked(ShutdownMode),
-    /// Called off while it waited.
+    /// Cancelled while it waited.
     CalledOff,
     /// The point of no return has passed: connections are being closed.
     Closing,
@@ -30,7 +30,7 @@ impl StopSwitch {
         self.stage.subscribe()
     }
 
-    /// Requests a stop. It replaces an earlier request that still waits.
+    /// Requests a shutdown. It replaces an earlier request that still waits.
     pub fn ask(&self, mode: ShutdownMode) {
         self.stage.send_modify(|stage| {
             if *stage != Stage::Closing {
@@ -39,7 +39,7 @@ impl StopSwitch {
         });
     }
 
-    /// Calls off a stop that still waits. False if there is none.
+    /// Cancels a shutdown that still waits. False if there is none.
     pub fn call_off(&self) -> bool {
         self.stage.send_if_modified(|stage| {
             let waits = matches!(stage, Stage::Asked(_));
@@ -50,7 +50,8 @@ impl StopSwitch {
         })
     }
 
-    /// The main task calls this to pass the point of no return. False if the stop with this `mode` was called off or replaced before.
+    /// The main task calls this to pass the point of no return. False if the stop with this `mode` was cancelled or
+    /// replaced before.
     pub fn close(&self, mode: ShutdownMode) -> bool {
         self.stage.send_if_modified(|stage| {
             let goes_on = *stage == Stage::Asked(mode);
@@ -66,12 +67,12 @@ impl StopSwitch {
         self.stage.send_replace(Stage::Closing);
     }
 
-    /// Whether a stop was requested and not called off.
+    /// Whether a shutdown was requested and not cancelled.
     pub fn is_under_way(&self) -> bool {
         matches!(*self.stage.borrow(), Stage::Asked(_) | Stage::Closing)
     }
 
-    /// The main task calls this after a stop was called off.
+    /// The main task calls this after a shutdown was cancelled.
     pub fn resume(&self) {
         self.stage.send_modify(|stage| {
             if *stage == Stage::CalledOff {
@@ -81,7 +82,7 @@ impl StopSwitch {
     }
 }
 
-/// Waits until a requested stop either closes connections or is called off. The error is the reply in the latter case.
+/// Waits until a requested stop either closes connections or is cancelled. The error is the reply in the latter case.
 pub(super) async fn outcome(mut stage: watch::Receiver<Stage>) -> Result<(), String> {
     let ended = stage.wait_for(|stage| !matches!(stage, Stage::Asked(_))).await;
     match ended.map(|stage| *stage) {
@@ -90,7 +91,7 @@ pub(super) async fn outcome(mut stage: watch::Receiver<Stage>) -> Result<(), Str
     }
 }
 
-/// Waits until a stop is requested.
+/// Waits until a shutdown is requested.
 pub(super) async fn asked(stage: &mut watch::Receiver<Stage>) -> ShutdownMode {
     loop {
         if let Stage::Asked(mode) = *stage.borrow_and_update() {

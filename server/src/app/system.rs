@@ -1,19 +1,19 @@
-//! What the operating system reports about the process and the machine.
+//! Operating system interfaces: systemd notifications, memory stats and random bytes.
 
 use sd_notify::NotifyState;
 
-/// Tells systemd, if it started this process with `Type=notify`, that the node answers clients, and what it does.
+/// Notifies systemd (`Type=notify`) that the node is ready, with a status text.
 pub(super) fn notify_ready(status: &str) {
-    // A service manager that cannot be told stops the node after a while, and logs why.
+    // Errors are ignored: a service manager that gets no notification stops the node after a while, and logs why.
     let _ = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Tells systemd what the node does, without changing the state of the service.
+/// Sends a status text to systemd, without changing the state of the service.
 pub(super) fn notify_status(status: &str) {
     let _ = sd_notify::notify(&[NotifyState::Status(status)]);
 }
 
-/// Tells systemd that the node stops. This cannot be taken back: systemd kills the process if it does not end.
+/// Notifies systemd that the node stops. This cannot be taken back: systemd kills the process if it does not end.
 pub(super) fn notify_stopping() {
     let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("closing connections and saving")]);
 }
@@ -23,7 +23,7 @@ pub(super) fn resident_bytes() -> Option<u64> {
     kilobytes("/proc/self/status", "VmRSS:")
 }
 
-/// The part of it that is the process's own memory: without its program and other mapped files.
+/// Private resident memory of the process: without the executable and other mapped files.
 pub(super) fn own_resident_bytes() -> Option<usize> {
     let pages = std::fs::read_to_string("/proc/self/statm").ok()?;
     let mut pages = pages.split_whitespace().skip(1).map(|count| count.parse::<usize>());

@@ -1,5 +1,5 @@
-//! Data that is on a node's disk or in its memory and is not served. The node leaves it untouched, and names it in the log and in
-//! `larder status`, with the command that loads it.
+//! Finds data on a node's disk or in its memory that is not served. The node leaves it untouched, and reports it in the
+//! log and in `larder status`, with the command that loads it.
 
 use super::backup::is_checkpoint;
 use crate::clock;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How often the files are looked for again: recovery may set some aside, and operators remove them.
 const PERIOD: Duration = Duration::from_secs(5);
-/// So many files are named. All nodes exchange the list.
+/// Maximum number of files reported, since all nodes exchange the list.
 const NAMED_MAX: usize = 20;
 /// Followed by the client port, the name of the data directory if none is configured.
 pub(super) const DEFAULT_DIRECTORY: &str = "larder-data-";
@@ -41,8 +41,8 @@ struct Found {
 }
 
 impl Unloaded {
-    /// Looks for the first time. From now on `dbfilename` names the checkpoint, so that a backup script written for Redis copies
-    /// that, and not a dump that Redis has left.
+    /// Runs the first scan. From now on `dbfilename` names the checkpoint, so that a backup script written for Redis
+    /// copies that, and not a dump that Redis has left.
     pub fn find(settings: &Settings, is_first_start: bool, address: &HostPort) -> Arc<Self> {
         let data_dir = PathBuf::from(settings.get(setting!("data-dir")));
         let mut names = vec!["dump.rdb".to_owned(), "appendonly.aof".to_owned(), "appendonlydir".to_owned()];

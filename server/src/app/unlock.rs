@@ -1,11 +1,11 @@
-//! `larder unlock`: makes an administrator where nobody can log in as one any more.
+//! `larder unlock`: creates an administrator when none can log in.
 //!
 //! ```text
-//! larder unlock --> DATA-DIR/unlock.request --> the node, which looks for it --> the users of the cluster
+//! larder unlock --> DATA-DIR/unlock.request --> the node polls for it --> the users of the cluster
 //!               <-- DATA-DIR/unlock.answer  <--
 //! ```
-//! Whoever may write to the data directory can do everything anyway, so the node wants no other proof. Neither file is secret: of the
-//! password, which only the terminal shows, the request has the digest.
+//! Write access to the data directory already gives full control, so the node needs no other proof. Neither file is
+//! secret: the request holds only the password's digest, and only the terminal shows the password.
 
 use super::node::Node;
 use super::{Failure, Outcome, failed, say};
@@ -31,9 +31,9 @@ const ANSWER: &str = "unlock.answer";
 const REQUEST_BYTES_MAX: u64 = 4096;
 /// How often a node looks for a request.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// How long the command waits for the answer. A node takes no request that is older, since nobody waits for it any more.
+/// How long the command waits for the answer. The node refuses older requests, since the command has given up.
 const LIMIT: Duration = Duration::from_secs(30);
-/// After so long the command looks whether the node runs at all.
+/// Delay before the command checks whether the node is running.
 const SILENCE: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Hexadecimal digits of a password: 256 bits.
@@ -48,13 +48,13 @@ struct Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Answer {
-    /// That of the request.
+    /// The digest from the request.
     digest: String,
     /// Why it was refused.
     error: Option<String>,
 }
 
-/// Carries out the requests in the node's data directory.
+/// Executes the requests in the node's data directory.
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(directory) = node.settings.text(setting!("data-dir")).map(PathBuf::from) else { return };
     loop {
@@ -72,20 +72,20 @@ pub(super) async fn watch(node: Arc<Node>) {
         match &made {
             Ok(()) => tracing::warn!(
                 user,
-                "larder unlock: somebody with access to this node's data directory has made this user anew, with all rights"
+                "larder unlock: this user was reset with all permissions, on a request in this node's data directory"
             ),
             Err(error) => tracing::warn!(user, error, "larder unlock has failed"),
         }
         let answer = serde_json::to_vec(&Answer { digest, error: made.err() }).unwrap_or_default();
         if let Err(error) = std::fs::write(directory.join(ANSWER), answer) {
-            tracing::warn!(%error, "larder unlock gets no answer");
+            tracing::warn!(%error, "cannot write the answer to larder unlock");
         }
     }
 }
 
 /// The request in a file, which is removed first, so that nothing is done twice.
 fn take(path: &Path) -> Result<Option<Request>, String> {
-    // Nothing but a file: a pipe would hold up the node.
+    // Accept regular files only: a pipe would block the node.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
     let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -101,23 +101,23 @@ fn take(path: &Path) -> Result<Option<Request>, String> {
     if about.modified().ok().and_then(|time| time.elapsed().ok()).is_some_and(|age| age > LIMIT) {
         return Err("it is too old: run the command again".to_owned());
     }
-    // Whoever waits for the answer holds a lock. Without it, nobody may ever see the password.
+    // The waiting command holds a lock. If it has exited, the password would never be shown.
     if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
-        return Err("nobody waits for it any more".to_owned());
+        return Err("the command that wrote it has exited".to_owned());
     }
     let mut text = String::new();
     file.take(REQUEST_BYTES_MAX).read_to_string(&mut text).map_err(|error| error.to_string())?;
     serde_json::from_str(&text).map(Some).map_err(|error| error.to_string())
 }
 
-/// The command.
+/// Runs the command.
 pub(super) fn run(matches: &ArgMatches) -> Outcome {
     let directory = matches.get_one::<PathBuf>("data-dir").cloned().unwrap_or_default();
     let user = matches.get_one::<String>("USER").cloned().unwrap_or_default();
     if !directory.join("identity").exists() {
         return Err(failed(format!(
-            "{} is no data directory of a node, or not yours to read: give --data-dir as the node has it, and be root or the \
-             node's user",
+            "{} is no data directory of a node, or is not readable: pass the node's --data-dir, and run as root or \
+             the node's user",
             directory.display()
         )));
     }
@@ -126,13 +126,13 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     match matches.get_flag("json") {
         true => say(json!({ "user": user, "password": password })),
         false => {
-            say(format_args!("user {user} may do everything now, on all nodes, with this password alone:\n{password}"))
+            say(format_args!("user {user} now has all permissions on all nodes, with this password only:\n{password}"))
         }
     }
     Ok(())
 }
 
-/// Leaves a request for the node, and waits until it is carried out.
+/// Leaves a request for the node, and waits until it is executed.
 fn ask(directory: &Path, request: &Request) -> Outcome {
     let path = directory.join(REQUEST);
     let text = serde_json::to_vec(request).map_err(failed)?;
@@ -140,7 +140,7 @@ fn ask(directory: &Path, request: &Request) -> Outcome {
     let _lock = put(&path, &text).map_err(|error| failed(format!("{}: {error}", path.display())))?;
     let answered = wait(directory, request);
     if answered.is_err() {
-        // Nobody knows the password.
+        // Withdraw the request, since its password will not be shown.
         let _ = std::fs::remove_file(&path);
     }
     answered
@@ -206,7 +206,7 @@ mod tests {
         assert!(take(&path).unwrap().is_none());
         drop(waiting);
         drop(put(&path, request).unwrap());
-        assert!(take(&path).unwrap_err().contains("nobody waits") && !path.exists());
+        assert!(take(&path).unwrap_err().contains("has exited") && !path.exists());
         std::fs::write(&path, "{").unwrap();
         assert!(take(&path).is_err() && !path.exists());
         std::fs::write(&path, r#"{"user": "admin", "digest": "d"}"#).unwrap();

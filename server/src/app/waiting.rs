@@ -1,8 +1,8 @@
-//! A node that has no place in a cluster yet, as clients and operators see it. It answers everything that needs no data, says
-//! what it waits for, and can be told to stop, or to begin the directory anew.
+//! A node that has not joined a cluster yet, as clients and operators see it. It answers commands that need no data,
+//! reports what it waits for, and can be asked to stop or to start a new generation of the metadata group.
 //!
-//! It has its own dispatcher and server, which those of the complete node replace. Its connections close once they are idle. No
-//! new client is lost meanwhile, since both servers accept from the same listening sockets.
+//! It has its own dispatcher and server, which those of the complete node replace. Its connections close once they are
+//! idle. No new client is lost meanwhile, since both servers accept from the same listening sockets.
 
 use super::addresses::{Advertised, Unreachable};
 use super::alive::ensure_not_serving;
@@ -39,12 +39,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// Clients are served after this delay. Most nodes have their place by then, and clients that connected earlier notice nothing.
+/// Clients are served after this delay. Most nodes have joined by then, and clients that connected earlier notice
+/// nothing.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for a node that only has to be registered: on a busy machine that may take a while. Many clients wait for an answer, but
-/// take a refusal for final.
+/// The delay for a node that only awaits registration, which may take a while on a busy machine. Many clients wait for
+/// an answer, but take a refusal as final.
 const REGISTERED_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often such a node looks whether it is still one.
+/// How often the node checks whether it still only awaits registration.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) struct WaitingNode {
@@ -89,7 +90,7 @@ pub(super) fn myself(
 impl WaitingNode {
     /// Serves clients on duplicates of these sockets.
     fn serve(self: &Arc<Self>, cores: &Arc<Cores>, listeners: &[Listener]) -> io::Result<Server> {
-        // One partition without a copy. No command gets far enough to use it.
+        // One partition without a replica. No command gets far enough to use it.
         let absent = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Absent));
         let owners = vec![Owners { leader: None, copies: Vec::new() }];
         let routes = Routes::new(vec![absent], Topology { owners, ..self.topology().as_ref().clone() });
@@ -99,7 +100,7 @@ impl WaitingNode {
         Server::start(dispatcher, Arc::clone(cores), listeners)
     }
 
-    /// Resolves when clients should be told that the node has no place, since that may stay so.
+    /// Resolves when joining has taken so long that clients should get errors instead of waiting.
     async fn takes_long(&self) {
         tokio::time::sleep(TIMEOUT).await;
         let looks = (REGISTERED_TIMEOUT - TIMEOUT).as_millis() / LOOK_PERIOD.as_millis();
@@ -111,8 +112,8 @@ impl WaitingNode {
         }
     }
 
-    /// Waits until the node has its place (`starting`), and serves clients meanwhile if that takes long. `None` if it is told to
-    /// stop before.
+    /// Waits until the node has joined (`starting`), and serves clients meanwhile if that takes long. `None` if it is
+    /// asked to stop first.
     pub async fn until<T>(
         self: &Arc<Self>,
         starting: impl Future<Output = T>,
@@ -129,7 +130,7 @@ impl WaitingNode {
                 () = &mut timeout, if server.is_none() => {
                     acl::password::begin_waiting(&**self, self.waiting.users().await);
                     server = Some(self.serve(cores, listeners)?);
-                    system::notify_ready("waiting for a place in the cluster");
+                    system::notify_ready("waiting to join the cluster");
                 }
             }
         };

@@ -97,7 +97,7 @@ impl Archive {
 }
 
 fn unreadable(path: &Path, reason: impl Display) -> Fault {
-    // The errors of a checkpoint have its path already.
+    // Checkpoint errors already include the path.
     let (path, reason) = (path.display().to_string(), reason.to_string());
     let text = if reason.starts_with(&path) { reason } else { format!("{path}: {reason}") };
     failed(text.replace(char::is_control, "?"))

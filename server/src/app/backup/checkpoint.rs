@@ -43,7 +43,8 @@ fn keys(mut keyspace: Keyspace, partition: PartitionId) -> impl Iterator<Item = 
     std::iter::from_fn(step).flatten()
 }
 
-/// Finds out whether a checkpoint has all partitions. The file does not say how many its cluster had, but its keys do.
+/// Determines whether a checkpoint has all partitions. The file does not record the partition count, so it is inferred
+/// from the keys' slots.
 #[derive(Default)]
 pub(super) struct Coverage {
     /// The lowest and the highest slot among the keys of each partition.
@@ -68,7 +69,7 @@ impl Coverage {
         let mut partitions: Vec<u16> = own.map(|section| section.partition.0).collect();
         partitions.sort_unstable();
         let count = u16::try_from(partitions.len()).unwrap_or(SLOTS).min(SLOTS);
-        // If the last partitions are missing, keys are not where they would be among so many.
+        // If the last partitions are missing, the keys' slots do not match a cluster of `count` partitions.
         let fits = |(partition, (lowest, highest)): (&PartitionId, &(u16, u16))| {
             [*lowest, *highest].into_iter().all(|slot| PartitionId::of_slot(slot, count) == *partition)
         };

@@ -1,4 +1,4 @@
-//! A connection to a cluster that outlasts failovers and the loss of the node that it began with.
+//! A cluster connection that survives failovers and the loss of its initial node.
 
 use super::super::takeover::Server;
 use super::super::{Failure, failed};
@@ -24,7 +24,7 @@ pub(super) type Reply = Result<Value, String>;
 pub(in crate::app) struct ClusterClient {
     connection: Connection,
     database: u64,
-    /// The members by their ids. A lost connection is made anew only if there are several: a single node that comes back may
+    /// The members by their ids. The client reconnects only if there are several: a single node that comes back may
     /// have other data.
     members: Vec<(String, Server)>,
     next_member: usize,
@@ -36,14 +36,14 @@ impl ClusterClient {
         Ok(Self { connection: open(server).await?, database: 0, members: Vec::new(), next_member: 0 })
     }
 
-    /// Connects to the node that has reported `status`, and goes on at another member if that node is lost.
+    /// Connects to the node that has reported `status`, and fails over to another member if that node is lost.
     pub async fn connect_to_cluster(server: &Server, status: &Status) -> Result<Self, Fault> {
         let mut client = Self::connect(server).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
         for node in status.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left")) {
             let address = if node.id == status.me { Ok(server.address.clone()) } else { node.client.parse() };
             client.members.extend(address.map(|address| (node.id.clone(), Server { address, ..server.clone() })));
         }
-        // There a node has only the keys that it leads.
+        // On the cluster port, a node serves only the keys that it leads.
         if client.setting("cluster-enabled").await? == "yes" {
             let me = status.nodes.iter().find(|node| node.id == status.me).map_or("", |node| &node.client);
             return Err(failed(format!("{} is a cluster port. Give the client port: --node {me}", server.address)));
@@ -85,7 +85,7 @@ impl ClusterClient {
         self.next_member += 1;
         let (id, server) = self.members.get(self.next_member.checked_rem(self.members.len())?)?;
         let mut connection = open(server).await.ok()?;
-        // A node of another cluster may have that address by now, or have it from here.
+        // The address may now belong to a node of another cluster, or resolve differently on this machine.
         if connection.call(&[b"CLUSTER", b"MYID"]).await.ok()?.as_str() != Some(id) {
             return None;
         }
@@ -121,8 +121,8 @@ impl ClusterClient {
         self.setting(name).await?.parse().map_err(|_| failed(format!("the node does not report its setting {name}")))
     }
 
-    /// Those of the first `databases` databases that have keys, with the number of their keys. INFO would leave out partitions
-    /// whose leaders are slow to answer.
+    /// The non-empty databases among the first `databases`, with their key counts. INFO would omit partitions whose
+    /// leaders are slow to answer.
     pub(super) async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, Fault> {
         let mut sizes = Vec::new();
         for database in 0..databases {
@@ -156,7 +156,8 @@ impl ClusterClient {
 
 async fn open(server: &Server) -> Result<Connection, Error> {
     let mut connection = server.connect().await?;
-    // Reading all keys must not make cold ones look used. A user need not have the permission for this.
+    // Reading all keys must not change their LRU order. The user may lack the permission for this, so errors are
+    // ignored.
     let _ = connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"]).await;
     Ok(connection)
 }

@@ -1,7 +1,8 @@
 //! Reads the keys and functions of a cluster into an RDB file.
 //!
-//! A SCAN cursor is a slot and a position in the order of the keys' hashes. That order is the same on all replicas, and whether
-//! keys are together or spread. So a step that has failed is repeated from the same cursor at any node, and no key is missed.
+//! A SCAN cursor is a slot and a position in the order of the keys' hashes. That order is the same on all replicas, and
+//! whether keys are merged or not. So a step that has failed is repeated from the same cursor at any node, and no key
+//! is missed.
 
 use super::super::failed;
 use super::Fault;
@@ -41,8 +42,8 @@ pub(in crate::app) fn check_databases(hidden: impl Iterator<Item = u16>, databas
     }
 }
 
-/// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is called with
-/// the keys written and the keys that there were at the beginning.
+/// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is
+/// called with the keys written and the keys that there were at the beginning.
 pub(in crate::app) async fn dump_keys(
     client: &mut ClusterClient,
     file: &mut FileWriter,
@@ -60,7 +61,8 @@ pub(in crate::app) async fn dump_keys(
         loop {
             let mut keys;
             (cursor, keys) = scan(client, &cursor).await?;
-            // A cursor is rounded down, so a step may begin with the last keys of the step before. It never goes back further.
+            // A cursor is rounded down, so a step may begin with the last keys of the step before. It never goes back
+            // further.
             let repeated = std::mem::replace(&mut previous, keys.iter().cloned().collect());
             keys.retain(|key| !repeated.contains(key) && wanted(key));
             for batch in batches(client, keys).await? {
@@ -108,7 +110,8 @@ async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec
 }
 
 async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, Fault> {
-    // A transaction for each key would cost a round trip between nodes each. It is needed only where the expiry time changes.
+    // A transaction for each key would cost a round trip between nodes each. It is needed only where the expiry time
+    // changes.
     let names: [&[u8]; 3] = [b"PEXPIRETIME", b"DUMP", b"PEXPIRETIME"];
     let commands: Vec<[&[u8]; 2]> = keys.iter().flat_map(|key| names.map(|name| [name, &key[..]])).collect();
     let mut replies = client.pipeline(&commands).await?.into_iter();

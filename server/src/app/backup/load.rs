@@ -1,4 +1,4 @@
-//! Stores the functions and keys of a file in a cluster, and checks that the keys have stayed there.
+//! Loads the functions and keys of a file into a cluster, and verifies that the keys were not evicted.
 
 use super::super::failed;
 use super::archive::Key;
@@ -7,10 +7,10 @@ use super::{Archive, Fault};
 use crate::rdb;
 use std::iter::Peekable;
 
-/// A batch ends at so many keys or bytes.
+/// Maximum keys and bytes per batch.
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 4 << 20;
-/// The clocks of the nodes may differ by this much, so a key that expires so soon may be gone already.
+/// Allowed clock skew between nodes: a key this close to its expiry may be gone already.
 const CLOCK_MARGIN_MS: u64 = 1000;
 
 /// The next keys, all of one database. Empty at the end.
@@ -29,8 +29,8 @@ fn next_batch(keys: &mut Peekable<impl Iterator<Item = Result<Key, Fault>>>) -> 
     Ok(batch)
 }
 
-/// Stores everything, in place of what has the same name. Returns how many keys were left out because they have expired.
-/// `progress` is called with the number of keys so far.
+/// Stores everything, replacing keys and libraries of the same name. Returns how many keys were left out because they
+/// have expired. `progress` is called with the number of keys so far.
 pub(in crate::app) async fn load(
     client: &mut ClusterClient,
     archive: &Archive,
@@ -60,7 +60,8 @@ pub(in crate::app) async fn load(
     }
 }
 
-/// How many keys of the file the cluster lacks although they have not expired. RESTORE succeeds even if it evicts other keys.
+/// How many keys of the file the cluster lacks although they have not expired. RESTORE succeeds even if it evicts other
+/// keys.
 pub(in crate::app) async fn count_missing(
     client: &mut ClusterClient,
     archive: &Archive,
@@ -87,7 +88,7 @@ pub(in crate::app) async fn count_missing(
 }
 
 fn may_have_expired(key: &Key, now_ms: u64) -> bool {
-    // A hash goes with its last field. Its payload begins with the earliest expiry time of a field.
+    // A hash expires with its last field. Its payload begins with the earliest expiry time of a field.
     let first_field_ms = match key.payload.split_first() {
         Some((&(rdb::TYPE_HASH_METADATA | rdb::TYPE_HASH_LISTPACK_EX), rest)) => {
             rdb::Reader::new(rest).milliseconds().ok()

@@ -1,5 +1,5 @@
-//! What a backup holds besides keys and functions: users and cluster settings. It is JSON in the first auxiliary field of the RDB
-//! file, which Redis skips.
+//! The manifest of a backup: users and cluster settings. It is JSON in the first auxiliary field of the RDB file, which
+//! Redis skips.
 
 use super::super::failed;
 use super::Fault;
@@ -14,11 +14,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 const FIELD: &[u8] = b"larder-backup";
-/// Raised when an earlier program would restore a backup wrongly.
+/// Incremented when an older version would restore a backup incorrectly.
 const FORMAT: u32 = 1;
 /// The rules of all users take 4 MiB at most, and JSON needs up to six bytes for one.
 const BYTES_MAX: u64 = 32 << 20;
-/// The user `default` that has never been changed. It is left out, so that a restore does not remove a cluster's password.
+/// The user `default` that has never been changed. It is left out, so that a restore does not remove a cluster's
+/// password.
 const UNCHANGED_DEFAULT: (&[u8], &[u8]) = (b"default", b"on nopass sanitize-payload ~* &* +@all");
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -51,7 +52,7 @@ fn is_cluster_wide(setting: &Setting) -> bool {
 }
 
 impl Manifest {
-    /// Asks the cluster that has reported `status`.
+    /// Reads the manifest from the cluster that reported `status`.
     pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, Fault> {
         let mut settings = BTreeMap::new();
         for setting in SETTINGS.iter().filter(|setting| is_cluster_wide(setting)) {

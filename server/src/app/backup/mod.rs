@@ -1,5 +1,5 @@
-//! Backups of a whole cluster, and restoring them. Both use ordinary commands on the client port, so they work with any number
-//! of nodes and partitions.
+//! Backups of a whole cluster, and restoring them. Both use ordinary commands on the client port, so they work with any
+//! number of nodes and partitions.
 //!
 //! ```text
 //! cluster --SCAN, DUMP--> dump --> RDB file with a manifest --> Archive --> load --RESTORE, EXISTS--> cluster
@@ -21,5 +21,5 @@ pub(super) use load::{count_missing, load};
 pub(super) use manifest::Manifest;
 pub(super) use preflight::{Existing, check_target};
 
-/// How the process ends, and the message.
+/// An exit code and an error message.
 type Fault = (super::Failure, String);

@@ -5,7 +5,7 @@ use super::client::ClusterClient;
 use super::manifest::own_user;
 use super::{Archive, Fault, dump};
 
-/// What a restore does with the keys and functions that the cluster has.
+/// How a restore treats existing keys and functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::app) enum Existing {
     Refuse,
@@ -13,7 +13,7 @@ pub(in crate::app) enum Existing {
     Merge,
 }
 
-/// Fails if the restore is certain not to complete, or would mix data without being told to.
+/// Fails if the restore is certain not to complete, or would mix data without `--merge`.
 pub(in crate::app) async fn check_target(
     client: &mut ClusterClient,
     archive: &Archive,

@@ -1,4 +1,4 @@
-//! Compares what a node holds with where it came from: how many keys, and the values of some.
+//! Verifies an import against its source: key counts, and a sample of values.
 
 use super::super::takeover::info::{self, Database};
 use super::super::takeover::{Sample, Sampled, Server};
@@ -12,15 +12,15 @@ use std::time::Duration;
 
 /// Keys of each database whose values are compared.
 const SAMPLE: usize = 500;
-/// Collections with more elements are compared by their length, and ordered ones by so many first elements.
+/// Collections with more elements are compared by their length, and ordered ones by this many leading elements.
 const ELEMENTS_MAX: i64 = 1000;
-/// Between two questions for the time that a key has left, some passes.
+/// Tolerance for TTL comparisons, since time passes between the two queries.
 const DEADLINE_MS: i64 = 5000;
-/// A value or a key count differs if it does so many times in a row.
+/// Consecutive mismatches before a value or a key count counts as different.
 const LOOKS: usize = 4;
 /// Redis removes expired keys ten times a second.
 const RECOUNT_PAUSE: Duration = Duration::from_millis(200);
-/// So many keys that differ are named.
+/// Maximum number of differing keys that are named.
 const NAMED_MAX: usize = 10;
 
 type Result<T> = std::result::Result<T, (Failure, String)>;
@@ -34,15 +34,15 @@ pub(super) struct Count {
     expiring: (u64, u64),
 }
 
-/// What was found.
+/// The result of a comparison.
 #[derive(Default)]
 pub(super) struct Compared {
     pub counts: Vec<Count>,
     /// How many values were compared.
     pub values: usize,
-    /// The keys of those that are not the same.
+    /// The keys whose values differ.
     pub different: Vec<String>,
-    /// How many libraries of functions are missing here, or have other code.
+    /// How many function libraries are missing here, or have other code.
     libraries_missing: usize,
 }
 
@@ -75,7 +75,7 @@ impl Compared {
         }
     }
 
-    /// Differences that are no fault if keys have just expired.
+    /// Count differences that recently expired keys can explain.
     pub fn doubts(&self) -> impl Iterator<Item = String> {
         let counts = self.counts.iter().filter(|one| one.here != one.there && !one.is_wrong());
         counts.map(|one| format!("{}. Servers count keys that have expired until they remove them", one.words()))
@@ -87,13 +87,13 @@ impl Compared {
         (!self.different.is_empty()).then(|| format!("values that differ: {} ({named})", self.different.len()))
     }
 
-    /// What is wrong, in words.
+    /// Descriptions of all mismatches.
     pub fn reasons(&self) -> Vec<String> {
         let counts = self.counts.iter().filter(|one| one.is_wrong());
         let mut reasons: Vec<String> = counts.map(Count::words).collect();
         reasons.extend(self.differences());
         if self.libraries_missing > 0 {
-            reasons.push(format!("libraries of functions that are missing here or differ: {}", self.libraries_missing));
+            reasons.push(format!("function libraries that are missing here or differ: {}", self.libraries_missing));
         }
         if !reasons.is_empty() {
             reasons.push("was anything written meanwhile, on either side, or evicted here?".into());
@@ -111,12 +111,12 @@ fn unreachable(error: larder_client::Error) -> (Failure, String) {
     (Failure::Unreachable, error.to_string())
 }
 
-/// How far the writes of a server have come.
+/// The replication offset of a server.
 pub(super) async fn offset(source: &Server) -> Result<u64> {
     let mut connection = source.connect().await.map_err(unreachable)?;
     let text = info::section(&mut connection, "replication").await.map_err(failed)?;
     let offset = info::field(&text, "master_repl_offset");
-    offset.ok_or_else(|| failed(format!("{} does not say how far it is", source.address)))
+    offset.ok_or_else(|| failed(format!("{} does not report its replication offset", source.address)))
 }
 
 /// Compares a node with the servers that its items came from, or `only` one of their databases.
@@ -146,7 +146,7 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
             there.call(&select).await.map_err(failed)?;
             for key in sample(there, SAMPLE.div_ceil(sources.len())).await? {
                 let mut is_same = false;
-                // It may expire between two looks, or some of its fields.
+                // The key, or some of its fields, may expire between the two reads.
                 for _ in 0..LOOKS {
                     is_same = is_same || value(there, &key).await? == value(&mut here, &key).await?;
                 }
@@ -171,7 +171,7 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
     Ok(compared)
 }
 
-/// Compares a node with some items of the file that it has got.
+/// Compares a node with a sample of the imported file.
 pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Compared> {
     let mut here = target.connect_plainly().await.map_err(unreachable)?;
     let mut compared = Compared::default();
@@ -199,7 +199,7 @@ async fn sample(connection: &mut Connection, count: usize) -> Result<BTreeSet<Ve
     Ok(replies.into_iter().filter_map(key).collect())
 }
 
-/// What a key holds.
+/// A key's value and TTL in comparable form.
 #[derive(Debug)]
 struct Content {
     kind: String,
@@ -226,7 +226,7 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
         "set" => (b"SCARD", &[b"SMEMBERS", key]),
         "zset" => (b"ZCARD", &[b"ZRANGE", key, b"0", b"999", b"WITHSCORES"]),
         "stream" => (b"XLEN", &[b"XRANGE", key, b"-", b"+", b"COUNT", b"1000"]),
-        // None, or one that only a module knows.
+        // The key is gone, or has a module type.
         _ => return Ok(None),
     };
     let mut length = connection.call(&[length, key]).await.map_err(failed)?.as_i64().unwrap_or_default();
@@ -257,8 +257,8 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
     if kind == "stream" {
         let groups = connection.call(&[b"XINFO", b"GROUPS", key]).await.ok();
         for group in groups.as_ref().and_then(Value::as_slice).unwrap_or_default() {
-            // The first four fields are the same in all versions: name, consumers, pending entries and last id. The number of
-            // consumers is left out, since entries that XNACK has released may have one of their own.
+            // The first four fields are the same in all versions: name, consumers, pending entries and last id. The
+            // number of consumers is left out, since entries that XNACK has released may have one of their own.
             let parts = group.as_slice().unwrap_or_default().iter().take(8).enumerate();
             parts.filter(|(at, _)| *at != 3).for_each(|(_, part)| flatten(part, &mut elements));
         }
@@ -281,7 +281,7 @@ fn forget_cached_count(string: &mut [u8]) {
 /// A number in one notation, whatever server has written it.
 fn same_number(text: Vec<u8>) -> Vec<u8> {
     let number = std::str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok());
-    // Adding 0 takes the sign from -0.
+    // Adding 0 turns -0 into 0.
     number.map_or(text, |number| (number + 0.0).to_string().into_bytes())
 }
 

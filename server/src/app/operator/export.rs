@@ -9,7 +9,7 @@ use clap::ArgMatches;
 use serde_json::json;
 use std::path::Path;
 
-/// Carries out the command.
+/// Runs the command.
 pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let path = matches.get_one::<String>("FILE").map_or("", String::as_str);
     let mut source = Source::connect(remote.server(), "--password").await?;
@@ -20,7 +20,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     progress.end();
     if has_timed_fields {
         complain(
-            "fields of hashes expire: only Redis from version 7.4 on loads the file. For Valkey 9 give --valkey".into(),
+            "hash fields have TTLs: only Redis from version 7.4 on loads the file. For Valkey 9 give --valkey".into(),
         );
     }
     match remote.json {
@@ -30,14 +30,14 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     Ok(())
 }
 
-/// What a file has.
+/// Summary of an exported file.
 struct Written {
     keys: u64,
-    /// Whether that keeps older servers from reading it.
+    /// Whether hash fields have TTLs, which older servers cannot read.
     has_timed_fields: bool,
 }
 
-/// Writes all that `source` has to a file. `told` hears how many keys are written, and of how many.
+/// Writes all data of `source` to a file. `told` is called with the keys written and the total.
 async fn write_file(
     source: &mut Source,
     path: &Path,

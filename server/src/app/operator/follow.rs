@@ -1,4 +1,5 @@
-//! `larder import --follow`: takes over a running server, and repeats its writes until the operator has switched its clients over.
+//! `larder import --follow`: copies a running server, then replicates its writes until the operator has switched the
+//! clients over.
 
 use super::super::takeover::{Evictions, Follower, Hold, Origin, Phase, Server, Status, Target};
 use super::super::{Outcome, failed, say};
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// How often progress is shown.
 const PERIOD: Duration = Duration::from_millis(200);
-/// How long nothing may arrive at the end, although the server says that there is more.
+/// Timeout for the final catch-up if the offset stalls behind the source's.
 const END_MAX: Duration = Duration::from_secs(30);
 
 /// Follows `origin` until a signal comes, and compares both then.
@@ -68,7 +69,7 @@ pub(super) async fn run(
     if wrong.is_empty() { Ok(()) } else { Err(failed(wrong.join("; "))) }
 }
 
-/// Follows until a signal comes, and then until the writes up to that moment are repeated.
+/// Follows until a signal comes, and then until the writes up to that moment are applied.
 async fn until_told(follower: &Follower, json: bool, signals: &mut Signals, progress: &Progress) -> Outcome {
     let status = &follower.status;
     let mut work = pin!(follower.run());
@@ -92,15 +93,15 @@ async fn until_told(follower: &Follower, json: bool, signals: &mut Signals, prog
             "interrupted before everything was copied. What has been copied is there: begin again with --replace",
         ));
     }
-    progress.show("taking over the last writes");
+    progress.show("applying the last writes");
     tokio::select! {
         ended = &mut work => ended.map(|never| match never {}),
-        () = signals.next() => Err(failed("interrupted before the last writes were taken over")),
+        () = signals.next() => Err(failed("interrupted before the last writes were applied")),
         caught_up = catch_up(status) => caught_up,
     }
 }
 
-/// Waits until the writes that the primaries have at present are repeated. Of one that does not answer, those that have arrived.
+/// Waits until the primaries' current offsets are applied; for a primary that does not answer, the received offset.
 async fn catch_up(status: &Status) -> Outcome {
     let mut outcome = Ok(());
     for stream in status.streams() {
@@ -113,7 +114,7 @@ async fn catch_up(status: &Status) -> Outcome {
         let (mut last, mut moved) = (0, Instant::now());
         loop {
             if status.phase() != Phase::Following || !status.streams().iter().any(|one| Arc::ptr_eq(one, &stream)) {
-                return Err(missing("a new copy has begun".into()));
+                return Err(missing("a new full sync has started".into()));
             }
             let now = stream.repeated.load(Ordering::Relaxed);
             if now >= goal {
@@ -129,7 +130,7 @@ async fn catch_up(status: &Status) -> Outcome {
     outcome
 }
 
-/// Whether all has been repeated that had arrived `before`.
+/// Whether everything up to the received offset `before` has been applied.
 fn is_in_step(status: &Status, before: u64) -> bool {
     status.phase() == Phase::Following && status.trouble().is_none() && status.repeated() >= before
 }
@@ -137,7 +138,7 @@ fn is_in_step(status: &Status, before: u64) -> bool {
 fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress) {
     let name = &source.address;
     match (status.phase(), status.trouble()) {
-        (Phase::Waiting, None) => progress.show(&format!("{name} prepares its items")),
+        (Phase::Waiting, None) => progress.show(&format!("{name} is preparing its snapshot")),
         (Phase::Waiting, Some(trouble)) => progress.show(&format!("{name} is not ready: {trouble}")),
         (Phase::Receiving(read, Some(total)), _) => {
             progress.show_bar("receiving", (read, total), format_args!("{} MiB", read >> 20));

@@ -1,4 +1,4 @@
-//! `larder import`: takes over the items of an RDB file, of an AOF, or of running servers.
+//! `larder import`: imports an RDB file, an AOF, or the keys of running servers.
 
 use super::super::takeover::{
     ADVICE, Evictions, Figures, Files, Hold, Loaded, Origin, Released, Sample, Server, Target,
@@ -30,12 +30,12 @@ struct Findings {
     compared: Option<Compared>,
     /// How many commands of an AOF were replayed.
     commands: u64,
-    /// How many keys are gone again, by the number of keys and by the nodes' counters.
+    /// Keys lost since they were stored, according to the key count and to the nodes' eviction counters.
     missing: Option<u64>,
     evicted: u64,
 }
 
-/// Carries out the command.
+/// Runs the command.
 pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let from = matches.get_one::<String>("SOURCE").map_or("", String::as_str);
     let (replace, follow) = (matches.get_flag("replace"), matches.get_flag("follow"));
@@ -43,10 +43,10 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let progress = Progress::new(remote.json);
     let url = from.parse::<Url>().ok();
     if follow && url.as_ref().is_none_or(|url| url.database.is_some()) {
-        return Err(misconfigured("--follow wants a running server with all its databases: redis://HOST:PORT"));
+        return Err(misconfigured("--follow needs a running server with all its databases: redis://HOST:PORT"));
     }
     if master_name.is_some() && url.is_none() {
-        return Err(misconfigured("--master-name wants a Sentinel: redis://HOST:PORT"));
+        return Err(misconfigured("--master-name needs a Sentinel: redis://HOST:PORT"));
     }
     let target = Target::connect(remote.server(), replace, complain).await;
     let mut target = target.map_err(|error| remote.explain(error))?;
@@ -175,19 +175,20 @@ pub(super) fn show_loaded(progress: &Progress, Loaded { bytes, total_bytes, keys
     progress.show_bar("storing", (bytes, total_bytes), format_args!("{keys} keys"));
 }
 
-/// How many keys a node has, and how many of them expire. `None` if it does not say: the user need not have the right to ask.
+/// How many keys a node has, and how many of them expire. `None` if it does not report that: the user may lack the
+/// permission.
 async fn keys(target: &mut Target) -> Option<(u64, u64)> {
     let databases = compare::databases(&mut target.connection).await.ok()?;
     Some(databases.iter().fold((0, 0), |(keys, expiring), one| (keys + one.keys, expiring + one.expiring)))
 }
 
-/// How many keys are gone again, at least. Those that expire by `by_ms` may be, without a fault.
+/// A lower bound on the imported keys that are gone. Keys that expire by `by_ms` are not counted.
 fn missing((before, expiring): (u64, u64), here: u64, (replaces, figures): (bool, &Figures), by_ms: u64) -> u64 {
     let expected = if replaces { before.max(figures.stored) } else { before + figures.stored };
     expected.saturating_sub(here + expiring + figures.expiry_times.passed(by_ms))
 }
 
-/// Says what goes wrong on the way.
+/// Prints a warning to standard error.
 pub(super) fn complain(text: String) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
@@ -222,11 +223,11 @@ fn report(figures: &Figures, found: &Findings, json: bool) -> Outcome {
     }
     if libraries_existed > 0 {
         reasons.push(format!(
-            "libraries of functions that exist already, and stay: {libraries_existed}. --replace replaces them"
+            "function libraries that exist already, and stay: {libraries_existed}. --replace replaces them"
         ));
     }
     if libraries_failed > 0 {
-        reasons.push(format!("libraries of functions that do not load here: {libraries_failed}"));
+        reasons.push(format!("function libraries that do not load here: {libraries_failed}"));
     }
     if let Some(missing) = missing.filter(|missing| *missing > 0) {
         reasons.push(format!(
@@ -294,7 +295,7 @@ async fn databases(source: &mut Source, only: Option<u64>) -> Result<Vec<(u64, u
     Ok(databases)
 }
 
-/// `told` hears how many more keys were read, and how many are stored in all.
+/// Copies one database. `told` is called with the number of keys just read and the total stored.
 async fn copy_database(
     source: &mut Source,
     database: u64,

@@ -1,5 +1,5 @@
-//! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER and show progress. `import`,
-//! `export`, `backup` and `restore` have files of their own.
+//! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER
+//! and show progress. `import`, `export`, `backup` and `restore` have files of their own.
 
 mod backup;
 mod compare;
@@ -26,17 +26,17 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_millis(300);
 /// How often `status --watch` shows the status.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// The command gives up after so many failed polls in a row.
+/// Consecutive failed polls before the command gives up.
 const FAILURES_MAX: u32 = 20;
-/// How often `status` looks again, and after how long, if all nodes answer and yet not all is well.
+/// Retries of `status`, and the pause between them, if all nodes answer but the cluster looks unhealthy.
 const HANDOVER_LOOKS: u32 = 4;
 const HANDOVER_PAUSE: Duration = Duration::from_millis(50);
 /// How long `remove` waits for partitions to be served again.
 const SERVED_WAIT: Duration = Duration::from_secs(5);
-/// A drain was called off if the node is an ordinary member so many times in a row.
+/// Consecutive polls that show the node `up` before the drain counts as cancelled.
 const KEPT_MIN: u32 = 4;
 
-const UNLOCK: &str = "If nobody knows one: larder unlock";
+const UNLOCK: &str = "If no password is known: larder unlock";
 
 /// Runs the command called `name`.
 pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
@@ -68,7 +68,7 @@ fn node_of(matches: &ArgMatches) -> String {
 
 const STATUS: [&str; 3] = ["LARDER", "STATUS", "JSON"];
 
-/// The node that is asked for everything.
+/// The node to which all requests go.
 struct Remote {
     address: Address,
     options: Options,
@@ -96,7 +96,7 @@ impl Remote {
         Ok(Self { address, options, tls, connection: None, json: matches.get_flag("json") })
     }
 
-    /// The node, and how to get in.
+    /// The node's address and credentials.
     fn server(&self) -> Server {
         Server { address: self.address.clone(), options: self.options.clone(), tls: self.tls.clone() }
     }
@@ -140,7 +140,7 @@ impl Remote {
             }
             Error::Reply(text) if text.starts_with("WRONGPASS") => failed(format!("{}: {text} {UNLOCK}", self.address)),
             Error::Reply(text) if text.starts_with("DENIED") && text.contains("TLS") => {
-                failed(format!("{} wants TLS: give --tls, or --cacert with who signs its certificate", self.address))
+                failed(format!("{} wants TLS: give --tls, or --cacert with its CA certificate", self.address))
             }
             Error::Reply(text) => failed(text.strip_prefix("ERR ").unwrap_or(&text)),
             Error::Connect { ref source, .. }
@@ -164,7 +164,7 @@ impl Remote {
         serde_json::from_str(&text).map_err(|error| failed(format!("{}: {error}", self.address)))
     }
 
-    /// The status of a node that no cluster has taken in yet, so that it knows none of the cluster's users.
+    /// The status of a node that has not joined yet, and so knows none of the cluster's users.
     async fn status_of_newcomer(&self) -> Option<Status> {
         let options = Options { user: None, password: None, ..self.options.clone() };
         let mut connection = Server { options, ..self.server() }.connect().await.ok()?;
@@ -177,7 +177,8 @@ impl Remote {
 async fn status(remote: &mut Remote) -> Outcome {
     let mut status = remote.status().await?;
     for _ in 0..HANDOVER_LOOKS {
-        // While a leadership is handed over, a partition has no leader for some milliseconds. That is no reason for an alarm.
+        // While a leadership is handed over, a partition has no leader for some milliseconds. That is no reason for an
+        // alarm.
         let is_leaderless = status.partitions.iter().any(|partition| !partition.served);
         if !is_leaderless && status.ready || status.nodes.iter().any(|node| !node.connected) {
             break;
@@ -197,7 +198,7 @@ async fn status(remote: &mut Remote) -> Outcome {
     Ok(())
 }
 
-/// Shows the status anew each second. A node that does not answer is asked again.
+/// Refreshes the status each second. An unreachable node is retried.
 async fn watch(remote: &mut Remote) -> Outcome {
     let screen = Screen::new(remote.json);
     loop {
@@ -209,22 +210,22 @@ async fn watch(remote: &mut Remote) -> Outcome {
             refused => return refused.map(drop),
         };
         if screen.show(text.trim_end()).is_err() {
-            // Nobody reads any more.
+            // Standard output is closed.
             return Ok(());
         }
         tokio::time::sleep(WATCH_PERIOD).await;
     }
 }
 
-/// Shows the keys that matter.
+/// Shows hot keys, big keys and memory by prefix.
 async fn top(remote: &mut Remote) -> Outcome {
     let words: &[&str] = if remote.json { &["LARDER", "TOP", "JSON"] } else { &["LARDER", "TOP"] };
     say(remote.call(words).await?.trim_end());
     Ok(())
 }
 
-/// Whether the node that is asked answers. The state of other nodes does not count: whoever restarts a node because of this must
-/// not take down a healthy one.
+/// Checks that the node answers. Other nodes do not count: a supervisor that restarts nodes on failure must not take
+/// down a healthy one.
 async fn health(remote: &Remote) -> Outcome {
     remote.ping().await?;
     match remote.json {
@@ -234,7 +235,7 @@ async fn health(remote: &Remote) -> Outcome {
     Ok(())
 }
 
-/// Joins or spreads the keys, and says what holds from now on.
+/// Merges the keys or splits them again, and prints the resulting mode.
 async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     remote.call(&["LARDER", "KEYS", place]).await?;
     if place == "together" {
@@ -242,10 +243,10 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     }
     let text = match place {
         "together" => {
-            "keys are together: commands may use any of them, and as many nodes hold them as there are copies"
+            "keys are together: commands may use any of them, and as many nodes hold them as there are replicas"
         }
         "spread" => "keys are spread, and move to all nodes: commands that need keys of several slots are refused",
-        _ => "keys are joined when a command needs several slots, if there are no more nodes than copies",
+        _ => "keys are merged when a command needs several slots, if there are no more nodes than replicas",
     };
     match remote.json {
         true => say(json!({ "keys": place })),
@@ -254,7 +255,7 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     Ok(())
 }
 
-/// Waits for keys to come together. Where there are more nodes than copies, partitions have to move for that.
+/// Waits until the keys are merged. With more nodes than replicas, the partitions are co-located first.
 async fn until_together(remote: &mut Remote) -> Outcome {
     let (progress, mut called_off) = (Progress::new(remote.json), 0);
     loop {
@@ -263,14 +264,14 @@ async fn until_together(remote: &mut Remote) -> Outcome {
             progress.end();
             return Ok(());
         }
-        // Between the last move and the news that keys are together there may be a moment.
+        // The merge may be reported a moment after the last move.
         called_off = if status.gathering { 0 } else { called_off + 1 };
         if called_off > FAILURES_MAX {
-            return Err(failed("keys stay spread: somebody else has decided so meanwhile"));
+            return Err(failed("keys stay spread: another request has cancelled the merge"));
         }
         progress.show(&match status.moving {
             Some(moving) if moving.copies > 0 => format!(
-                "moving all keys to the same nodes: {} copies to come, {}, {}",
+                "moving all keys to the same nodes: {} replicas to come, {}, {}",
                 moving.copies,
                 size(moving.bytes_left),
                 when(moving.seconds_left)
@@ -289,7 +290,7 @@ async fn upgrade(remote: &mut Remote, finish: bool) -> Outcome {
     let status = remote.status().await?;
     if status.level == 0 {
         return Err(failed(format!(
-            "{} runs an older version, or has no place in a cluster yet: ask another node",
+            "{} runs an older version, or has not joined a cluster yet: ask another node",
             remote.address
         )));
     }
@@ -301,7 +302,7 @@ async fn upgrade(remote: &mut Remote, finish: bool) -> Outcome {
     Ok(())
 }
 
-/// Shows what a change of the nodes would move. The exit code says whether there is room for it.
+/// Previews the rebalancing for a join or drain. The exit code reports whether the data would fit.
 async fn plan(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let given = |name: &str| matches.get_one::<String>(name).cloned();
     let mut words = vec!["LARDER".to_owned(), "PLAN".to_owned()];
@@ -343,12 +344,12 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
         match remote.status().await {
             Ok(status) => {
                 failures = 0;
-                // The node that is asked may hear of the drain a little later.
+                // The node that is asked may learn of the drain a little later.
                 let is_kept = status.nodes.iter().any(|other| other.id == node.id && other.state == "up");
                 kept = if is_kept { kept + 1 } else { 0 };
                 if kept >= KEPT_MIN {
                     progress.end();
-                    return Err(failed(format!("{} stays: its drain was called off", short(&node))));
+                    return Err(failed(format!("{} stays: its drain was cancelled", short(&node))));
                 }
                 // A node that has left is listed only by itself.
                 let now = status.nodes.iter().find(|other| other.id == node.id);
@@ -377,7 +378,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
 async fn cancel_drain(remote: &mut Remote, name: &str) -> Outcome {
     let node = find(remote, name).await?;
     remote.call(&["LARDER", "DRAIN", &node.id, "CANCEL"]).await?;
-    done(remote.json, "kept", &node, "stays, and gets its share of the data again")
+    done(remote.json, "kept", &node, "stays, and data is rebalanced back to it")
 }
 
 async fn remove(remote: &mut Remote, name: &str, force_quorum: bool) -> Outcome {
@@ -391,8 +392,9 @@ async fn remove(remote: &mut Remote, name: &str, force_quorum: bool) -> Outcome 
         if force_quorum {
             let _ = writeln!(
                 std::io::stderr(),
-                "WARNING: where the directory has lost its majority, {} begins it anew with what it knows. What only the \
-                 lost nodes knew is gone, and none of them may ever come back with its data directory.",
+                "WARNING: if the metadata group has lost its majority, {} starts a new generation of it from its own \
+                 state. State that only the lost nodes had is gone, and none of them may ever come back with its \
+                 data directory.",
                 remote.address
             );
         }
@@ -400,7 +402,8 @@ async fn remove(remote: &mut Remote, name: &str, force_quorum: bool) -> Outcome 
     let mut words = vec!["LARDER", "REMOVE", &node.id];
     words.extend(force_quorum.then_some("FORCE-QUORUM"));
     remote.call(&words).await?;
-    // Waits until the node that was asked reports the removal, too, and for a moment until partitions that waited are served.
+    // Waits until the node that was asked reports the removal, too, and for a moment until partitions that waited are
+    // served.
     let (mut failures, begun) = (0, Instant::now());
     while failures < FAILURES_MAX {
         match remote.status().await {
@@ -421,7 +424,7 @@ async fn remove(remote: &mut Remote, name: &str, force_quorum: bool) -> Outcome 
             }
         }
     }
-    done(remote.json, "removed", &node, "is removed; its copies are made anew elsewhere")
+    done(remote.json, "removed", &node, "is removed; its replicas are rebuilt on other nodes")
 }
 
 async fn find(remote: &mut Remote, name: &str) -> Result<NodeStatus, (Failure, String)> {

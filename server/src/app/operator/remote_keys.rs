@@ -1,4 +1,4 @@
-//! Where `larder import` and `larder export` get items from: the keys of a running server.
+//! Reads the keys of a running server, for `larder import` and `larder export`.
 
 use super::super::takeover::{Server, info};
 use super::super::{Failure, failed};
@@ -8,7 +8,7 @@ use larder_client::{Address, Connection, Error, Value};
 /// How many keys are asked for at once.
 const KEYS: &[u8] = b"250";
 
-/// An item as DUMP tells it.
+/// A key with its DUMP payload.
 pub(in crate::app) struct Dumped {
     pub key: Vec<u8>,
     /// When it expires, in Unix time.
@@ -21,13 +21,13 @@ pub(in crate::app) struct Source {
     pub address: Address,
     connection: Connection,
     cursor: Vec<u8>,
-    /// Whether it says when an item expires. Before Redis 7 only how long that takes can be asked, and the answer is late by the
-    /// time that it is under way.
+    /// Whether the server has PEXPIRETIME. Before Redis 7 there is only PTTL, whose result is late by the network
+    /// delay.
     has_deadlines: bool,
 }
 
 impl Source {
-    /// `password` says how to give one.
+    /// Connects. `password` is the hint on how to supply a password, for the error message.
     pub async fn connect(server: Server, password: &str) -> Result<Self, (Failure, String)> {
         let connection = server.connect().await;
         let address = server.address;
@@ -38,7 +38,7 @@ impl Source {
             Error::Reply(text) => failed(format!("{address}: {text}")),
             error => (Failure::Unreachable, error.to_string()),
         })?;
-        // A backup must not make cold keys look used. Older servers than Redis 7.2 do not know this.
+        // Reading all keys must not change their LRU order. Servers before Redis 7.2 lack this command.
         let _ = connection.call(&[b"CLIENT", b"NO-TOUCH", b"ON"]).await;
         let has_deadlines = match connection.call(&[&b"PEXPIRETIME"[..], b""]).await {
             Err(Error::Reply(reason)) => !reason.starts_with("ERR") && !reason.starts_with("NOPERM"),
@@ -59,7 +59,7 @@ impl Source {
         Ok(databases.iter().map(|database| (database.number, database.keys)).collect())
     }
 
-    /// The code of its libraries of functions. Fails if it may have some and does not list them.
+    /// The code of its function libraries. Fails if it may have some and does not list them.
     pub async fn all_libraries(&mut self) -> Result<Vec<Vec<u8>>, (Failure, String)> {
         let error = match libraries(&mut self.connection).await {
             Ok(libraries) => return Ok(libraries),
@@ -72,7 +72,7 @@ impl Source {
         }
     }
 
-    /// The code of its libraries of functions; none if it has no functions.
+    /// The code of its function libraries; none if it has no functions.
     pub async fn libraries(&mut self) -> Vec<Vec<u8>> {
         libraries(&mut self.connection).await.unwrap_or_else(|error| {
             eprintln!("if {} has functions, they are left out: {error}", self.address);
@@ -86,7 +86,8 @@ impl Source {
         self.call(&[b"SELECT", database.to_string().as_bytes()]).await.map(drop)
     }
 
-    /// The next items, and whether more may follow. Keys that go meanwhile are left out; one that is moved may come twice.
+    /// The next items, and whether more may follow. Keys that go meanwhile are left out; one that is moved may come
+    /// twice.
     pub async fn next(&mut self) -> Result<(Vec<Dumped>, bool), (Failure, String)> {
         let cursor = std::mem::take(&mut self.cursor);
         let reply = self.call(&[b"SCAN", &cursor, b"COUNT", KEYS]).await?;
@@ -107,7 +108,7 @@ impl Source {
             let unread = |why: String| failed(format!("{}: TTLs cannot be read: {why}", self.address));
             let expires = expires.map_err(|error| unread(error.to_string()))?;
             let expires = expires.as_i64().ok_or_else(|| unread(format!("the reply is {expires:?}")))?;
-            // -2: it has gone since; 0: it is about to; -1: it never does.
+            // -2: the key is gone; 0: it is about to expire; -1: it has no TTL.
             if let Some(payload) = payload.as_bytes().filter(|_| !matches!(expires, -2 | 0)) {
                 let deadline_ms = u64::try_from(expires).ok().map(|ms| since_ms + ms);
                 items.push(Dumped { key: key.to_vec(), deadline_ms, payload: payload.to_vec() });
@@ -117,7 +118,7 @@ impl Source {
     }
 }
 
-/// The code of a server's libraries of functions.
+/// The code of a server's function libraries.
 pub(super) async fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Error> {
     let list = match connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await {
         // Before Redis 7 there are none.

@@ -59,7 +59,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         note(&format!("these users are not in the backup, and stay: {}", users.kept.join(", ")));
     }
     if manifest.keys_together && !status.together {
-        note("keys were together when the backup was made. `larder keys together` joins them here");
+        note("keys were together when the backup was made. `larder keys together` merges them here");
     }
     let (keys, libraries) = (archive.keys - expired, archive.libraries.len());
     let (user_count, settings) = (manifest.users.len(), manifest.settings.len());

@@ -1,4 +1,4 @@
-//! What changes on a terminal while a command runs.
+//! Terminal output that is redrawn while a command runs: status screens and progress bars.
 
 use crate::commands::cluster::larder::time;
 use crate::text::printable_lines;
@@ -12,7 +12,7 @@ const BAR_WIDTH: u64 = 20;
 /// How often a bar is drawn: on a terminal, and in a log.
 const BAR_PERIOD: Duration = Duration::from_millis(100);
 const BAR_PERIOD_IN_LOG: Duration = Duration::from_secs(10);
-/// Before that, too little is known of the speed.
+/// Delay before the remaining time is estimated, since the speed is unknown at first.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(2);
 
 /// Whether text can be written over. A terminal that is called dumb shows control characters as they are.
@@ -20,7 +20,7 @@ fn can_overwrite(out: &impl IsTerminal) -> bool {
     out.is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }
 
-/// Shows texts on standard output, each in the place of the last; one below the other where that cannot be.
+/// Shows successive texts on standard output: in place on a terminal, otherwise one below the other.
 pub(super) struct Screen {
     overwrites: bool,
     is_clear: Cell<bool>,
@@ -53,7 +53,7 @@ pub(super) struct Progress {
     bar: Cell<Option<Bar>>,
 }
 
-/// Work whose end is known.
+/// A progress bar, for work of known size.
 #[derive(Clone, Copy)]
 struct Bar {
     title: &'static str,
@@ -90,14 +90,15 @@ impl Progress {
         };
     }
 
-    /// The same for what changes all the time: only a terminal shows it.
+    /// Like `show`, for rapidly changing text, which only a terminal shows.
     pub fn show_often(&self, text: &str) {
         if self.terminal {
             self.show(text);
         }
     }
 
-    /// Shows how much of some work is `done`, of how much. It begins with the first call that has this `title`.
+    /// Shows a progress bar for `done`, a pair of completed and total work. Timing starts at the first call with this
+    /// `title`.
     pub fn show_bar(&self, title: &'static str, done: (u64, u64), what: impl Display) {
         let now = Instant::now();
         let bar = self.bar.get().filter(|bar| bar.title == title).unwrap_or(Bar { title, begun: now, drawn: now });
@@ -108,7 +109,7 @@ impl Progress {
         }
     }
 
-    /// Ends the line. A bar is taken away: what is said next tells how the work has ended.
+    /// Ends the line. A bar is erased, since the next message reports the result.
     pub fn end(&self) {
         if self.terminal && !self.last.take().is_empty() {
             let _ = write!(io::stderr(), "{}", if self.bar.take().is_some() { "\r\x1b[K" } else { "\n" });

@@ -8,9 +8,9 @@ fn path<'a>(matches: &'a ArgMatches, name: &str) -> Option<&'a Path> {
     matches.get_one::<PathBuf>(name).map(PathBuf::as_path)
 }
 
-/// What the command line asks for; `None`: no TLS.
+/// The TLS configuration that the command line requests; `None`: no TLS.
 pub(super) fn wanted(matches: &ArgMatches) -> Result<Option<Tls>, String> {
-    // Then the files are for the server that items come from.
+    // With a `rediss://` source, the certificate files apply to the source.
     let source = matches.try_get_one::<String>("SOURCE").ok().flatten();
     let is_for_source = source.is_some_and(|source| source.starts_with("rediss://"));
     let has_files = ["cacert", "cert"].iter().any(|name| path(matches, name).is_some());
@@ -22,7 +22,7 @@ pub(super) fn wanted(matches: &ArgMatches) -> Result<Option<Tls>, String> {
 pub(super) fn from_files(matches: &ArgMatches) -> Result<Tls, String> {
     let own = path(matches, "cert").zip(path(matches, "key"));
     let tls = match path(matches, "cacert") {
-        // Nodes are often asked by an address, or from their own machine, that is not in their certificate.
+        // Nodes are often reached by an IP address or as localhost, which their certificate does not list.
         Some(authorities) => Tls::with_any_name(authorities, own),
         None => Tls::new(None, own),
     };

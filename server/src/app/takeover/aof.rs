@@ -3,14 +3,15 @@
 //! ```text
 //! file:   [an RDB file: the preamble]  commands as arrays of bulk strings, and lines that begin with #
 //! ```
-//! The request decoder is not used: it takes any line for an inline command, and so would take damage for commands.
+//! The request decoder is not used: it treats any line as an inline command, and so would mistake corruption for
+//! commands.
 
 use bytes::Bytes;
 use std::io::{self, BufRead, Read};
 
-/// A longer line is damage: lines hold a length or an annotation.
+/// Maximum line length. Lines hold a length or an annotation, so a longer one is corruption.
 const LINE_BYTES_MAX: u64 = 4096;
-/// So is a longer command.
+/// Maximum command length; a longer command is corruption.
 const COMMAND_BYTES_MAX: u64 = 2 << 30;
 
 /// Why the commands cannot be read. Positions are those of the first byte of a command.

@@ -1,4 +1,4 @@
-//! Tells evicted keys from expired ones: the number of keys falls by both.
+//! Distinguishes evicted keys from expired ones, since both lower the key count.
 
 use super::residence::other_nodes;
 use super::{Server, Target, info};
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub struct Evictions(Vec<(Server, u64)>);
 
 impl Evictions {
-    /// Reads the counters. Nodes that do not tell theirs are named.
+    /// Reads the counters, and warns of nodes that do not report theirs.
     pub async fn watch(target: &mut Target) -> Self {
         let others = other_nodes(&mut target.connection).await.unwrap_or_default();
         let others = others.into_iter().map(|address| target.server.at(address));
@@ -19,7 +19,7 @@ impl Evictions {
         for (node, count) in nodes.into_iter().zip(counts) {
             match count {
                 Some(count) => watched.push((node, count)),
-                None => (target.complain)(format!("{} does not tell whether it evicts keys", node.address)),
+                None => (target.complain)(format!("{} does not report whether it evicts keys", node.address)),
             }
         }
         Self(watched)
@@ -33,7 +33,7 @@ impl Evictions {
         self.0.iter().zip(counts).filter_map(since).max().unwrap_or(0)
     }
 
-    /// What to say of so many.
+    /// The error message for `count` evictions, if there were any.
     pub fn reason(count: u64) -> Option<String> {
         (count > 0).then(|| format!("keys that were evicted: {count} or more. maxmemory is too small for the data"))
     }

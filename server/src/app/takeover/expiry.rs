@@ -1,15 +1,17 @@
-//! Keeps keys from expiring while the writes of another server are repeated.
+//! Keeps keys from expiring while the writes of another server are replayed.
 //!
-//! That server may renew a key at any time, and the renewal may arrive late. So only its DEL may remove the key. Until the switch-over,
-//! every expiry time is stored with an offset of 1,115 years: it is *held*. The true time is thereby part of the item. It is
-//! replicated and saved with it, follows RENAME, COPY and KEEPTTL, and keeps its order for GT, LT and `volatile-ttl`. Any process can
-//! take the offset away again (`release`), also after the one that added it was killed.
+//! That server may renew a key at any time, and the renewal may arrive late. So only its DEL may remove the key. Until
+//! the switch-over, every expiry time is stored with an offset of 1,115 years: it is *held*. The true time is thereby
+//! part of the item. It is replicated and saved with it, follows RENAME, COPY and KEEPTTL, and keeps its order for GT,
+//! LT and `volatile-ttl`. Any process can take the offset away again (`release`), also after the one that added it was
+//! killed.
 
 use crate::limits::HELD_EXPIRY_MS;
 use crate::rdb::rewrite;
 use bytes::Bytes;
 
-/// What is stored for an expiry time. Times after the year 2527 need no hold; they are only kept out of the range of held ones.
+/// The stored (held) form of an expiry time. Times after the year 2527 need no hold; they are only kept out of the
+/// range of held ones.
 pub(super) fn held(at_ms: u64) -> u64 {
     let shifted = at_ms.saturating_add(HELD_EXPIRY_MS.start);
     if HELD_EXPIRY_MS.contains(&shifted) { shifted } else { at_ms.max(HELD_EXPIRY_MS.end) }
@@ -60,8 +62,8 @@ fn number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Holds the expiry times that a write sets. Returns whether these are of hash fields. A malformed write stays as it is, and the
-/// cluster refuses it.
+/// Holds the expiry times that a write sets. Returns whether these are of hash fields. A malformed write stays as it
+/// is, and the cluster refuses it.
 pub(super) fn hold_write(write: &mut Vec<Bytes>, now_ms: u64) -> bool {
     rewrite_times(write, now_ms).unwrap_or(false)
 }

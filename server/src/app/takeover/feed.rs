@@ -1,4 +1,4 @@
-//! The writes of a server, as they come.
+//! Decodes the replication stream of a source server.
 
 use super::link::Link;
 use super::spool::Spool;
@@ -12,12 +12,12 @@ use tokio::task::JoinHandle;
 
 /// Pause before a lost server is tried again.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Writes that are taken together.
+/// Maximum writes per batch.
 const BATCH: usize = 1024;
-/// Values may be longer than the setting of any server says by default.
+/// Maximum value size, above any server's default limit.
 const VALUE_BYTES_MAX: u32 = 2 << 30;
 
-/// The writes of a server, in order. A lost connection is made again, and goes on where it was.
+/// The writes of a server, in order. A lost connection is reopened and resumes at its offset.
 pub(super) struct Feed {
     spool: Arc<Spool>,
     receiver: JoinHandle<()>,
@@ -27,16 +27,16 @@ pub(super) struct Feed {
     batch: CommandBatch,
 }
 
-/// Some writes.
+/// A batch of writes.
 pub(super) struct Writes {
     /// The arguments of each.
     pub commands: Vec<Vec<Bytes>>,
-    /// How many bytes of the history they are.
+    /// Their length in the replication stream.
     pub bytes: u64,
 }
 
 impl Feed {
-    /// Receives what follows the items. Writes that nobody has taken yet wait in files in `directory` if they are many.
+    /// Starts receiving the stream that follows the snapshot. A large backlog spills to files in `directory`.
     pub fn begin(link: Link, directory: &Path, stream: Arc<Stream>) -> Self {
         let spool = Arc::new(Spool::new(directory));
         let receiver = tokio::spawn(receive(link, Arc::clone(&spool), stream));
@@ -45,14 +45,14 @@ impl Feed {
         Self { spool, receiver, buffer, decoder: RequestDecoder::new(limits), batch }
     }
 
-    /// The next writes; waits for some. Nothing is lost if the call is dropped half-way.
+    /// Waits for the next writes. Cancel safe.
     ///
     /// # Errors
-    /// If the server cannot go on where it was: all has to be copied anew.
+    /// If the server cannot resume at the offset, so that a full sync is needed.
     pub async fn next(&mut self) -> Result<Writes, String> {
         loop {
             let decoded = self.decoder.decode(&self.buffer, &mut self.batch, BATCH);
-            let length = decoded.map_err(|error| format!("its writes make no sense: {error}"))?;
+            let length = decoded.map_err(|error| format!("its replication stream is invalid: {error}"))?;
             if length > 0 {
                 let bytes = self.buffer.split_to(length).freeze();
                 let commands = self.batch.iter(&bytes);

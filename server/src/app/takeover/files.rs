@@ -1,5 +1,5 @@
-//! Imports what a server has on disk: an RDB file, an AOF, or an `appendonlydir`. All are a sequence of files, each of which is an RDB
-//! part, commands, or one after the other.
+//! Imports a server's data files: an RDB file, an AOF, or an `appendonlydir`. All are a sequence of files, each of
+//! which is an RDB part, commands, or one after the other.
 
 use super::super::{Failure, Outcome, failed};
 use super::aof::{AofError, AofReader};
@@ -14,12 +14,12 @@ use std::io::{BufReader, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Records that are read before anything else on this thread has a turn.
+/// Records read before yielding to other tasks.
 const READ_AT_ONCE: usize = 1024;
-/// Commands that are sent together: so many, or so many bytes.
+/// Maximum commands and bytes per batch.
 const BATCH_COMMANDS: usize = 512;
 const BATCH_BYTES: u64 = 4 << 20;
-/// `redis-cli --rdb -` leaves the mark of a diskless transfer behind the file: so many hexadecimal digits.
+/// Length in hex digits of the diskless transfer's EOF mark, which `redis-cli --rdb -` leaves at the end of the file.
 const MARK_BYTES: usize = 40;
 
 /// Files that were read to their end, and are whole.
@@ -46,7 +46,8 @@ fn unreadable(name: &str, error: impl Display) -> (Failure, String) {
 }
 
 impl Files {
-    /// Opens a file, or those that a manifest lists, and checks them: nothing is taken from files that cannot be read to their end.
+    /// Opens a file, or those that a manifest lists, and checks them: nothing is taken from files that cannot be read
+    /// to their end.
     ///
     /// # Errors
     /// If one is missing, truncated or damaged.
@@ -90,7 +91,7 @@ impl Files {
         Ok(Self { parts, commands })
     }
 
-    /// Stores the items and repeats the commands. `told` hears how far that is.
+    /// Stores the items and replays the commands. `told` is called with the progress.
     ///
     /// # Errors
     /// If the cluster does not take them.
@@ -191,7 +192,7 @@ async fn check_rdb(name: &str, file: &File) -> Result<u64, (Failure, String)> {
     for (number, record) in reader.by_ref().enumerate() {
         record.map_err(|error| unreadable(name, error))?;
         if number % READ_AT_ONCE == 0 {
-            // What follows the items may be arriving meanwhile.
+            // The replication stream may be arriving meanwhile.
             tokio::task::yield_now().await;
         }
     }
@@ -199,13 +200,13 @@ async fn check_rdb(name: &str, file: &File) -> Result<u64, (Failure, String)> {
 }
 
 impl Target {
-    /// Checks an RDB file, which came from `name`, and stores what is in it. `told` hears how far that is.
+    /// Checks an RDB file, which came from `name`, and stores what is in it. `told` is called with the progress.
     pub async fn load(&mut self, name: &str, file: File, told: impl Fn(Loaded)) -> Outcome {
         let total_bytes = check_rdb(name, &file).await?;
         self.store_rdb(name, &file, |bytes, keys| told(Loaded { bytes, total_bytes, keys })).await
     }
 
-    /// `told` hears the position in the file, and the number of keys.
+    /// Stores the records of an RDB file. `told` is called with the file position and the number of keys.
     async fn store_rdb(&mut self, name: &str, file: &File, told: impl Fn(u64, u64)) -> Outcome {
         rewind(name, file)?;
         let mut reader = FileReader::new(file).map_err(|error| explained(name, error))?;
@@ -215,7 +216,7 @@ impl Target {
                 Ok(Record::Library(code)) => self.add_library(&code).await?,
                 Ok(Record::Item(item)) => self.store(item).await?,
                 Err(error) => {
-                    // What came before the damage is there.
+                    // Store the records that preceded the corruption.
                     self.send().await?;
                     let stored = self.figures.stored;
                     return Err(failed(format!("{name}: {error}. Keys imported before that: {stored}")));

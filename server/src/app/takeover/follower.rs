@@ -1,4 +1,4 @@
-//! Follows a running server, or all primaries of a Redis Cluster: all items, and then each write.
+//! Replicates a running server, or all primaries of a Redis Cluster: a full sync, then the stream of writes.
 
 use super::super::{Failure, Outcome, failed};
 use super::feed::Feed;
@@ -23,24 +23,24 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How often a Redis Cluster is asked whether slots have moved.
 const SLOTS_PERIOD: Duration = Duration::from_secs(2);
 
-/// Lets a cluster follow a server. Its owner releases `hold` in the end, however following has ended.
+/// Replicates a source server into a cluster. The owner must release `hold` afterwards, however replication has ended.
 pub struct Follower {
     pub origin: Origin,
     /// A node of the cluster.
     pub target: Server,
     pub hold: Arc<Hold>,
-    /// For what has arrived and is not stored yet.
+    /// Directory for received data that is not stored yet.
     pub directory: PathBuf,
-    /// Whether the cluster may be emptied once more if the server does not remember all of its writes after a pause.
+    /// Whether the cluster may be flushed for another full sync if the server cannot resume its stream.
     pub may_begin_again: bool,
-    /// Is told what goes wrong on the way.
+    /// Callback for warnings.
     pub complain: fn(String),
     pub status: Arc<Status>,
 }
 
-/// Why writes cannot go on.
+/// Why replication stopped.
 pub(super) enum Stopped {
-    /// Some are missing: all has to be copied anew.
+    /// Writes are missing, so a full sync is needed.
     Gap(String),
     Failed((Failure, String)),
 }
@@ -51,7 +51,7 @@ impl From<(Failure, String)> for Stopped {
     }
 }
 
-/// What a primary has sent: its items, and the writes behind them, which go on arriving.
+/// A primary's RDB snapshot, and the stream of writes that follows it.
 struct Snapshot {
     file: File,
     feed: Feed,
@@ -59,7 +59,7 @@ struct Snapshot {
 }
 
 impl Follower {
-    /// Empties the cluster, fills it, and repeats writes for ever.
+    /// Empties the cluster, fills it, and applies writes for ever.
     ///
     /// # Errors
     /// If the server sends nothing, or the cluster takes nothing.
@@ -69,7 +69,7 @@ impl Follower {
                 Ok(never) => match never {},
                 Err(Stopped::Failed(failure)) => return Err(failure),
                 Err(Stopped::Gap(reason)) if self.may_begin_again => {
-                    (self.complain)(format!("{reason}. All is copied anew"));
+                    (self.complain)(format!("{reason}. Starting a new full sync"));
                     self.status.begin_again(reason);
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -83,7 +83,7 @@ impl Follower {
     async fn copy_and_repeat(&self) -> Result<Infallible, Stopped> {
         let primaries = self.find_primaries().await?;
         let snapshots = self.receive_all(&primaries).await?;
-        // A server that was restarted without its data must not take it away here.
+        // A source that restarted empty must not wipe the data here.
         if self.status.has_items() && are_empty(&snapshots).map_err(failed)? {
             let name = &self.origin.server.address;
             return Err(failed(format!("{name} has no keys any more: what was copied before stays")).into());
@@ -105,8 +105,8 @@ impl Follower {
         Ok(target)
     }
 
-    /// Replaces what the cluster has. Each primary gets a connection of its own, since its stream selects databases and opens
-    /// transactions.
+    /// Replaces the cluster's data with the snapshots. Each primary gets a connection of its own, since its stream
+    /// selects databases and opens transactions.
     async fn store_all(&self, snapshots: Vec<Snapshot>) -> Result<Vec<(Target, Feed, Arc<Stream>)>, (Failure, String)> {
         let length = |snapshot: &Snapshot| snapshot.file.metadata().map_or(0, |metadata| metadata.len());
         let mut done = Loaded { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
@@ -209,7 +209,7 @@ impl Follower {
     }
 }
 
-/// Why a write of one primary of a Redis Cluster cannot be repeated: its effect depends on the streams of the others.
+/// Why a write of one primary of a Redis Cluster cannot be applied: its effect depends on the streams of the others.
 fn beyond_shard(write: &[Bytes]) -> Option<&'static str> {
     match write.first()?.to_ascii_uppercase().as_slice() {
         b"FLUSHALL" | b"FLUSHDB" => Some("a primary of the Redis Cluster was flushed"),

@@ -1,7 +1,8 @@
-//! The time during which a process holds the expiry times of a cluster (`expiry`), from its beginning to the release.
+//! A process's hold on the expiry times of a cluster (`expiry`), from its start to the release.
 //!
-//! The process subscribes to a channel meanwhile. Every node knows the subscribers of all others, and a subscription ends with its
-//! process. So a node that has held keys and sees no subscriber knows that they were abandoned, and warns.
+//! The process subscribes to a channel meanwhile. Every node knows the subscribers of all others, and a subscription
+//! ends with its process. So a node that has held keys and sees no subscriber knows that they were abandoned, and
+//! warns.
 
 use super::super::{Failure, failed};
 use super::Server;
@@ -25,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// A hold on the expiry times of a cluster.
 pub struct Hold {
     target: Server,
-    /// The other nodes, for when that one is gone.
+    /// The other nodes, as fallbacks if `target` is gone.
     others: Mutex<Vec<Server>>,
     subscription: Mutex<Option<Subscription>>,
     /// Whether keys may be held, and whether hash fields may: a search for those reads every hash.
@@ -61,7 +62,7 @@ impl Hold {
         std::iter::once(self.target.clone()).chain(self.others.lock().iter().cloned()).collect()
     }
 
-    /// Gives all keys their true expiry times. `told` hears how many keys were visited.
+    /// Gives all keys their true expiry times. `told` is called with the number of keys visited.
     ///
     /// # Errors
     /// If the cluster refuses, or is unavailable for a minute.
@@ -90,7 +91,7 @@ impl Hold {
     }
 }
 
-/// What an operator does about an abandoned hold.
+/// The hint for operators about an abandoned hold.
 pub const ADVICE: &str = "`larder import --finish` restores them";
 
 /// A connection to the first node that answers; otherwise the error of the first one.

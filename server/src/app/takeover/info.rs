@@ -1,4 +1,4 @@
-//! What a server says of itself in INFO.
+//! Parses a server's INFO output.
 
 use larder_client::{Connection, Error};
 use std::str::FromStr;

@@ -18,24 +18,24 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A server that sends nothing for that long is gone: it sends a PING every ten seconds, and line ends while it prepares a file.
+/// Idle timeout. A live server sends a PING every ten seconds, and newlines while it prepares a snapshot.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How often the server is told how far its writes were repeated.
+/// Interval of REPLCONF ACK, which reports the applied offset.
 const ACK_PERIOD: Duration = Duration::from_millis(100);
 /// Length of the mark at the end of a file whose length the server did not know.
 const MARK_BYTES: usize = 40;
-/// A longer line is none of this protocol.
+/// Maximum length of a protocol line.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// A place in the writes of a server.
+/// A position in a server's replication stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The history that the offset belongs to.
+    /// The replication id that the offset belongs to.
     pub history: String,
     pub offset: u64,
 }
 
-/// Why a server sends nothing.
+/// Why a replication link failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LinkError {
     /// It is loading its own data, or has lost its own source.
@@ -43,10 +43,10 @@ pub(super) enum LinkError {
     NotNow(String),
     #[error("it refuses PSYNC: {0}")]
     Refused(String),
-    /// It does not let us in.
+    /// It denies access.
     #[error("{0}")]
     Denied(String),
-    /// What it sends cannot be kept here.
+    /// The snapshot cannot be written to a temporary file.
     #[error("the items cannot be kept in the directory for temporary files: {0}")]
     Unkept(io::Error),
     #[error(transparent)]
@@ -64,7 +64,7 @@ impl From<Error> for LinkError {
 }
 
 impl LinkError {
-    /// What an operator is told.
+    /// The exit code and message for the operator.
     pub fn explain(self, source: &Server) -> (Failure, String) {
         let name = &source.address;
         match self {
@@ -88,12 +88,12 @@ impl LinkError {
     }
 }
 
-/// A connection on which a server sends its writes.
+/// A replication connection to a source server.
 pub(super) struct Link {
     bytes: BytesLink,
-    /// Up to where they were received.
+    /// The position received so far.
     pub place: Place,
-    /// Whether all items come first, since the writes do not begin at the place that was asked for.
+    /// Whether a full sync comes first, since the server cannot resume at the requested position.
     pub is_whole: bool,
 }
 
@@ -137,7 +137,7 @@ async fn line(bytes: &mut BytesLink) -> Result<String, LinkError> {
     }
 }
 
-/// Sends a command that a server need not know.
+/// Sends an optional command; `None` if the server refuses it.
 async fn ask(connection: &mut Connection, words: &[&[u8]]) -> Result<Option<Value>, LinkError> {
     match connection.call(words).await {
         Ok(reply) => Ok(Some(reply)),
@@ -147,13 +147,13 @@ async fn ask(connection: &mut Connection, words: &[&[u8]]) -> Result<Option<Valu
 }
 
 impl Link {
-    /// Asks a server for its writes: those since `place`, or all items and what follows.
+    /// Sends PSYNC: resumes at `place`, or requests a full sync.
     pub async fn open(mut connection: Connection, place: Option<&Place>) -> Result<Self, LinkError> {
         // Servers from before 4.0 know none of these, and need none.
         ask(&mut connection, &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).await?;
         let info = ask(&mut connection, &[b"INFO", b"server"]).await?;
         if info.as_ref().and_then(Value::as_str).is_some_and(|info| info.contains("valkey_version:")) {
-            // Without a version it would write nothing that Redis 7.2 cannot read, and fail if there is such a thing.
+            // Without a version, Valkey writes only what Redis 7.2 can read, and fails on other data.
             ask(&mut connection, &[b"REPLCONF", b"version", b"9.0.0"]).await?;
         }
         let (history, next) =
@@ -168,7 +168,7 @@ impl Link {
                 let offset = offset.ok_or_else(|| foreign(answer.as_bytes()))?;
                 (Place { history: history.into(), offset }, true)
             }
-            // After a failover the same writes may belong to a new history.
+            // After a failover the same writes may belong to a new replication id.
             ("+CONTINUE", history, Some(place)) => {
                 let history = history.unwrap_or(&place.history).into();
                 (Place { history, ..*place }, false)
@@ -180,7 +180,7 @@ impl Link {
         Ok(Self { bytes, place, is_whole })
     }
 
-    /// Receives the items as an RDB file. `told` hears how many bytes there are, and how many there will be if that is known.
+    /// Receives the RDB snapshot. `told` is called with the bytes received and, if known, the total.
     pub async fn items(&mut self, mut file: &File, told: impl Fn(u64, Option<u64>)) -> Result<(), LinkError> {
         let head = line(&mut self.bytes).await?;
         let length = match head.strip_prefix('$') {
@@ -216,8 +216,8 @@ impl Link {
         Ok(())
     }
 
-    /// Receives writes until the connection is lost, and keeps telling the server how far they were `repeated`. `received` is up to
-    /// date all the time.
+    /// Receives writes until the connection is lost, and acknowledges the offset in `repeated`. Keeps `received` up to
+    /// date.
     pub async fn receive(&mut self, spool: &Spool, received: &AtomicU64, repeated: &AtomicU64) -> io::Error {
         let (mut acks, mut heard) = (tokio::time::interval(ACK_PERIOD), Instant::now());
         loop {

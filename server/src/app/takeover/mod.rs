@@ -1,4 +1,4 @@
-//! Takes over the data of Redis or Valkey: from files, or from running servers, whose writes are then followed.
+//! Imports data from Redis or Valkey: from files, or from running servers, whose writes can then be replicated.
 //!
 //! ```text
 //!                                    items, as an RDB file
@@ -7,7 +7,7 @@
 //!                                +--> Spool --> Feed: writes ---+  |      Follower: this for each primary
 //! Files: RDB, AOF, appendonlydir --> items, then commands ---------+
 //! ```
-//! While writes are repeated, no key expires: a [`Hold`] lasts from the first item to the last write.
+//! While writes are replayed, no key expires: a [`Hold`] lasts from the first item to the last write.
 
 mod aof;
 mod evictions;
@@ -41,7 +41,7 @@ pub use target::{Figures, Loaded, Target};
 use larder_client::{Address, Connection, Error, Options, ProtocolVersion, Tls};
 use link::{Link, LinkError, Place};
 
-/// A server, and how to get in.
+/// A server's address and credentials.
 #[derive(Clone)]
 pub struct Server {
     pub address: Address,
@@ -61,7 +61,7 @@ impl Server {
         }
     }
 
-    /// The same without HELLO: replies look the same whatever the version of the server.
+    /// Connects in RESP2 without HELLO, so that replies look the same in all server versions.
     ///
     /// # Errors
     /// As for [`Server::connect`].
@@ -70,7 +70,7 @@ impl Server {
         Self { options, ..self.clone() }.connect().await
     }
 
-    /// Asks for the writes since `place`, or for all items and what follows.
+    /// Opens a replication link that resumes at `place`, or starts with a full sync.
     async fn link(&self, place: Option<&Place>) -> Result<Link, LinkError> {
         Link::open(self.connect_plainly().await?, place).await
     }

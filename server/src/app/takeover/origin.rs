@@ -1,5 +1,5 @@
-//! Finds the servers that have the data behind an address: itself, the primary that a Sentinel names, or all primaries of a Redis
-//! Cluster.
+//! Finds the servers that have the data behind an address: itself, the primary that a Sentinel names, or all primaries
+//! of a Redis Cluster.
 
 use super::super::{Failure, Outcome, failed};
 use super::link::LinkError;
@@ -24,7 +24,7 @@ pub struct Primaries {
     cluster: Option<(Arc<[Server]>, Vec<usize>)>,
 }
 
-/// One of them. A failover puts another server in its place.
+/// One primary. A failover replaces its server.
 pub struct Primary {
     server: Mutex<Server>,
     lookup: Lookup,
@@ -41,7 +41,7 @@ impl Origin {
     /// Finds the primaries.
     ///
     /// # Errors
-    /// If the server cannot be asked, or what it names is not all of the data.
+    /// If the server cannot be queried, or the primaries that it names do not cover all data.
     pub async fn primaries(&self) -> Result<Primaries, (Failure, String)> {
         self.find().await.map_err(|error| error.explain(&self.server))
     }
@@ -129,12 +129,12 @@ impl Primaries {
         Self { all: vec![Arc::new(Primary { server: Mutex::new(server), lookup })], cluster: None }
     }
 
-    /// Where they are at present.
+    /// Their current addresses.
     pub fn servers(&self) -> Vec<Server> {
         self.all.iter().map(|primary| primary.server()).collect()
     }
 
-    /// Whether a primary says that it hands a slot over or takes one.
+    /// Whether a primary reports a migrating or importing slot.
     async fn is_migrating(&self) -> bool {
         for server in self.servers() {
             let nodes = async { server.connect_plainly().await?.call(&[b"CLUSTER", b"NODES"]).await }.await;
@@ -146,14 +146,15 @@ impl Primaries {
         false
     }
 
-    /// Whether slots have moved between shards since the primaries were found, or are moving. A key that moves may be missed at both
-    /// of its primaries, or its deletion at one may arrive after its creation at the other. `None` if no node answers.
+    /// Whether slots have moved between shards since the primaries were found, or are moving. A key that moves may be
+    /// missed at both of its primaries, or its deletion at one may arrive after its creation at the other. `None` if no
+    /// node answers.
     pub(super) async fn have_resharded(&self) -> Option<bool> {
         let Some((nodes, before)) = &self.cluster else { return Some(false) };
         Some(self.is_migrating().await || shards(&any_topology(nodes).await?).1 != *before)
     }
 
-    /// Fails if they have.
+    /// Fails if slots have moved since the primaries were found.
     ///
     /// # Errors
     /// Also if that cannot be known.
@@ -161,7 +162,7 @@ impl Primaries {
         match self.have_resharded().await {
             Some(false) => Ok(()),
             Some(true) => Err(failed(format!("{RESHARDED}: keys may be missing. Import again with --replace"))),
-            None => Err(failed("no node of the Redis Cluster tells whether slots have moved meanwhile")),
+            None => Err(failed("no node of the Redis Cluster reports whether slots have moved meanwhile")),
         }
     }
 }
@@ -230,7 +231,8 @@ async fn any_topology(nodes: &[Server]) -> Option<Topology> {
     None
 }
 
-/// Each primary with its first slot, and for each slot the position of its primary in that list. A failover changes no position.
+/// Each primary with its first slot, and for each slot the position of its primary in that list. A failover changes no
+/// position.
 fn shards(topology: &Topology) -> (Vec<(&Address, u16)>, Vec<usize>) {
     let (mut primaries, mut shards) = (Vec::<(&Address, u16)>::new(), Vec::new());
     for (slot, leader) in (0..SLOTS).filter_map(|slot| Some((slot, topology.leader(slot)?))) {

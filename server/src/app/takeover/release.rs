@@ -1,4 +1,5 @@
-//! Gives held keys and hash fields their true expiry times (`expiry`), by a scan of the cluster. It may be repeated at any time.
+//! Gives held keys and hash fields their true expiry times (`expiry`), by a scan of the cluster. It may be repeated at
+//! any time.
 
 use super::expiry::released;
 use super::hold::HOLDING;
@@ -15,7 +16,7 @@ const FIELDS: &str = "200";
 const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What a release has done.
+/// The result of a release.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Released {
     /// Keys and hash fields that got their expiry time.
@@ -59,7 +60,7 @@ impl Held {
     }
 }
 
-/// Visits all databases, and adds to `done`. `told` hears how many keys were visited.
+/// Visits all databases, and adds to `done`. `told` is called with the number of keys visited.
 pub(super) async fn run(
     mut connection: Connection,
     with_fields: bool,
@@ -177,8 +178,8 @@ async fn set(connection: &mut Connection, held: &[Held], done: &mut Released) ->
         done.is_deferred = true;
         return Ok(());
     }
-    // Clients may be writing already. So each time is read again directly before it is replaced, and a client's is put back. A
-    // script could do that atomically, but it would move all keys into one partition.
+    // Clients may be writing already. So each time is read again directly before it is replaced, and a client's is put
+    // back. A script could do that atomically, but it would move all keys into one partition.
     let commands: Vec<_> = held.iter().flat_map(|one| [one.read(), one.write(one.true_ms)]).collect();
     let replies = connection.pipeline(&commands).await.into_iter().map(of_hash).collect::<Result<Vec<_>, _>>()?;
     let mut repairs = Vec::new();

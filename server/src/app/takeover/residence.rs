@@ -1,5 +1,5 @@
-//! Which node gets the writes of a server that is followed. Nothing may be under way on a connection that closes, since nobody would know
-//! what became of it. So a node is left before it stops.
+//! Chooses the node that receives the replicated writes. Writes in flight on a closing connection would have an unknown
+//! outcome, so the importer switches nodes before its node shuts down.
 
 use super::Target;
 use super::follower::Stopped;
@@ -8,13 +8,13 @@ use bytes::Bytes;
 use larder_client::{Address, Connection, Error};
 use std::time::{Duration, Instant};
 
-/// Asks a node to say so before it stops. Older ones do not know that.
+/// Requests a notification before shutdown. Older nodes do not support it.
 const WANTS_FAREWELL: [&[u8]; 5] = [b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"];
 /// How long the cluster may take until a node serves.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What has to be known to go on at another node.
+/// State needed to continue at another node.
 #[derive(Default)]
 pub(super) struct Residence {
     /// The nodes of the cluster, if the user may know them.
@@ -26,7 +26,7 @@ pub(super) struct Residence {
 }
 
 impl Residence {
-    /// Takes note of what has been sent.
+    /// Tracks the transaction state and the selected database for a write that was sent.
     pub fn note(&mut self, write: &[Bytes], database: &mut u64) {
         let name = write[0].to_ascii_uppercase();
         match name.as_slice() {
@@ -50,16 +50,16 @@ pub(super) async fn other_nodes(connection: &mut Connection) -> Option<Vec<Addre
 }
 
 impl Target {
-    /// Learns what it takes to leave in time.
+    /// Requests shutdown notifications and learns the addresses of the other nodes.
     pub(super) async fn settle_in(&mut self) {
-        // What the user may not do is no reason to fail.
+        // A missing permission is not an error here.
         let _ = self.connection.call(&WANTS_FAREWELL).await;
         if let Some(nodes) = other_nodes(&mut self.connection).await {
             self.residence.nodes = nodes;
         }
     }
 
-    /// Goes to another node if this one is about to stop, or has stopped while nothing was under way.
+    /// Switches to another node if this one is about to stop, or has stopped while no write was in flight.
     pub(super) async fn move_on(&mut self) -> Result<(), Stopped> {
         let has_failed = self.connection.has_failed();
         while let Some(push) = self.connection.take_push() {

@@ -1,4 +1,4 @@
-//! Some of the items of a file, kept to be compared with what the cluster has afterwards.
+//! A sample of a file's items, for verification after the import.
 
 use std::collections::BTreeMap;
 
@@ -26,12 +26,12 @@ struct Database {
     /// Each with the number of items that came before it.
     items: Vec<(u64, Sampled)>,
     seen: u64,
-    /// One item in 2 to the power of this is kept.
+    /// One item in 2^`thinned` is kept.
     thinned: u32,
 }
 
 impl Sample {
-    /// Sees the next item.
+    /// Offers the next item to the sample.
     pub fn offer(&mut self, database: u64, key: &[u8], deadline_ms: Option<u64>, payload: &[u8]) {
         let Database { items, seen, thinned } = self.databases.entry(database).or_default();
         let number = std::mem::replace(seen, *seen + 1);

@@ -1,4 +1,4 @@
-//! Bytes that arrive faster than they are used: in memory first, then in files.
+//! A byte queue that spills from memory to temporary files.
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -11,14 +11,14 @@ use tokio::sync::Notify;
 
 /// Beyond this, bytes wait in files.
 const MEMORY_BYTES: usize = 16 << 20;
-/// A file that is as long as this is followed by the next one, so that what was used gives its room back.
+/// File size at which a new file starts, so that consumed data frees its disk space.
 const FILE_BYTES: u64 = 256 << 20;
 /// How much is read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// A queue of bytes between one task that appends and one that takes.
 pub(super) struct Spool {
-    /// Where the files are made. They have no names there.
+    /// Directory of the unnamed temporary files.
     directory: PathBuf,
     memory_bytes: usize,
     state: Mutex<State>,
@@ -29,7 +29,7 @@ pub(super) struct Spool {
 struct State {
     parts: VecDeque<Part>,
     in_memory: usize,
-    /// Why there will be no more.
+    /// The reason why the stream ended, if it has.
     end: Option<String>,
 }
 
@@ -57,7 +57,7 @@ impl Spool {
         let State { parts, in_memory, .. } = &mut *state;
         let added = bytes.len() as u64;
         match parts.back_mut() {
-            // What comes later stays behind.
+            // Once spilling has started, append to the file to keep the order.
             Some(Part::File { file, length, .. }) if *length < FILE_BYTES => {
                 file.write_all_at(&bytes, *length)?;
                 *length += added;
@@ -77,13 +77,13 @@ impl Spool {
         Ok(())
     }
 
-    /// Says that nothing more will come, and why.
+    /// Ends the stream with a reason.
     pub fn end(&self, reason: String) {
         self.state.lock().end.get_or_insert(reason);
         self.arrived.notify_one();
     }
 
-    /// Takes the next bytes; waits for them. Nothing is lost if the call is dropped half-way.
+    /// Waits for the next bytes. Cancel safe.
     ///
     /// # Errors
     /// If there will be no more, or if they cannot be read again.

@@ -1,4 +1,4 @@
-//! How far a follower is.
+//! Replication progress of an import.
 
 use super::Loaded;
 use super::origin::{Primaries, Primary};
@@ -13,14 +13,14 @@ pub struct Status(Mutex<State>);
 #[derive(Default)]
 struct State {
     phase: Phase,
-    /// Why no copy is under way.
+    /// Why no full sync is running.
     trouble: Option<String>,
     primaries: Option<Primaries>,
     streams: Vec<Arc<Stream>>,
-    /// Writes that cannot be repeated; the last one of them, and why.
+    /// Writes that cannot be applied; the last one of them, and why.
     refused: u64,
     last_refused: String,
-    /// Keys and libraries of functions that could not be copied.
+    /// Keys and function libraries that could not be copied.
     uncopied: u64,
     /// Whether the cluster was filled before.
     has_items: bool,
@@ -31,7 +31,7 @@ pub enum Phase {
     /// Waits for the server's answer, or until it has written its items.
     #[default]
     Waiting,
-    /// So many bytes have come, of so many if that is known.
+    /// Snapshot bytes received, and the total if known.
     Receiving(u64, Option<u64>),
     Storing(Loaded),
     Following,
@@ -40,10 +40,10 @@ pub enum Phase {
 /// The replication stream of one primary.
 pub struct Stream {
     pub primary: Arc<Primary>,
-    /// Replication offsets: what has arrived, and what was repeated.
+    /// Replication offsets: received and applied.
     pub received: AtomicU64,
     pub repeated: AtomicU64,
-    /// Why nothing arrives at present.
+    /// The current connection error, if any.
     pub(super) trouble: Mutex<Option<String>>,
 }
 
@@ -62,7 +62,7 @@ impl Status {
         self.0.lock().phase = phase;
     }
 
-    /// Why nothing arrives from some primary at present.
+    /// The current error of the full sync or of any primary's stream.
     pub fn trouble(&self) -> Option<String> {
         let state = self.0.lock();
         let of_stream = |stream: &Arc<Stream>| {
@@ -80,21 +80,21 @@ impl Status {
         self.0.lock().trouble = trouble;
     }
 
-    /// Takes note that everything begins anew, because of this trouble.
+    /// Records that a new full sync starts because of `trouble`.
     pub fn begin_again(&self, trouble: String) {
         let mut state = self.0.lock();
         (state.phase, state.trouble) = (Phase::Waiting, Some(trouble));
         state.streams.iter().for_each(|stream| *stream.trouble.lock() = None);
     }
 
-    /// Takes note that the items of these primaries have arrived.
+    /// Records that the snapshots of these primaries have arrived.
     pub(super) fn begin_copy(&self, primaries: Primaries, streams: Vec<Arc<Stream>>) {
         let mut state = self.0.lock();
         (state.primaries, state.streams, state.trouble) = (Some(primaries), streams, None);
         (state.refused, state.uncopied) = (0, 0);
     }
 
-    /// Takes note that they are stored, but for so many.
+    /// Records that the snapshots are stored, except for `uncopied` keys and libraries.
     pub(super) fn end_copy(&self, uncopied: u64) {
         let mut state = self.0.lock();
         (state.phase, state.uncopied, state.has_items) = (Phase::Following, uncopied, true);
@@ -112,24 +112,24 @@ impl Status {
         }
     }
 
-    /// How many writes could not be repeated.
+    /// How many writes could not be applied.
     pub fn refused(&self) -> u64 {
         self.0.lock().refused
     }
 
-    /// What the server has and the cluster lacks.
+    /// Describes the data that could not be replicated, if any.
     pub fn missing(&self) -> Option<String> {
         let state = self.0.lock();
         let State { refused, uncopied, last_refused, .. } = &*state;
-        let refused = (*refused > 0)
-            .then(|| format!("writes that could not be repeated: {refused}, the last one {last_refused}"));
+        let refused =
+            (*refused > 0).then(|| format!("writes that could not be applied: {refused}, the last one {last_refused}"));
         let uncopied =
             (*uncopied > 0).then(|| format!("keys and functions that could not be copied: {uncopied}; see the log"));
         let all: Vec<String> = refused.into_iter().chain(uncopied).collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 
-    /// The primaries of the last copy.
+    /// The primaries of the last full sync.
     pub fn primaries(&self) -> Option<Primaries> {
         self.0.lock().primaries.clone()
     }
@@ -143,7 +143,7 @@ impl Status {
         self.0.lock().streams.iter().map(|stream| stream.received.load(Ordering::Relaxed)).sum()
     }
 
-    /// The same for the writes that were repeated.
+    /// The offset up to which writes were applied; of several primaries, the sum.
     pub fn repeated(&self) -> u64 {
         self.0.lock().streams.iter().map(|stream| stream.repeated.load(Ordering::Relaxed)).sum()
     }

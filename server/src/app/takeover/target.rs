@@ -1,4 +1,4 @@
-//! The node that gets items and writes.
+//! The target of an import: the node that receives the items and writes.
 
 use super::super::{Failure, Outcome, failed};
 use super::evictions::ExpiryTimes;
@@ -17,29 +17,29 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Items that are sent together: so many, or so many bytes. Other clients wait until a batch is stored, so few items in one leave them their
-/// latency, and many get all items stored sooner.
+/// Maximum items and bytes per batch. Other clients wait while a batch is stored, so small batches protect their
+/// latency and large ones speed up the import.
 const BATCH_ITEMS: usize = 64;
 const FAST_BATCH_ITEMS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
 /// How long the cluster may take to answer again after it has lost a node, and the pause before it is asked again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
-/// So many keys that cannot be stored are named.
+/// Maximum number of failed keys that are named.
 const NAMED_MAX: u64 = 10;
 
-/// What became of the items.
+/// Import stats.
 #[derive(Default)]
 pub struct Figures {
     pub stored: u64,
-    /// When those of them expire that do.
+    /// The expiry times of the stored items that have a TTL.
     pub expiry_times: ExpiryTimes,
     /// How many of them had key metadata at the source.
     pub with_metadata: u64,
     pub expired: u64,
-    /// There was an item under that name.
+    /// Keys skipped because they already existed.
     pub existed: u64,
-    /// There was a library of functions under that name.
+    /// Function libraries skipped because they already existed.
     pub libraries_existed: u64,
     pub libraries_failed: u64,
     pub failed: u64,
@@ -48,7 +48,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// What an operator should know, although no key is missing.
+    /// Warnings for the operator that do not involve missing keys.
     pub fn notes(&self) -> impl Iterator<Item = String> + use<> {
         let count = self.with_metadata;
         (count > 0)
@@ -57,7 +57,7 @@ impl Figures {
     }
 }
 
-/// How far a file is stored.
+/// Progress of loading a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Loaded {
     pub bytes: u64,
@@ -76,7 +76,7 @@ impl Loaded {
     }
 }
 
-/// A connection to that node.
+/// A connection to the target node.
 pub struct Target {
     pub(super) server: Server,
     pub connection: Connection,
@@ -85,7 +85,7 @@ pub struct Target {
     pub replace: bool,
     /// If there is one, expiry times are stored as held ones.
     pub hold: Option<Arc<Hold>>,
-    /// Whether other connections repeat the same changes of functions.
+    /// Whether other connections apply the same changes of functions.
     pub(super) shares_functions: bool,
     /// The database in which the replication stream behind the last RDB file begins.
     pub(super) stream_database: u64,
@@ -96,18 +96,18 @@ pub struct Target {
     bytes: usize,
     /// Keys that came a second time, as SCAN may give them.
     pub again: HashSet<Vec<u8>>,
-    /// Keys that may have been stored, although nobody could say so.
+    /// Keys whose RESTORE had an unknown outcome.
     unsure: HashSet<Vec<u8>>,
     pub figures: Figures,
-    /// Some of the items that were stored, if somebody wants to compare them.
+    /// A sample of the stored items, if the caller wants to verify them.
     pub sample: Option<Sample>,
-    /// The names of its commands in capitals, once they are needed. None if it does not tell.
+    /// The target's command names in upper case, fetched on first use. Empty if it does not list them.
     commands: Option<HashSet<Vec<u8>>>,
-    /// Is told what cannot be stored.
+    /// Callback for items that cannot be stored.
     pub(super) complain: fn(String),
 }
 
-/// Whether a node that gives this reason may carry out the same command soon.
+/// Whether an error is transient, so that a retry may succeed.
 pub(super) fn may_pass(reason: &str) -> bool {
     ["UNCERTAIN", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY ", "MISCONF"].iter().any(|word| reason.starts_with(word))
 }
@@ -141,12 +141,12 @@ impl Target {
         })
     }
 
-    /// Items are to be stored soon, whatever other clients notice.
+    /// Switches to large batches, at the cost of other clients' latency.
     pub fn hurry(&mut self) {
         self.batch_items = FAST_BATCH_ITEMS;
     }
 
-    /// The next items are for this database.
+    /// Selects the database for the next items.
     pub async fn select(&mut self, database: u64) -> Outcome {
         self.send().await?;
         self.database = database;
@@ -160,7 +160,7 @@ impl Target {
         })
     }
 
-    /// Connects anew if the connection is lost.
+    /// Reconnects if the connection is lost.
     async fn reconnect(&mut self) -> Result<(), Error> {
         if self.connection.has_failed() {
             self.connection = self.server.connect().await?;
@@ -169,27 +169,27 @@ impl Target {
         Ok(())
     }
 
-    /// Adds a library of functions.
+    /// Loads a function library.
     pub async fn add_library(&mut self, code: &[u8]) -> Outcome {
         let command: &[&[u8]] =
             if self.replace { &[b"FUNCTION", b"LOAD", b"REPLACE", code] } else { &[b"FUNCTION", b"LOAD", code] };
         match self.connection.call(command).await {
             Err(Error::Reply(reason)) if reason.contains("already exists") => {
-                (self.complain)(format!("a library of functions stays as it is: {reason}"));
+                (self.complain)(format!("a function library stays as it is: {reason}"));
                 self.figures.libraries_existed += 1;
                 Ok(())
             }
             Err(Error::Reply(reason)) if !may_pass(&reason) => {
                 let name = code.split(|byte| *byte == b'\n').next().unwrap_or_default().escape_ascii();
-                (self.complain)(format!("a library of functions does not load here ({name}): {reason}"));
+                (self.complain)(format!("a function library does not load here ({name}): {reason}"));
                 self.figures.libraries_failed += 1;
                 Ok(())
             }
-            loaded => loaded.map(drop).map_err(|error| failed(format!("a library of functions: {error}"))),
+            loaded => loaded.map(drop).map_err(|error| failed(format!("a function library: {error}"))),
         }
     }
 
-    /// Stores an item soon.
+    /// Adds an item to the batch, and sends the batch when it is full.
     pub async fn store(&mut self, item: FileItem) -> Outcome {
         let mut payload = match item.value {
             FileValue::Payload(payload) => payload,
@@ -232,7 +232,7 @@ impl Target {
         self.batch.is_empty()
     }
 
-    /// Stores the items of the batch. While a node is lost or another one takes its place, it tries again.
+    /// Stores the items of the batch, and retries during a failover.
     pub async fn send(&mut self) -> Outcome {
         let mut batch = std::mem::take(&mut self.batch);
         self.bytes = 0;
@@ -264,7 +264,7 @@ impl Target {
         Ok(())
     }
 
-    /// Takes note of what became of an item.
+    /// Records the outcome of one RESTORE.
     fn note(&mut self, command: &[Vec<u8>], stored: Result<(), String>) -> Outcome {
         let key = &command[1];
         let was_unsure = self.unsure.remove(key);
@@ -308,7 +308,7 @@ impl Target {
         }
     }
 
-    /// Asks which commands the cluster has. A user need not have the right to.
+    /// Fetches the cluster's command names, if the user has the permission.
     async fn hear_commands(&mut self) -> Result<(), Stopped> {
         if self.commands.is_none() {
             let list = match self.connection.call(&[b"COMMAND", b"LIST"]).await {
@@ -321,7 +321,7 @@ impl Target {
         Ok(())
     }
 
-    /// Carries out writes of another server, in their order. Returns what was refused, and would be whenever it is tried.
+    /// Applies a source's writes in order. Returns descriptions of those that were refused permanently.
     pub(super) async fn repeat(&mut self, writes: &[Vec<Bytes>]) -> Result<Vec<String>, Stopped> {
         self.move_on().await?;
         self.hear_commands().await?;
@@ -346,7 +346,7 @@ impl Target {
         writes.iter().for_each(|write| self.residence.note(write, &mut self.database));
         for (write, reply) in writes.iter().zip(replies) {
             let errors = match reply {
-                // What EXEC did.
+                // The replies inside EXEC.
                 Ok(Value::Array(replies)) => replies.into_iter().filter_map(error_of).collect(),
                 Ok(_) => continue,
                 Err(error) => vec![error],

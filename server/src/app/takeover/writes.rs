@@ -1,9 +1,9 @@
-//! The writes of a server in terms of what Larder knows.
+//! Translates replicated writes into commands that Larder supports.
 
 use crate::rdb::rewrite;
 use bytes::Bytes;
 
-/// What to repeat for a write: nothing if it changes nothing here.
+/// The commands to execute for a write; none if it has no effect here.
 pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
     let name = write.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
     match name.as_slice() {
@@ -21,18 +21,20 @@ pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
     }
 }
 
-/// Whether a write only says what a stream remembers of idempotent producers. Earlier versions remember nothing.
+/// Whether a write only updates a stream's state of idempotent producers, which earlier versions do not keep.
 pub(super) fn is_about_producers(write: &[Bytes]) -> bool {
     [&b"XCFGSET"[..], b"XIDMPRECORD"].iter().any(|name| write[0].eq_ignore_ascii_case(name))
 }
 
-/// Whether a write was refused only because another primary of a Redis Cluster has sent the same one: each has all functions.
+/// Whether a write was refused only because another primary of a Redis Cluster has sent the same one: each has all
+/// functions.
 pub(super) fn is_duplicate(write: &[Bytes], reason: &str) -> bool {
     write[0].eq_ignore_ascii_case(b"FUNCTION") && (reason.contains("already exists") || reason.contains("not found"))
 }
 
-/// XADD without IDMP or IDMPAUTO: the server has chosen an id if the entry is new, and leaves `*` if it was sent before. What IDMP has
-/// named is recorded behind it. How a server names the entries of IDMPAUTO is its own affair.
+/// Rewrites XADD without IDMP or IDMPAUTO: the source has chosen an id if the entry is new, and leaves `*` for a
+/// duplicate. The ids given with IDMP are recorded by a following XIDMPRECORD. Those of IDMPAUTO are internal to each
+/// server.
 fn added_once(write: &[Bytes]) -> Vec<Vec<Bytes>> {
     let (mut at, mut found) = (2, None);
     while let Some(word) = write.get(at) {
