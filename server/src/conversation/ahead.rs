@@ -1,8 +1,8 @@
 //! Looks ahead in a batch: prefetches the memory that its next commands need, before the first of them runs.
 //!
-//! This is group prefetching, as in MemC3 (Fan, Andersen, Kaminsky 2013) and Valkey 8: first the hash table's buckets for all
-//! keys, then the records of the pages that hold the items, then the items. A lookup among a million keys waits for memory twice,
-//! among more keys three times, and twice more if the value is long. The waits of a group overlap.
+//! This is group prefetching, as in MemC3 (Fan, Andersen, Kaminsky 2013) and Valkey 8: first the hash table's buckets
+//! for all keys, then the records of the pages that hold the items, then the items. A lookup among a million keys waits
+//! for memory twice, among more keys three times, and twice more if the value is long. The waits of a group overlap.
 
 use super::Conversation;
 use super::keyed::Cursor;
@@ -11,23 +11,23 @@ use crate::commands::lookup::Entry;
 use crate::keyspace::Keyspace;
 use larder_protocol::{CommandBatch, Slot, slot_of};
 
-/// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough for the
-/// memory to be still in its first-level cache when they run.
+/// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough
+/// for the memory to be still in its first-level cache when they run.
 const GROUP: usize = 32;
-/// Where EVAL, FCALL and their kin have their first key, if they have any.
+/// Where EVAL, FCALL and their variants have their first key, if they have any.
 const FIRST_KEY_OF_SCRIPTS: usize = 3;
 
-/// What is known about a command before it runs.
+/// The lookup result and key hashes of a command, computed before it runs.
 #[derive(Clone, Copy)]
 pub(super) struct PrefetchedCommand {
     pub entry: &'static Entry,
     /// Slot and hash of its key, if it has exactly one.
     pub key: Option<(Slot, u64)>,
-    /// The same, or those of the first key of a script.
+    /// Like `key`, but also set for the first key of a script.
     first_key: Option<(Slot, u64)>,
 }
 
-/// What is known about the commands from position `begin` on.
+/// The prefetched commands, from batch position `begin` on.
 #[derive(Default)]
 pub(super) struct Ahead {
     begin: usize,
@@ -37,8 +37,8 @@ pub(super) struct Ahead {
     values_are_long: bool,
 }
 
-/// Mean bytes of a command with its reply from which values are taken for long. Many such values are in their chunks all the
-/// same, but a useless prefetch costs little beside handling so many bytes.
+/// Mean size of a command with its reply from which values are assumed to be long. Many such values are still inside
+/// their chunks, but a useless prefetch costs little compared with handling that many bytes.
 const LONG_BYTES_MIN: usize = 768;
 
 impl Ahead {
@@ -60,7 +60,8 @@ impl Ahead {
 }
 
 impl Conversation {
-    /// Looks at the group of commands that begins at `rest`, unless it is known already or only one command is left.
+    /// Prefetches for the group of commands that starts at `rest`, unless that was done already or only one command is
+    /// left.
     #[inline]
     pub(super) fn look_ahead(&mut self, rest: &Cursor<'_>) {
         if rest.at >= self.ahead.begin + self.ahead.foreseen.len() && rest.batch.len() - rest.at > 1 {
@@ -87,8 +88,8 @@ impl Conversation {
             let mut last = None;
             for (slot, hash) in foreseen.iter().flatten().filter_map(|foreseen| foreseen.first_key) {
                 let partition = routes.partition_for(slot, together);
-                // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys that
-                // another node answers for are left out.
+                // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys
+                // that another node answers for are left out.
                 if last.replace(hash) != Some(hash) && partition.may_answer_alone(boot_ns) {
                     partition.prefetch(|keyspace| ask(keyspace, slot, hash));
                 }

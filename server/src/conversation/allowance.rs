@@ -1,9 +1,9 @@
-//! Limits how many commands of a connection may wait at once for replies from elsewhere.
+//! The pipeline limit: how many commands of a connection may wait at once for replies from other tasks or nodes.
 
 use crate::limits::{BATCH_COMMANDS_MAX, OUTPUT_BATCH_BYTES_MAX};
 
-/// How many commands of a connection may wait at once for replies from elsewhere. The size of those replies is unknown until all
-/// of them have arrived, so a connection begins with a few commands and gets more while replies are small.
+/// An adaptive pipeline limit. The size of pending replies is unknown until all have arrived, so a connection starts
+/// with a few commands and gets more while replies are small.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Allowance(usize);
 
@@ -21,7 +21,7 @@ impl Allowance {
         self.0
     }
 
-    /// Adapts the limit after so many commands were answered with so many bytes.
+    /// Adapts the limit after `commands` commands were answered with `reply_bytes` bytes.
     pub fn learn(&mut self, commands: usize, reply_bytes: usize) {
         let mean = (reply_bytes / commands.max(1)).max(1);
         self.0 = (self.0 * 4).min(OUTPUT_BATCH_BYTES_MAX / mean).clamp(1, BATCH_COMMANDS_MAX);

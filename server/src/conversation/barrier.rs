@@ -1,4 +1,4 @@
-//! Commands that need everything before them to be answered.
+//! Barrier commands, which run only after all earlier commands of the batch are answered.
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
@@ -11,7 +11,7 @@ use larder_protocol::{Flags, ReplyBuffer};
 use std::sync::Arc;
 
 impl Conversation {
-    /// Runs a command that needs everything before it to be answered, and that may have to wait itself.
+    /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
         let together = self.seen.together;
         self.flush(out).await;
@@ -45,7 +45,7 @@ impl Conversation {
         }
         drop(in_flight);
         if std::mem::take(&mut self.session.paused_in_exec) {
-            // The reply is written, and the pause is in force whatever becomes of the others' writes.
+            // The reply is written, and the pause is in force regardless of the outcome of other clients' writes.
             pause::drain(&*self.dispatcher.node, self.session.port).await;
         }
         // EXEC applies CLIENT REPLY to its own reply, since that may be one of its commands.

@@ -1,4 +1,4 @@
-//! Commands that wait (BLPOP and others), as one connection sees them: it parks, and its replies go on once the wait is over.
+//! Blocking commands (BLPOP and others) on the connection's side: the connection parks, and resumes when the wait ends.
 
 use super::Conversation;
 use super::gates::Candidate;
@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// What a connection waits for before it continues.
+/// The event that a parked connection waits for.
 ///
-/// The futures are in mutexes only because a conversation is borrowed across awaits and therefore has to be `Sync`. Nobody ever
-/// waits for these mutexes.
+/// The futures are in mutexes only because a `Conversation` is borrowed across awaits and therefore has to be `Sync`.
+/// The mutexes are never contended.
 pub(super) enum Parked {
     /// The reply of a blocking command.
     Command { wait: Mutex<BoxFuture<'static, Waited>>, slot: Slot, mark: Mark },
@@ -104,15 +104,16 @@ impl Conversation {
         }
     }
 
-    /// Has the parked command enter the slow log when it ends, if it was slow until it was parked. Waiting does not count.
+    /// Arranges for the parked command to enter the slow log when it ends, if its first attempt was slow. Blocked time
+    /// does not count.
     pub(super) fn log_when_unparked(&mut self, begun: Option<Instant>, entry: &Entry, args: Args<'_>) {
         let timing = &self.dispatcher.stats.timing;
         let us = begun.and_then(|begun| timing.end(begun, entry.has(Flags::FAST))).filter(|us| timing.is_slow(*us));
         self.parked_slow = us.map(|us| Box::new((Commands::one(args.iter()), us)));
     }
 
-    /// Waits for the parked command and appends its reply, or waits until CLIENT PAUSE is over. If this is dropped before, the
-    /// command gives up its place in the queue.
+    /// Waits for the parked command and appends its reply, or waits until CLIENT PAUSE is over. If this is dropped
+    /// before, the command gives up its place in the queue.
     pub async fn finish_wait(&mut self, out: &mut ReplyBuffer) {
         let (waited, slot) = match self.parked.take() {
             None => return,
@@ -153,7 +154,8 @@ impl Conversation {
             Settled::Applied(replies) => match why {
                 Some(Unblock::Error) if is_null(replies.get(0)) => Err(Rejection::Unblocked),
                 Some(Unblock::Denied) if is_null(replies.get(0)) => Err(Rejection::DeniedNow),
-                // The node stops. The connection closes without a reply, as in Redis, and the client reconnects.
+                // The node is shutting down. The connection closes without a reply, as in Redis, and the client
+                // reconnects.
                 Some(Unblock::Forced) if is_null(replies.get(0)) => Ok(()),
                 _ => {
                     out.raw(replies.get(0));

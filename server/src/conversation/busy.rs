@@ -22,11 +22,11 @@ impl Conversation {
         if candidate.keys == Keys::None && !entry.controls(Control::Exec) {
             return true;
         }
-        // While keys are spread, the script may hold another partition than the one of the transaction.
+        // While keys are not merged, the script may hold a different partition than the transaction's.
         self.transaction.is_some() && self.seen.together
     }
 
-    /// Whether a script is busy on this node, or with all keys that the connection can reach.
+    /// Whether a script is busy on this node, or on the merged partition that holds all keys of this connection.
     pub(super) async fn is_script_busy(&self) -> bool {
         busy::is_busy(&*self.dispatcher.node, self.seen.together && self.session.port == PortKind::Client).await
     }

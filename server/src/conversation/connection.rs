@@ -7,7 +7,7 @@ use crate::commands::spec::ConnectionFn;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 
 impl Conversation {
-    /// Runs such a command.
+    /// Runs a connection command.
     pub(super) fn connection<'a>(
         &mut self,
         entry: &Entry,

@@ -1,5 +1,5 @@
-//! Commands on all partitions in the connection's scope. On the client port that is the whole cluster; on the cluster port it is
-//! what this node leads, as clients of Redis Cluster expect.
+//! Commands on all partitions in the connection's scope. On the client port that is the whole cluster; on the cluster
+//! port it is what this node leads, as clients of Redis Cluster expect.
 
 use super::Conversation;
 use super::scan_cursor::ScanCursor;
@@ -36,7 +36,7 @@ impl Conversation {
         let mark = out.len();
         loop {
             match self.ask_all(entry, args, out).await {
-                // Other nodes have joined or spread the keys meanwhile.
+                // Another node has merged the keys or split them again meanwhile.
                 Err(Rejection::KeysMoved) if self.seen.together != dispatcher.routes.is_together() => {
                     out.truncate(mark);
                     self.seen.together = !self.seen.together;
@@ -73,12 +73,12 @@ impl Conversation {
         }
     }
 
-    /// The partitions in the connection's scope, in order. If keys are together, only the first one has any.
+    /// The partitions in the connection's scope, in order. If keys are merged, only the first one has any.
     fn scope(&self, entry: &Entry) -> Vec<PartitionId> {
         let partitions = self.dispatcher.routes.partitions().iter();
         let partitions = partitions.take(if self.seen.together { 1 } else { usize::MAX });
         let everything = port_of(entry, self.session.port) == PortKind::Client;
-        // Who walks through the keys of one node after the other would miss those whose leader changes meanwhile.
+        // A client that scans node by node would otherwise miss partitions whose leader changes meanwhile.
         let scans = entry.is_scan();
         let is_ours = |partition: &Partition| {
             matches!(partition.role(), Role::Solo | Role::Leader)
@@ -93,8 +93,8 @@ impl Conversation {
         Piece { partition, slot, keys: Vec::new(), command: Commands::one(args.iter()) }
     }
 
-    /// RANDOMKEY: asks one partition after another until one has a key. The order is random, with larger partitions more likely
-    /// to come early.
+    /// RANDOMKEY: asks one partition after another until one has a key. The order is random, with larger partitions
+    /// more likely to come early.
     async fn any(
         &mut self,
         entry: &'static Entry,
@@ -115,8 +115,8 @@ impl Conversation {
         Ok(())
     }
 
-    /// The scope in a random order. The chance of a partition to come first is proportional to its size; partitions of other
-    /// nodes count as average. The method is to sort by u^(1/weight) (Efraimidis and Spirakis, 2006).
+    /// The scope in a random order. The chance of a partition to come first is proportional to its size; partitions of
+    /// other nodes count as average. The method is to sort by u^(1/weight) (Efraimidis and Spirakis, 2006).
     fn weighted_order(&mut self, entry: &Entry) -> Vec<PartitionId> {
         let scope = self.scope(entry);
         let database = self.session.database;
@@ -155,7 +155,7 @@ impl Conversation {
         let (mut id, mut from) = (cursor.partition(partitions), cursor.position);
         let mut scope = self.scope(entry);
         if cursor.position != 0 {
-            // It was begun before this node was started again.
+            // The scan started before this node restarted.
             scope.push(if self.seen.together { PartitionId(0) } else { id });
         }
         let count = scan_count(args);
@@ -164,13 +164,14 @@ impl Conversation {
         let mut position = from;
         // If the cursor cannot express the new position, the scan goes on at once.
         while id.0 < partitions && (found < count || position != from) {
-            // The first partition may hold the keys of this one; its positions then say whose keys they are among.
+            // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
+            // region.
             let holder = if self.seen.together { PartitionId(0) } else { id };
             let among = |id: PartitionId| if self.seen.together { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
             if scope.contains(&holder) {
                 let digits = (among(id) | position).to_string();
                 let renamed = args.iter().enumerate().map(|(at, arg)| if at == 1 { digits.as_bytes() } else { arg });
-                // The last COUNT holds, so the steps together return no more than one may.
+                // The last COUNT argument wins, so the steps together return no more keys than a single step may.
                 let left = (found > 0).then(|| count.saturating_sub(found).max(1).to_string());
                 let left = left.iter().flat_map(|left| [&b"COUNT"[..], left.as_bytes()]);
                 let piece =
@@ -215,7 +216,7 @@ impl Conversation {
     }
 }
 
-/// The port by whose rules a command is routed.
+/// The port whose routing rules apply to a command.
 pub(super) fn port_of(entry: &Entry, port: PortKind) -> PortKind {
     if entry.spec.once_everywhere { PortKind::Client } else { port }
 }

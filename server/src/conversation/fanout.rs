@@ -1,4 +1,5 @@
-//! Commands with keys in several partitions: each partition's piece runs on its own, then the replies are merged.
+//! Fan-out of commands with keys in several partitions: each partition's piece runs separately, then the replies are
+//! merged.
 
 use super::Conversation;
 use super::everywhere::port_of;
@@ -28,7 +29,7 @@ use std::sync::Arc;
 enum NotNow {
     /// It takes long, or has a long reply.
     Long,
-    /// This node may not answer alone, or the partition is busy.
+    /// This node may not answer locally, or the partition is busy.
     NotAlone,
 }
 
@@ -54,7 +55,8 @@ impl Conversation {
         }
         let mut results = self.run_pieces(candidate.entry, run, &pieces).await;
         if !candidate.entry.is_write() && self.dispatcher.routes.is_together() {
-            // This node has learnt only now that keys are together, where a read is atomic. The pieces were read one by one.
+            // This node has only just learned that the keys are merged, where a read must be atomic. The pieces were
+            // read one by one, so read again.
             self.read_clocks();
             self.seen.together = true;
             let (keys, command) = ((0..candidate.args.len() - 1).collect(), Commands::one(candidate.args.iter()));
@@ -67,8 +69,8 @@ impl Conversation {
         self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
     }
 
-    /// Runs every piece: at once if this node may answer alone, the others all at the same time. Long reads run one after the
-    /// other, so that they end when their replies together are too long.
+    /// Runs every piece: inline if this node may answer locally, the others concurrently. Expensive reads run one after
+    /// the other, so that they can stop once their combined replies are too long.
     pub(super) async fn run_pieces(&mut self, entry: &Entry, run: DataFn, pieces: &[Piece]) -> Vec<PieceResult> {
         let mut results: Vec<Option<PieceResult>> = Vec::with_capacity(pieces.len());
         let bytes_max = budget::request_bytes_max(self.dispatcher.node.settings().live());
@@ -85,7 +87,8 @@ impl Conversation {
                 }
                 Err(NotNow::Long | NotNow::NotAlone) => None,
             };
-            // An error is the reply to the whole read. One for the length still holds the memory of what it has replaced.
+            // An error is the reply to the whole read. A too-long error still holds the memory of the reply that it
+            // replaced.
             if let Some(Ok(error)) = &result
                 && error.starts_with(b"-")
                 && !entry.is_write()
@@ -113,7 +116,7 @@ impl Conversation {
         results.into_iter().flatten().collect()
     }
 
-    /// Runs a command on one partition if this node may answer alone and it does not take long.
+    /// Runs a command on one partition if this node may answer locally and the command is cheap.
     fn run_now(&mut self, entry: &Entry, run: DataFn, partition: PartitionId, args: Args<'_>) -> Result<Bytes, NotNow> {
         let (seed, options) = (self.dice.roll(), self.options_for(entry));
         let partition = self.dispatcher.partition(partition);
@@ -137,7 +140,7 @@ impl Conversation {
         Ok(out.take())
     }
 
-    /// The options of a piece. A command for all partitions must not find other keys than each one's own.
+    /// The options of a piece. A command for all partitions must see only each partition's own keys.
     fn options_for(&self, entry: &Entry) -> CommandOptions {
         let options = self.options();
         let each = entry.is_everywhere() && !self.seen.together;
@@ -165,7 +168,7 @@ impl Conversation {
         RoutedBlock {
             partition: Arc::clone(self.dispatcher.partition(piece.partition)),
             block,
-            // SCAN goes on wherever the partition is led by now: clients do not expect a redirection.
+            // SCAN continues at the partition's current leader, since clients do not expect a redirection.
             port: if entry.is_scan() { PortKind::Client } else { port_of(entry, self.session.port) },
             whole: true,
         }

@@ -1,7 +1,9 @@
-//! The gates: checks that every command passes before it is run or queued, in the order in which clients see their errors.
+//! The gates: admission checks that every command passes before it is run or queued, in the order in which clients see
+//! their errors.
 //!
-//! The order is that of Redis's `processCommand`: unknown command, arity, MULTI, authentication, rights, slots, memory, the cluster's
-//! state. Whether this node serves the slot is checked last, when the command runs (under the same lock) or is queued.
+//! The order is that of Redis's `processCommand`: unknown command, arity, MULTI, authentication, permissions, slots,
+//! memory, the cluster's state. Whether this node serves the slot is checked last, when the command runs (under the
+//! same lock) or is queued.
 
 use super::runs_inside_multi;
 use super::transaction::Transaction;
@@ -26,10 +28,10 @@ pub(super) struct Candidate<'a> {
     /// Slot and hash of its key, if it has exactly one and [`ahead`](super::ahead) has computed them.
     pub key: Option<(Slot, u64)>,
     pub keys: Keys,
-    /// Whether it needs keys of several slots, together with the commands of its transaction and the keys that are watched. Not known
-    /// of scripts, nor where keys are spread: then it is refused.
+    /// Whether it needs keys of several slots, counting the commands of its transaction and the watched keys. Not set
+    /// for scripts, nor while keys are not merged, where such a command is refused.
     pub needs_several: bool,
-    /// Whether there is no memory for what its script may store.
+    /// Whether memory is full, so that its script may not store more.
     pub is_full: bool,
 }
 
@@ -44,22 +46,22 @@ pub(super) enum Keys {
     SeveralPartitions,
 }
 
-/// What the gates need to know of a connection.
+/// The connection state that the gates need.
 pub(super) struct GateState<'a> {
     pub dispatcher: &'a Dispatcher,
     pub session: &'a Session,
     pub transaction: Option<&'a Transaction>,
     /// The slot of the keys that WATCH named.
     pub watched: Option<Slot>,
-    /// Whether any keys may be used together.
+    /// Whether the keys are merged, so that a command may use any of them together.
     pub together: bool,
-    /// Whether they could be: [`Rejection::CrossSlot`] then asks for it.
+    /// Whether the keys could be merged; [`Rejection::CrossSlot`] then requests the merge.
     pub may_join: bool,
-    /// Whether what writes do is stored in a stream, which takes keys of several slots.
+    /// Whether keyspace notifications are stored in a stream, which makes every write span several slots.
     pub keeps_events: bool,
 }
 
-/// Position of the number of keys in EVAL, FCALL and their kin.
+/// Position of the number of keys in EVAL, FCALL and their variants.
 const KEYS_OF_SCRIPTS: usize = 2;
 
 type Gate = fn(&GateState<'_>, &mut Candidate<'_>) -> Result<(), Rejection>;
@@ -79,7 +81,7 @@ fn room(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Reje
     Err(Rejection::TooManyClients)
 }
 
-/// While a cluster is upgraded, its older nodes do not know every command.
+/// Refuses commands above the cluster's feature level: during an upgrade, older nodes do not know them.
 fn known(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let level = candidate.entry.spec.level;
     if level.is_first() || state.dispatcher.node.level() >= level { Ok(()) } else { Err(Rejection::UnknownCommand) }
@@ -128,7 +130,7 @@ fn rights(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
     checked
 }
 
-/// Decides whether a user may run a command, and notes it if not.
+/// Checks a user's permission for a command, and records a denial in the ACL log.
 pub(super) fn check(
     dispatcher: &Dispatcher,
     session: &Session,
@@ -160,14 +162,14 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     }
     let has_no_key = entry.spec.runs_scripts && candidate.args.get(KEYS_OF_SCRIPTS) == Some(b"0");
     if has_no_key && state.session.port == PortKind::Cluster {
-        // It runs where it was sent, as in Redis Cluster.
+        // A script without keys runs on the node that received it, as in Redis Cluster.
         let led = |partition: &&Arc<Partition>| matches!(partition.role(), Role::Solo | Role::Leader);
         let partitions = state.dispatcher.routes.partitions();
         if let Some(partition) = partitions.iter().find(led) {
             candidate.keys = Keys::OnePartition(partition.id().first_slot(partitions.len() as u16));
         }
     }
-    // All keys of a transaction, and those it watches, are in one slot where keys are spread.
+    // All keys of a transaction, and those it watches, are in one slot unless keys are merged.
     let bound = match state.transaction {
         Some(transaction) => transaction.slot.or(state.watched),
         None => state.watched.filter(|_| entry.controls(Control::Watch)),
@@ -176,7 +178,8 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     let reaches = || entry.spec.reaches.is_some_and(|reaches| reaches(candidate.args));
     if state.together {
         candidate.needs_several |= is_elsewhere || !entry.spec.runs_scripts && reaches();
-        // Then a transaction may contain a command on all keys, too. SCAN's cursors need more than the partition knows.
+        // With merged keys, a transaction may also contain a command on all keys. SCAN is excluded, since its cursors
+        // need more than the partition knows.
         if state.transaction.is_some() && matches!(entry.spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..)) {
             candidate.keys = Keys::OnePartition(0);
         }
@@ -248,7 +251,8 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
     if is_long && (grows || state.transaction.is_some()) && !dispatcher.memory.may_ever_hold(bytes) {
         return Err(Rejection::OutOfMemory);
     }
-    // As in Redis, this holds for any queued command: a transaction could take all memory before any of it was carried out.
+    // As in Redis, this holds for any queued command: a transaction could take all memory before any of it was
+    // executed.
     if state.transaction.is_some() && !runs_inside_multi(candidate.entry) && !dispatcher.memory.admit_queued() {
         return Err(Rejection::OutOfMemory);
     }
@@ -292,7 +296,8 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
     if admitted { Ok(()) } else { Err(Rejection::OutOfMemory) }
 }
 
-/// In RESP2 messages look like replies, so a subscriber may send only commands whose replies it can tell from them.
+/// In RESP2 messages look like replies, so a subscriber may send only commands whose replies it can distinguish from
+/// them.
 fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     if !state.session.only_messages() || candidate.entry.spec.for_subscribers {
         return Ok(());
@@ -300,10 +305,10 @@ fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
     Err(Rejection::Subscribed(candidate.entry.name))
 }
 
-/// Refuses commands on data while this node has no place in a cluster.
+/// Refuses data commands until this node has joined a cluster.
 ///
-/// The error is that of Redis Cluster without a majority, and of a node of this cluster that lost the majority while it was
-/// running. LOADING promises that the state ends by itself.
+/// The error is that of Redis Cluster without a majority, and of a node of this cluster that lost the majority while it
+/// was running. LOADING promises that the state ends by itself.
 fn place(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let spec = candidate.entry.spec;
     let needs_none = matches!(spec.handler, Handler::Connection(_))

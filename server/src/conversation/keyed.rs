@@ -1,4 +1,4 @@
-//! Commands whose keys are in one partition: run at once under its lock, or added to the batch's share of it.
+//! Commands whose keys are in one partition: they run at once under its lock, or join the partition's sub-batch.
 
 use super::gates::Candidate;
 use super::pending::Part;
@@ -15,7 +15,7 @@ use crate::limits;
 use crate::partition::Role;
 use larder_protocol::{Args, CommandBatch, Flags, ReplyBuffer, Slot};
 
-/// Most arguments of all commands that run under one lock hold: some microseconds of work.
+/// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
 const HOLD_ARGUMENTS_MAX: usize = 128;
 
 /// A batch, and how much of it has been run.
@@ -27,10 +27,11 @@ pub(super) struct Cursor<'a> {
 }
 
 impl Conversation {
-    /// Runs a command on one partition under its lock, or adds it to the batch's share.
+    /// Runs a command on one partition under its lock, or adds it to the partition's sub-batch.
     ///
-    /// The lock is kept for the following commands, if [`Conversation::take_follower`] accepts them: when many connections write
-    /// to one key, releasing the lock and waiting for it again costs more than the commands themselves.
+    /// The lock is kept for the following commands, if [`Conversation::take_follower`] accepts them: when many
+    /// connections write to one key, releasing the lock and waiting for it again costs more than the commands
+    /// themselves.
     pub(super) fn keyed<'a>(
         &mut self,
         candidate: &Candidate<'a>,
@@ -50,9 +51,9 @@ impl Conversation {
         let (entry, mut args) = (candidate.entry, candidate.args);
         let mut key_hash = candidate.key.map(|(_, hash)| hash);
         let mut budget = HOLD_ARGUMENTS_MAX;
-        // A read with a longer reply is run again on another thread, as part of a share.
+        // A read with a longer reply is run again on another thread, as part of a sub-batch.
         let room = if writes { limits::REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
-        // Set if the command has run under MONITOR: what it has called.
+        // Set if the command has run under MONITOR: the commands that its script called.
         let mut to_show = None;
         if let Some(mut guard) = if joins { None } else { partition.enter() } {
             while answers_alone(&guard, partition, (options.scope, writes), self.seen.moment) {
@@ -74,7 +75,7 @@ impl Conversation {
                 if ran.again || ran.cut && !writes {
                     out.truncate(mark);
                     if ran.cut {
-                        // Its reply is sent before the next command runs.
+                        // Lower the pipeline limit, so that this reply is sent before the next command runs.
                         self.outstanding.allowance.learn(1, room);
                     }
                     break;
@@ -132,9 +133,9 @@ impl Conversation {
         Next::Done
     }
 
-    /// Takes the next command of the batch, with its key's slot and hash, if it may run under the lock hold of `before`. It has
-    /// to be the same command, a fast one, on the same partition. The gates let `before` pass, so only those checks are repeated
-    /// here that may end differently.
+    /// Takes the next command of the batch, with its key's slot and hash, if it may run under the lock hold of
+    /// `before`. It has to be the same command, a fast one, on the same partition. The gates let `before` pass, so only
+    /// those checks are repeated here that may end differently.
     #[inline]
     fn take_follower<'a>(
         &self,

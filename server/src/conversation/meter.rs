@@ -1,5 +1,5 @@
-//! Command statistics of one connection. A run of equal commands is counted together: the clock is read, and the counters that
-//! connections share are updated, only when the command changes.
+//! Command statistics of one connection. A run of equal commands is counted together: the clock is read, and the
+//! counters that connections share are updated, only when the command changes.
 
 use crate::commands::lookup::Entry;
 use crate::commands::run::Ran;
@@ -27,7 +27,7 @@ impl Meter {
         Self { stats, run: None, calls: 0, ran: Ran::default(), clock, started_ns: 0, now_ns: None, rest_ns: 0 }
     }
 
-    /// Spares the next command a look at the clock.
+    /// Supplies the current time, which saves the next command a clock read.
     pub fn set_time(&mut self, boot_ns: u64) {
         self.now_ns = Some(boot_ns).filter(|_| self.run.is_none());
     }
@@ -43,7 +43,7 @@ impl Meter {
         self.calls += 1;
     }
 
-    /// The command that began last begins again later.
+    /// Uncounts the last command, which will be retried.
     pub fn take_back(&mut self) {
         self.calls = self.calls.saturating_sub(1);
     }
@@ -58,15 +58,15 @@ impl Meter {
         std::mem::take(&mut self.ran).count_into(&self.stats);
     }
 
-    /// Corrects the time of a call that another task or node carried out.
+    /// Corrects the time of a call that another task or node executed.
     pub fn took(&self, index: usize, us: u64) {
         let counters = self.stats.command(index);
         counters.microseconds.fetch_add(us, Relaxed);
         counters.times.correct(us * 1000);
     }
 
-    /// Counts an error if `reply`, the encoded reply to the command at `index`, is one. Errors are rare enough to be counted one
-    /// by one.
+    /// Counts an error if `reply`, the encoded reply to the command at `index`, is one. Errors are rare enough to be
+    /// counted one by one.
     pub fn answered(&self, index: usize, reply: &[u8]) {
         answered(&self.stats, index, reply);
     }

@@ -1,12 +1,12 @@
 //! MIGRATE: copies keys to another server, and removes them from this cluster once that server has them.
 //!
 //! ```text
-//! for a few keys at a time:   leaders: DUMP and deadline    target: RESTORE ...        leaders: MIGRATED
-//!                             (a key's are read together)   (all sent, then answers)   (removes a key if it is unchanged)
+//! per group of keys:   leaders: DUMP and deadline    target: RESTORE ...        leaders: MIGRATED
+//!                      (read atomically per key)     (all sent, then answers)   (removes a key if it is unchanged)
 //! ```
 //!
-//! Redis blocks its whole server meanwhile; Larder goes on serving the keys. So a key that changes after it was read stays here,
-//! and the reply says so. See `docs/internals/decisions/0013-migrate.md`.
+//! Redis blocks its whole server meanwhile; Larder goes on serving the keys. So a key that changes after it was read
+//! stays here, and the reply says so. See `docs/internals/decisions/0013-migrate.md`.
 
 use super::Conversation;
 use super::gates::Candidate;
@@ -33,7 +33,7 @@ use std::sync::Arc;
 /// Keys that are sent before the answers are read.
 const KEYS_AT_ONCE: usize = 16;
 
-/// A key with what is sent of it.
+/// A key with its serialized value and deadline.
 struct SerializedKey<'a> {
     key: &'a [u8],
     slot: Slot,
@@ -208,7 +208,7 @@ impl Conversation {
         Ok(changed)
     }
 
-    /// Runs commands at the leader of a slot, all at one moment, and returns the replies.
+    /// Runs commands atomically at the leader of a slot, and returns the replies.
     async fn ask(&self, slot: Slot, commands: &[(&'static CommandSpec, &[&[u8]])]) -> Result<Replies, Rejection> {
         let options = CommandOptions { version: ProtocolVersion::Resp2, ..self.options() };
         let mut bytes = BytesMut::new();

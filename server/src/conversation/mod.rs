@@ -1,17 +1,18 @@
-//! What one connection does with the commands that it sends: its session, its transaction, and the commands of its batch that are
-//! not answered yet. It belongs to the connection's task.
+//! The client executor: runs the commands of one connection. It holds the session, the transaction, and the commands of
+//! the batch that are not answered yet, and is owned by the connection's task.
 //!
 //! ```text
-//!  batch -> Conversation: for each command  lookup -> gates -> - keyed: run under the partition's lock, reply at once
-//!                                                              - keyed: join the batch's share of its partition
-//!                                                              - connection: its handler
-//!                                                              - several partitions, EXEC, WATCH: shares first, then it
-//!                         at the end        shares -> dispatch: run here, propose, or forward; retry where refused
-//!                                                 -> replies spliced into their places
+//!  batch -> for each command: lookup -> gates -> - keyed: run under the partition's lock, reply at once
+//!                                                - keyed: join the sub-batch of its partition
+//!                                                - connection: its handler
+//!                                                - several partitions, EXEC, WATCH: sub-batches first
+//!           at the end: sub-batches -> dispatch: run here, propose, or forward; retry where refused
+//!                                   -> replies spliced into their places
 //! ```
 //!
-//! A *share* is the commands of one batch for one partition; it is applied as a whole. Replies that are ready go straight into the
-//! output. Once a batch has a share, the output also keeps places for the replies that are still to come.
+//! A *sub-batch* is the commands of one batch for one partition; it is applied atomically. Replies that are ready go
+//! straight into the output. Once a batch has a sub-batch, the output also has placeholders for the replies that are
+//! still to come.
 
 mod ahead;
 mod allowance;
@@ -75,7 +76,7 @@ use std::sync::atomic::Ordering;
 use transaction::Transaction;
 use wait::Written;
 
-/// A connection as dispatch sees it. Only the connection's own task uses it.
+/// The command executor of one connection. Only the connection's own task uses it.
 pub struct Conversation {
     dispatcher: Arc<Dispatcher>,
     session: Session,
@@ -95,7 +96,7 @@ pub struct Conversation {
     logging: Logging,
     meter: Meter,
     last: Option<&'static Entry>,
-    /// What its client has changed, if it keeps values.
+    /// Keys this client wrote, for CLIENT TRACKING invalidations.
     own_changes: OwnChanges,
     /// Partitions that it has written to, for WAIT.
     written: Written,
@@ -107,30 +108,32 @@ pub struct Conversation {
     closing: bool,
 }
 
-/// The node as the connection saw it when the batch began, or after its last wait.
+/// The node's state as of the start of the batch, or of the end of the last wait.
 struct Seen {
     moment: Moment,
-    /// Whether keys are together. A command has to be sent with the value that the gates had for it, even if that is outdated:
-    /// then it is refused, and goes to where its keys are. With a later value it would look for them in the wrong partitions.
+    /// Whether keys are merged. A command must be sent with the value that the gates used for it, even if that is
+    /// outdated: it is then refused and rerouted. With a newer value it would look for its keys in the wrong
+    /// partitions.
     together: bool,
-    /// Whether what writes do is stored in a stream, for which keys have to be together. Known as of the batch's beginning.
+    /// Whether keyspace notifications are stored in a stream, which requires merged keys. Read at the start of the
+    /// batch.
     keeps_events: bool,
     /// Whether a script may be busy.
     scripts_run: bool,
 }
 
-/// What was done for commands of the batch, by position, so that they could be tried again.
+/// Results of the steps taken before retrying a command, by its position in the batch.
 #[derive(Default)]
 struct Tried {
-    /// The one whose keys could not be joined, and why.
+    /// The command whose keys could not be merged, and the reason.
     unjoinable: Option<(usize, Rejection)>,
-    /// The one whose script the other nodes were asked for.
+    /// The command whose script was requested from the other nodes.
     sought: Option<usize>,
-    /// The one for which it was found out whether a script is busy, and the answer.
+    /// The command for which the busy-script check ran, and its result.
     busy: Option<(usize, bool)>,
 }
 
-/// The connection's random numbers.
+/// The connection's RNG.
 struct Dice(u64);
 
 impl Dice {
@@ -149,7 +152,7 @@ enum Next<'a> {
     Barrier(Candidate<'a>),
     /// With the next command, once this reply has arrived.
     Reply(BoxFuture<'static, Bytes>),
-    /// With the same command, once the keys of all partitions are together, or cannot be.
+    /// With the same command, once the keys are merged or the merge has failed.
     Joined,
     /// With the same command, once the other nodes were asked for the script that it names.
     Sought,
@@ -193,7 +196,7 @@ impl Conversation {
         &self.session
     }
 
-    /// Lets the client act for the user that its certificate names, if there is one.
+    /// Authenticates the client as the user that its certificate names, if there is one.
     pub fn take_certificate(&mut self, name: Option<Vec<u8>>) {
         let client = &self.session.client;
         if let Some(user) = name.and_then(|name| access::certified(&*self.dispatcher.node, name, client)) {
@@ -213,10 +216,11 @@ impl Conversation {
 
     /// Runs the commands of `batch` from position `from` on and appends their replies to `out`, in order.
     ///
-    /// Returns the position to continue from. That is before the end of the batch if the output has grown long, the connection
-    /// closes, or a command has to wait; in that last case [`Conversation::finish_wait`] is next.
+    /// Returns the position to continue from. That is before the end of the batch if the output has grown long, the
+    /// connection closes, or a command has to wait; in that last case [`Conversation::finish_wait`] is next.
     ///
-    /// Call it right after the bytes of the batch were read: the leases for its reads are checked against the clock as read here.
+    /// Call it right after the bytes of the batch were read: the leases for its reads are checked against the clock as
+    /// read here.
     pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
         if !planted(Bug::LeaseByCachedClock) {
             self.seen.moment = self.dispatcher.moment();
@@ -309,7 +313,8 @@ impl Conversation {
         client.last_active_boot_ms.store(self.seen.moment.boot_ms(), Ordering::Relaxed);
     }
 
-    /// Runs the next command as far as possible without waiting, and those after it that may run under the same lock hold.
+    /// Runs the next command as far as possible without waiting, and those after it that may run under the same lock
+    /// hold.
     fn run<'a>(&mut self, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
         let args = rest.batch.args(rest.input, rest.at);
         let foreseen = self.ahead.of(rest.at);
@@ -321,11 +326,13 @@ impl Conversation {
         let entry = match found {
             Ok(entry) => entry,
             Err(Unknown::Command) if is_http(args) => {
-                // Redis closes these connections, too: a web page can make a browser send commands in the body of a request.
+                // Redis closes these connections, too: a web page can make a browser send commands in the body of a
+                // request.
                 static HTTP: WarningLimiter = WarningLimiter::new();
                 if let Some(silent) = HTTP.may_repeat() {
                     tracing::warn!(client = self.session.client.id, address = %self.session.client.address, silent,
-                        "closing a connection that speaks HTTP: an attack across protocols, perhaps, or a health check, which belongs to the HTTP port");
+                        "closing a connection that speaks HTTP: either a cross-protocol attack, or a health check \
+                         that belongs on the HTTP port");
                 }
                 self.closing = true;
                 return Next::Done;
@@ -432,7 +439,7 @@ impl Conversation {
                 self.show(entry, args);
                 Next::Done
             }
-            // Without other commands around it, it goes by itself.
+            // An EXEC without other commands around it is sent on its own.
             (Handler::Control(Control::Exec), _)
                 if (rest.at < rest.batch.len() || !self.outstanding.pending.is_empty()) && self.exec_along(out) =>
             {
@@ -461,7 +468,8 @@ impl Conversation {
         }
     }
 
-    /// Whether this node does not know the script of the command at a position of the batch, and has not asked for it yet.
+    /// Whether the script of the command at position `at` is unknown here and has not been requested from other nodes
+    /// yet.
     fn lacks_script(&self, entry: &Entry, args: Args<'_>, at: usize) -> bool {
         entry.spec.runs_scripts
             && self.tried.sought != Some(at)
@@ -475,7 +483,8 @@ impl Conversation {
         CommandOptions { version, no_touch, database, databases, scope, full: self.is_full, user }
     }
 
-    /// Reads the clocks again after a wait, since leases are checked against them, and where keys are. Nothing may be pending.
+    /// Refreshes the clocks, against which leases are checked, and the merge state after a wait. No command may be
+    /// pending.
     fn resume(&mut self) {
         self.read_clocks();
         self.seen.together = self.dispatcher.routes.is_together();
@@ -506,7 +515,8 @@ fn is_http(args: Args<'_>) -> bool {
     args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
 }
 
-/// Whether a blocking command would wait if there is nothing for it. With wrong arguments it runs at once and answers the error.
+/// Whether a blocking command would wait if there is nothing for it. With wrong arguments it runs at once and answers
+/// the error.
 fn waits(blocking: &Blocking, args: Args<'_>) -> bool {
     matches!((blocking.timeout)(args), Ok(WaitFor::Ever | WaitFor::Ms(_)))
 }

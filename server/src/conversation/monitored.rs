@@ -1,5 +1,5 @@
-//! What MONITOR shows of this connection: each command that has run, once, in the order in which the client sent them, and behind
-//! a script what it has called.
+//! MONITOR output for this connection: each executed command once, in the order in which the client sent them, and
+//! after a script the commands that it called.
 
 use super::Conversation;
 use super::pending::ReplyPlace;
@@ -49,7 +49,7 @@ impl Conversation {
         self.outstanding.unshown.extend(command.map(|command| Unshown { command, hole }));
     }
 
-    /// Shows what has waited for these outcomes.
+    /// Shows the commands that were waiting for these outcomes.
     #[cold]
     pub(super) fn show_settled(&mut self, holes: &[ReplyPlace], settled: &[Settled]) {
         for Unshown { command, hole } in std::mem::take(&mut self.outstanding.unshown) {

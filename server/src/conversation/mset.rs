@@ -1,8 +1,9 @@
-//! MSET over several partitions for which this node answers alone: stores all pairs directly.
+//! Fast path for MSET over several partitions that this node may write locally: stores all pairs directly.
 //!
-//! The general way makes a command for each partition and merges their replies; for ten keys that costs more than storing them.
-//! Here all locks are held at once, so that MSET on a single node is as atomic as in Redis. The locks are taken in the order of
-//! their partitions, and nobody else waits for one of them while holding another, so there is no deadlock.
+//! The general path makes a command for each partition and merges their replies; for ten keys that costs more than
+//! storing them. Here all locks are held at once, so that MSET on a single node is as atomic as in Redis. The locks are
+//! taken in the order of their partitions, and no other task waits for one of them while holding another, so there is
+//! no deadlock.
 
 use super::Conversation;
 use super::gates::Candidate;
@@ -15,7 +16,7 @@ use larder_protocol::{ReplyBuffer, slot_of};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// Most pairs that are stored like this, so that locks are held for microseconds only.
+/// Maximum pairs on this path, so that locks are held for microseconds only.
 const PAIRS_MAX: usize = 64;
 
 /// The partition of a pair, the hash of its key, and the key's position among the arguments.
@@ -46,7 +47,7 @@ impl Conversation {
         for run in pairs.chunk_by(|one, other| one.0 == other.0) {
             let partition: &Partition = &partitions[run[0].0.index()];
             let Some(guard) = partition.enter() else { return false };
-            // Where its changes or its cost are to be known, MSET has to run as a command, which notes them.
+            // If its changes or its cost must be recorded, MSET has to take the general path, which records them.
             let is_noted = guard.tells_events() || guard.logs_alone() || guard.observers.hot_keys.is_some();
             if !answers_alone(&guard, partition, (Scope::OwnOnly, true), self.seen.moment) || is_noted {
                 return false;

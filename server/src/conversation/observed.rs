@@ -1,5 +1,5 @@
-//! What others see of this connection's commands: SLOWLOG and COMMANDLOG show those that took long or moved much
-//! data. And what its client keeps of the replies (CLIENT TRACKING).
+//! Records a connection's commands: slow and large ones for SLOWLOG and COMMANDLOG, and the keys that it reads for
+//! client-side caching (CLIENT TRACKING).
 
 use super::Conversation;
 use super::pending::ReplyPlace;
@@ -17,13 +17,13 @@ use crate::partition::Replies;
 use larder_protocol::{Args, Flags, slot_of};
 use std::time::Instant;
 
-/// Which commands of a batch others want to see.
+/// Which commands of a batch must be logged or monitored.
 pub(super) struct Logging {
-    /// Whether MONITOR shows them to somebody.
+    /// Whether any client runs MONITOR.
     pub monitored: bool,
-    /// From how many bytes on a command and a reply are large (COMMANDLOG).
+    /// The sizes in bytes from which a request and a reply count as large (COMMANDLOG).
     pub large_from: [usize; 2],
-    /// Whether each has to be looked at before it runs.
+    /// Whether each command must be inspected before it runs.
     pub each: bool,
 }
 
@@ -34,7 +34,7 @@ impl Default for Logging {
 }
 
 impl Logging {
-    /// What is wanted now, for a batch of so many bytes.
+    /// The current logging settings, for a batch of `bytes` bytes.
     pub fn wanted(clients: &Clients, bytes: usize) -> Self {
         let (monitored, large_from) = (clients.monitors.any(), clients.command_logs.large_from());
         Self { monitored, large_from, each: monitored || bytes >= large_from[0] }
@@ -42,19 +42,19 @@ impl Logging {
 }
 
 impl Conversation {
-    /// Notes what the client is about to read and keep.
+    /// Tracks the keys that the client is about to read and cache.
     pub(super) fn track(&mut self, entry: &Entry, args: Args<'_>) {
         self.remember(entry, args);
-        // What CLIENT CACHING says holds for one command, or for a transaction. Those about the client itself do not count.
+        // CLIENT CACHING applies to the next command or transaction. CLIENT subcommands do not consume it.
         let is_apart = matches!(entry.spec.handler, Handler::Control(Control::Multi | Control::Exec));
         if !is_apart && !entry.name.starts_with("client|") {
             self.session.caching = None;
         }
     }
 
-    /// The same for a command that does not end what CLIENT CACHING has said.
+    /// Like `track`, but does not consume CLIENT CACHING.
     pub(super) fn remember(&mut self, entry: &Entry, args: Args<'_>) {
-        // What stands in for the keys of a script that names none is no key.
+        // The placeholder key of a script without keys must not be tracked.
         if !can_find_keys(entry.spec.keys, args) {
             return;
         }
@@ -79,7 +79,8 @@ impl Conversation {
         }
     }
 
-    /// Tells the client which of the values that it keeps it has changed itself. To be called before its replies are sent.
+    /// Queues invalidations for the keys that the client has written itself. Must be called before its replies are
+    /// sent.
     pub fn tell_own_changes(&mut self) {
         if !self.own_changes.is_empty() {
             let (changes, clients) = (std::mem::take(&mut self.own_changes), self.dispatcher.node.clients());
@@ -87,7 +88,7 @@ impl Conversation {
         }
     }
 
-    /// Counts a command, or the transaction that `entry` carries out, as one that needs keys of several slots.
+    /// Counts a command, or the transaction that `entry` executes, as one that needs keys of several slots.
     #[cold]
     pub(super) fn note_several_slots<'a>(
         &self,
@@ -104,7 +105,7 @@ impl Conversation {
         });
     }
 
-    /// Notes a command that is a large one.
+    /// Adds the command to COMMANDLOG if it is large.
     #[cold]
     pub(super) fn note_large(&self, entry: &Entry, args: Args<'_>) {
         let bytes = request_bytes(args);
@@ -113,7 +114,8 @@ impl Conversation {
         }
     }
 
-    /// Ends what [`Timing::begin`](crate::telemetry::Timing::begin) has begun, and notes a command that was slow or has a large reply.
+    /// Ends the measurement that [`Timing::begin`](crate::telemetry::Timing::begin) started, and logs the command if it
+    /// was slow or has a large reply.
     #[inline]
     pub(super) fn look_back(&self, begun: Option<Instant>, entry: &Entry, args: Args<'_>, reply_bytes: usize) {
         if let Some(begun) = begun
@@ -132,7 +134,7 @@ impl Conversation {
         node.clients().command_logs.add(reason, &**node, &self.session.client, (entry, args), amount);
     }
 
-    /// Notes a command that was not carried out by this connection's own task, whose time was not counted yet.
+    /// Records the time of a command that another task or node executed, and logs it if it was slow.
     pub(super) fn note_late(&self, entry: &Entry, args: Args<'_>, us: u64) {
         self.meter.took(entry.index, us);
         if self.dispatcher.stats.timing.is_slow(us) {
@@ -140,7 +142,8 @@ impl Conversation {
         }
     }
 
-    /// [`Conversation::look_back`] for the commands of a block. `hole_at` is the place for the reply at a position.
+    /// [`Conversation::look_back`] for the commands of an encoded batch. `hole_at` returns the reply placeholder at a
+    /// position.
     #[cold]
     pub(super) fn look_back_at_block<'h>(
         &self,
@@ -158,7 +161,8 @@ impl Conversation {
                 && let Some(hole) = hole_at(number)
                 && let Some((name, _)) = table::named().get(usize::from(hole.command))
             {
-                // A block does not contain the name of a command, or that of the container if it is a subcommand.
+                // An encoded batch does not contain the name of a command, or that of the container if it is a
+                // subcommand.
                 let name = name.split('|').next().unwrap_or(name);
                 let name = if hole.is_lowercase { name.to_owned() } else { name.to_ascii_uppercase() };
                 let words = Commands::one([name.as_bytes()].into_iter().chain(command.args.iter().skip(1)));
@@ -171,7 +175,7 @@ impl Conversation {
         }
     }
 
-    /// [`Conversation::look_back`] for a command that other tasks or nodes carried out.
+    /// [`Conversation::look_back`] for a command that other tasks or nodes executed.
     pub(super) fn look_back_late(&self, begun: Option<Instant>, entry: &Entry, args: Args<'_>, reply_bytes: usize) {
         if let Some(begun) = begun
             && let Some(us) = self.dispatcher.stats.timing.end(begun, entry.has(Flags::FAST))

@@ -1,4 +1,4 @@
-//! The replies of a batch that come later than those of the commands behind them.
+//! The outstanding replies of a batch, which complete after those of later commands.
 
 use super::allowance::Allowance;
 use super::keyed::Cursor;
@@ -21,20 +21,20 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// Most replies that may come later at a time.
+/// Maximum number of deferred replies at a time.
 const PROMISED_MAX: usize = 1024;
 
-/// What is not answered yet.
+/// The commands of a batch that are not answered yet.
 #[derive(Default)]
 pub(super) struct Outstanding {
-    /// Commands on data, in shares.
+    /// Commands on data, in sub-batches.
     pub pending: Pending,
-    /// Replies that come later, of commands of one name. What follows them in the output waits for them. As for
-    /// [`Parked`](super::blocking::Parked), nobody waits for the mutexes.
+    /// Deferred replies of consecutive commands with the same name. Later output waits for them. As for
+    /// [`Parked`](super::blocking::Parked), the mutexes are never contended.
     pub promised: Vec<Mutex<BoxFuture<'static, Bytes>>>,
     /// Commands for MONITOR, from the first pending one on.
     pub unshown: Vec<Unshown>,
-    /// How many commands may wait at once for replies from elsewhere.
+    /// The pipeline limit.
     pub allowance: Allowance,
 }
 
@@ -45,12 +45,12 @@ impl Outstanding {
 }
 
 impl Conversation {
-    /// Whether the next command may begin before the reply of this one is there.
+    /// Whether this command's reply may be deferred, so that the next command can start.
     pub(super) fn may_promise(&self) -> bool {
         self.last.is_some_and(|last| last.spec.answers_late) && self.session.reply_mode.is_on()
     }
 
-    /// Whether the next command is like those whose replies come later.
+    /// Whether the next command has the same name as those with deferred replies, and may join them.
     pub(super) fn is_promised_next(&self, rest: &Cursor<'_>) -> bool {
         let args = rest.batch.args(rest.input, rest.at);
         let is_same = |last: &Entry| {
@@ -67,8 +67,8 @@ impl Conversation {
         self.resume();
     }
 
-    /// Waits for the replies that were promised. Sends the batch's shares, waits for their outcomes, and puts the replies into their
-    /// places.
+    /// Waits for the deferred replies. Then sends the sub-batches, waits for their outcomes, and fills in the reply
+    /// placeholders.
     pub(super) async fn flush(&mut self, out: &mut ReplyBuffer) {
         if !self.outstanding.promised.is_empty() {
             self.meter.stop();
@@ -92,7 +92,7 @@ impl Conversation {
             .map(|(share, pieces)| {
                 let partition = Arc::clone(dispatcher.partition(share.partition));
                 let block = share.into_block(by);
-                // A node that is used as a replica asks the leader.
+                // After READONLY, reads are forwarded to the leader instead of being redirected.
                 let port = if readonly && !block.writes { PortKind::Client } else { port };
                 RoutedBlock { partition, block, port, whole: !pieces.is_empty() }
             })
@@ -184,7 +184,7 @@ fn write(dispatcher: &Dispatcher, hole: &ReplyPlace, settled: &Settled, out: &mu
             }
         }
     };
-    // The first part has said it for all.
+    // For a transaction, the first part has already written the error.
     if hole.part != Part::Next {
         rejection.write(Args::new(&[], &[]), out);
     }

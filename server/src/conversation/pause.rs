@@ -1,4 +1,4 @@
-//! CLIENT PAUSE, as one connection sees it.
+//! CLIENT PAUSE on the connection's side.
 
 use super::blocking::{Mark, Parked};
 use super::{Conversation, runs_inside_multi};

@@ -1,5 +1,5 @@
-//! The commands of a batch that could not be answered at once: a share for each partition, and the places of their replies in the
-//! output.
+//! The commands of a batch that could not be answered at once: a sub-batch per partition, and placeholders for their
+//! replies in the output.
 
 use crate::commands::block::{self, CommandOptions};
 use crate::commands::lookup::Entry;
@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use smallvec::SmallVec;
 
-/// The share of one partition, as far as it is built.
+/// The sub-batch of one partition, while it is being built.
 #[derive(Debug)]
 pub(super) struct PendingShare {
     pub partition: PartitionId,
@@ -24,24 +24,24 @@ pub(super) struct PendingShare {
     pub pieces: Vec<Piece>,
 }
 
-/// Commands of a share that belong together, or that do not.
+/// A segment of a sub-batch: one transaction, or a run of independent commands.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Piece {
-    /// The number of its first command in the share, and where that begins.
+    /// The number of its first command in the sub-batch, and where that begins.
     pub index: usize,
     pub byte: usize,
     /// Whether it is a transaction.
     pub whole: bool,
 }
 
-/// What the reply to a command belongs to.
+/// Whether a reply stands alone or is part of the reply to EXEC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
-    /// To itself. CLIENT REPLY may suppress it.
+    /// A reply of its own. CLIENT REPLY may suppress it.
     Alone { silent: bool },
-    /// To the reply to EXEC, which begins here and has so many parts.
+    /// The first element of the reply to EXEC, with the number of elements.
     First(usize),
-    /// To the reply to EXEC that has begun before.
+    /// A later element of the reply to EXEC.
     Next,
 }
 
@@ -94,24 +94,24 @@ impl PendingShare {
     }
 }
 
-/// A hole: a place in the output that is kept for the reply to a command of a share.
+/// A hole: a placeholder in the output for the reply to a command of a sub-batch.
 pub(super) struct ReplyPlace {
     /// Position in the output: its length when the command came.
     pub at: usize,
-    /// Index of the share in [`Pending::shares`].
+    /// Index of the sub-batch in [`Pending::shares`].
     pub share: usize,
-    /// Index of the command in the share.
+    /// Index of the command in the sub-batch.
     pub index: usize,
     /// The slot of the command's keys.
     pub slot: Slot,
     /// The command's number, for counters.
     pub command: u16,
-    /// How the client has spelled its name, for SLOWLOG.
+    /// Whether the client spelled the command's name in lower case, for SLOWLOG.
     pub is_lowercase: bool,
     pub part: Part,
 }
 
-/// Shares and holes. Both are empty and take no memory while every command is answered at once.
+/// Sub-batches and holes. Both are empty and take no memory while every command is answered at once.
 #[derive(Default)]
 pub(super) struct Pending {
     pub shares: Vec<PendingShare>,
@@ -123,12 +123,13 @@ impl Pending {
         self.shares.is_empty()
     }
 
-    /// Whether there is a share for `partition`. Then all later commands for that partition have to join it, to keep their order.
+    /// Whether there is a sub-batch for `partition`. Then all later commands for that partition have to join it, to
+    /// keep their order.
     pub fn has(&self, partition: PartitionId) -> bool {
         self.shares.iter().any(|share| share.partition == partition)
     }
 
-    /// Appends a command to the share of its partition and keeps a place for its reply.
+    /// Appends a command to the sub-batch of its partition and keeps a place for its reply.
     pub fn push(
         &mut self,
         partition: PartitionId,

@@ -1,4 +1,5 @@
-//! READONLY on the cluster port: a node with a replica passes reads on to the leader, where it would answer MOVED otherwise.
+//! READONLY on the cluster port: a node with a replica passes reads on to the leader, where it would answer MOVED
+//! otherwise.
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
@@ -13,13 +14,14 @@ use crate::partition::{Partition, Role};
 use larder_protocol::{Flags, Slot};
 
 impl Conversation {
-    /// The port by whose rules commands for a partition are routed.
+    /// The port whose routing rules apply to commands for a partition.
     pub(super) fn port_for(&self, partition: &Partition, writes: bool) -> PortKind {
         let is_passed_on = self.session.readonly && !writes && matches!(partition.role(), Role::Follower(_));
         if is_passed_on { PortKind::Client } else { self.session.port }
     }
 
-    /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it writes.
+    /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
+    /// writes.
     pub(super) fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static Entry {
         let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
         let Keys::OnePartition(slot) = candidate.keys else { return entry };
@@ -31,8 +33,8 @@ impl Conversation {
     }
 }
 
-/// MOVED, if `reply` says that a script has tried to write at a replica. It has changed nothing then. `command` is the number of
-/// the command that the client has sent.
+/// MOVED, if `reply` says that a script has tried to write at a replica. It has changed nothing then. `command` is the
+/// number of the command that the client has sent.
 pub(super) fn redirection(dispatcher: &Dispatcher, command: usize, slot: Slot, reply: &[u8]) -> Option<Rejection> {
     if !read_only_scripts::has_tried_to_write(reply) || table::named()[command].1.flags.contains(Flags::READONLY) {
         return None;

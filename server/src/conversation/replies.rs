@@ -1,4 +1,4 @@
-//! How a command ends: its errors, and what CLIENT REPLY leaves of its reply.
+//! Completes commands: writes and counts their errors, and applies CLIENT REPLY.
 
 use super::Conversation;
 use crate::commands::lookup::Entry;
@@ -43,8 +43,8 @@ impl Conversation {
         self.meter.error(&out.as_slice()[mark + 1..]);
     }
 
-    /// Ends a command. Removes its reply, which begins at `mark`, if CLIENT REPLY says so, and ends SKIP and ASKING, which hold
-    /// for one command.
+    /// Ends a command. Removes its reply, which begins at `mark`, if CLIENT REPLY says so, and ends SKIP and ASKING,
+    /// which hold for one command.
     pub(super) fn end_command(&mut self, mark: usize, out: &mut ReplyBuffer) {
         if !self.session.reply_mode.is_on() {
             if !std::mem::take(&mut self.session.pushes) {

@@ -1,4 +1,4 @@
-//! What the user of a connection may do, while users change.
+//! Keeps a connection's permissions current while ACL users change.
 
 use super::Conversation;
 use super::gates::check;
@@ -9,7 +9,7 @@ use crate::commands::access::user::DEFAULT;
 use crate::dispatch::rejection::Rejection;
 
 impl Conversation {
-    /// Takes over what has changed of the connection's user. One that is gone is logged out; `access::hear` closes its connections.
+    /// Reloads the connection's user. A deleted user is logged out; `access::hear` closes its connections.
     #[cold]
     pub(super) fn renew_user(&mut self) {
         let access = &self.dispatcher.node.clients().access;
@@ -31,8 +31,8 @@ impl Conversation {
         }
     }
 
-    /// Decides anew on the commands of a transaction if that may come out otherwise than when they were queued: the user's rights
-    /// have changed since, or a SELECT among them leads to another database.
+    /// Checks the queued commands of a transaction again if the result may differ from when they were queued: the
+    /// user's permissions have changed, or a SELECT among them switches the database.
     pub(super) fn check_queued(&self, transaction: &Transaction) -> Result<(), Rejection> {
         let session = &self.session;
         let Some(user) = session.user().filter(|_| session.is_limited) else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! The cursors of SCAN. A cursor holds the partition to continue in and the position there. The partition is given by its first
-//! slot, so that cursors stay valid when the number of partitions has grown.
+//! The cursors of SCAN. A cursor holds the partition to continue in and the position there. The partition is given by
+//! its first slot, so that cursors stay valid when the number of partitions has grown.
 //!
 //! ```text
 //! bits    63 ... 49         48 ... 35      34 ... 0
@@ -7,22 +7,22 @@
 //!         first slot        all 49 bits of the position                      the form of Larder 0.1
 //! ```
 //!
-//! Today's form is short since clients that keep cursors as doubles (node-redis 4) have 53 bits. The two forms cannot be
-//! confused, since no partition begins at slot 1.
+//! The current form is short since clients that keep cursors as doubles (node-redis 4) have 53 bits. The two forms
+//! cannot be confused, since no partition begins at slot 1.
 //!
-//! A cursor of Larder 0.1 is answered with another of that form. Larder 0.1 takes today's form for a cursor in the first
-//! partition, at or before the position that it holds. So a scan that meets nodes of both versions, in whatever order, starts
-//! over at most once and misses nothing.
+//! A cursor of Larder 0.1 is answered with another of that form. Larder 0.1 takes the current form for a cursor in the
+//! first partition, at or before the position that it holds. So a scan that meets nodes of both versions, in whatever
+//! order, starts over at most once and misses nothing.
 
 use crate::ids::PartitionId;
 use crate::keyspace::Keyspace;
 use larder_protocol::SLOTS;
 
-/// Low bits of a position that today's cursors leave out. Keys that agree in all other bits, one in tens of billions, are visited
-/// together, or twice.
+/// Low bits of a position that current cursors leave out. Keys that agree in all other bits, one in tens of billions,
+/// are visited together, or twice.
 const LEFT_OUT: u32 = 14;
 const POSITION_BITS: u32 = Keyspace::SCAN_BITS - LEFT_OUT;
-/// Marks today's form; the old form has the first slot in these bits.
+/// Marks the current form; the old form has the first slot in these bits.
 const TODAY: u64 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,8 @@ impl ScanCursor {
         })
     }
 
-    /// The partition to continue in. For a cursor that no node gave out, this may be the number behind the last partition.
+    /// The partition to continue in. For a cursor that no node gave out, this may be the number behind the last
+    /// partition.
     pub fn partition(&self, partitions: u16) -> PartitionId {
         match u16::try_from(self.slot) {
             Ok(slot) if slot < SLOTS => PartitionId::of_slot(slot, partitions),
@@ -59,7 +60,8 @@ impl ScanCursor {
         }
     }
 
-    /// Whether the cursor for `position` is ahead of the one for `from` in the same partition, so that a client makes progress.
+    /// Whether the cursor for `position` is ahead of the one for `from` in the same partition, so that a client makes
+    /// progress.
     pub fn makes_progress(&self, from: u64, position: u64) -> bool {
         self.old || from >> LEFT_OUT < position >> LEFT_OUT
     }

@@ -1,10 +1,10 @@
-//! Transactions that are sent together with the commands around them.
+//! Pipelined transactions, which join the sub-batch of the commands around them.
 //!
 //! ```text
-//! GET a, MULTI, INCR b, INCR c, EXEC, GET b --> one share: GET | INCR INCR | GET --> one entry of the log
+//! GET a, MULTI, INCR b, INCR c, EXEC, GET b --> one sub-batch: GET | INCR INCR | GET --> one entry of the log
 //! ```
-//! In a pipeline, each EXEC would otherwise wait for the copies by itself. The share is applied as a whole, so no transaction in it is
-//! torn apart. If it is refused as a whole, its pieces are delivered one after the other.
+//! In a pipeline, each EXEC would otherwise wait for its own replication round. The sub-batch is applied atomically, so
+//! no transaction in it is torn apart. If it is refused as a whole, its pieces are delivered one after the other.
 
 use super::Conversation;
 use super::pending::{Part, Piece, ReplyPlace};
@@ -22,7 +22,7 @@ const COMMANDS_MAX: usize = 64;
 const BYTES_MAX: usize = 16 * 1024;
 
 impl Conversation {
-    /// Whether the transaction that was queued can go together with other commands.
+    /// Whether the queued transaction can join a sub-batch with other commands.
     fn may_go_along(&self, transaction: &Transaction) -> bool {
         transaction.is_plain(self.seen.together)
             && transaction.len() <= COMMANDS_MAX
@@ -34,8 +34,8 @@ impl Conversation {
             && self.check_queued(transaction).is_ok()
     }
 
-    /// EXEC: runs the transaction at once if this node may answer alone, or else adds it to the batch's share. Returns false, with nothing
-    /// done, if it has to go by itself.
+    /// EXEC: runs the transaction at once if this node may answer locally, or else adds it to the sub-batch. Returns
+    /// false, with nothing done, if it must be sent on its own.
     pub(super) fn exec_along(&mut self, out: &mut ReplyBuffer) -> bool {
         let Some(transaction) = self.transaction.take() else { return false };
         let slot = transaction.slot.filter(|_| self.may_go_along(&transaction));
@@ -62,7 +62,7 @@ impl Conversation {
     }
 }
 
-/// Whether a share with transactions was refused because not all of it could be carried out.
+/// Whether a sub-batch with transactions was refused because not all of it could be executed.
 pub(super) fn is_divisible(settled: &Settled) -> bool {
     matches!(
         settled,
@@ -70,7 +70,7 @@ pub(super) fn is_divisible(settled: &Settled) -> bool {
     )
 }
 
-/// Delivers the pieces of a share of which nothing was carried out, and lets the places of its replies refer to what comes of them.
+/// Delivers the pieces of a refused sub-batch one by one, and points its reply placeholders at their outcomes.
 pub(super) async fn deliver_pieces(
     dispatcher: &Dispatcher,
     (share, routed): (usize, &RoutedBlock),

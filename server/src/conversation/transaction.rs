@@ -1,10 +1,11 @@
 //! MULTI, EXEC, DISCARD, WATCH, UNWATCH.
 //!
-//! All data commands of a transaction work on one slot, or on one partition if that holds all keys. They are applied together:
-//! under one lock hold if this node may answer alone, else as one share. Commands on the connection (PING and the like) run here,
-//! each in its place. SCAN runs before or after the share, never in the middle of it. So do all commands on all partitions where
-//! keys are spread; where one partition holds all keys, they are part of the share. So are PUBLISH and SPUBLISH
-//! (`pubsub::transactional`), and SUBSCRIBE takes effect before it (`pubsub::reservation`).
+//! All data commands of a transaction work on one slot, or on one partition if that holds all keys. They are applied
+//! together: under one lock hold if this node may answer locally, else as one sub-batch. Commands on the connection
+//! (PING and the like) run here, each in its place. SCAN runs before or after the sub-batch, never in the middle of it.
+//! So do all commands on all partitions while keys are not merged; where one partition holds all keys, they are part of
+//! the sub-batch. So are PUBLISH and SPUBLISH (`pubsub::transactional`), and SUBSCRIBE takes effect before it
+//! (`pubsub::reservation`).
 
 mod pubsub;
 mod queue;
@@ -76,7 +77,7 @@ impl Conversation {
         if candidate.entry.is_data() && candidate.keys == Keys::None {
             return Some(Rejection::BadKeys);
         }
-        // Watched keys are checked when the share is applied. This command might have to run before that.
+        // Watched keys are checked when the sub-batch is applied. This command might have to run before that.
         let is_apart = candidate.keys == Keys::None;
         if is_apart && matches!(candidate.entry.spec.handler, Handler::WriteAll(..)) && self.watch.is_some() {
             return Some(Rejection::NotInTransaction);
@@ -200,7 +201,7 @@ impl Conversation {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         if !self.seen.together && transaction.needs_joined_keys() {
-            // Keys were spread while it was queued.
+            // The keys were split again while it was queued.
             self.meter.stop();
             let joined = self.dispatcher.join_keys().await;
             joined.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
@@ -254,7 +255,7 @@ impl Conversation {
                 continue;
             }
             if replies.is_none() {
-                // Without watched keys the share cannot be nil.
+                // Without watched keys the sub-batch cannot be nil.
                 let done = self.exec_share(transaction, None).await;
                 replies = Some(match done {
                     Ok(done) => done.unwrap_or_default(),
@@ -276,8 +277,8 @@ impl Conversation {
         Ok(())
     }
 
-    /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing done, if
-    /// this node may not answer alone or it would take long.
+    /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing
+    /// done, if this node may not answer locally or it would take long.
     pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: Option<&Watch>, out: &mut ReplyBuffer) -> bool {
         let Some(slot) = transaction.slot else { return false };
         let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
@@ -332,7 +333,7 @@ impl Conversation {
         true
     }
 
-    /// Runs the commands on the slot as one share. Returns `None` if a watched key has changed.
+    /// Runs the commands on the slot as one sub-batch. Returns `None` if a watched key has changed.
     async fn exec_share(
         &mut self,
         transaction: &Transaction,
@@ -357,7 +358,7 @@ impl Conversation {
             }
         };
         match settled {
-            // Clients look at the reply to EXEC, not at those in it.
+            // Clients check the reply to EXEC for errors, not its elements.
             Settled::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Settled::Applied(replies) => {
                 self.look_back_at_queued(transaction, &replies);
@@ -378,7 +379,7 @@ impl Conversation {
         }
     }
 
-    /// [`Conversation::look_back`] for commands that went together.
+    /// [`Conversation::look_back`] for the commands of a transaction's sub-batch.
     fn look_back_at_queued(&self, transaction: &Transaction, replies: &Replies) {
         if replies.slow.is_none() && replies.bytes.len() < self.logging.large_from[1] {
             return;
@@ -437,7 +438,7 @@ impl Conversation {
                 Ok(())
             }
             _ if entry.is_everywhere() => {
-                // The share may be still to come.
+                // The sub-batch may be still to come.
                 let together = self.seen.together;
                 let result = self.everywhere(entry, args, out).await;
                 self.seen.together = together;
@@ -469,8 +470,8 @@ impl Conversation {
     }
 }
 
-/// The database that is selected after a command of a transaction. A SELECT that will succeed changes it for the commands behind
-/// it, although their share is applied before SELECT itself runs.
+/// The database that is selected after a command of a transaction. A SELECT that will succeed changes it for the
+/// commands behind it, although their sub-batch is applied before SELECT itself runs.
 pub(super) fn selected_after(entry: &Entry, args: Args<'_>, options: CommandOptions) -> DatabaseNo {
     let chosen =
         (entry.spec.prepares == Prepares::Database).then(|| number::database(&args[1], options.databases).ok());

@@ -1,4 +1,4 @@
-//! WAIT and WAITAOF: which partitions the connection has written to, and the question to their leaders.
+//! WAIT and WAITAOF: tracks the partitions that the connection has written to, and queries their leaders.
 
 use super::Conversation;
 use crate::commands::CommandError;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 pub(super) struct Written {
     all: SmallVec<[u64; 1]>,
-    /// Whether it has written since its last replies left.
+    /// Whether it has written since its last replies were sent.
     lately: bool,
 }
 
@@ -45,7 +45,8 @@ impl Written {
 }
 
 impl Conversation {
-    /// Resolves when the replies may leave: once what they tell of is in the log on disk, if there is one.
+    /// Resolves when the replies may be sent: once the changes that they reflect are in the write-ahead log, if there
+    /// is one.
     pub async fn until_logged(&mut self) {
         let has_written = std::mem::take(&mut self.written.lately);
         self.dispatcher.routes.until_logged(has_written).await;
@@ -60,7 +61,7 @@ impl Conversation {
     ) -> Result<BoxFuture<'static, Waited>, CommandError> {
         let log = (control == Control::WaitAof).then(|| self.dispatcher.node.saves().log).flatten();
         let (copies, wait) = if control == Control::Wait { read_wait(args) } else { read_waitaof(args, log) }?;
-        // Copies acknowledge a change only when it is synced, so those that have it have it on disk.
+        // In this mode replicas acknowledge a change only after syncing it, so every acknowledgement counts as on disk.
         let are_synced = log.is_some_and(|log| log.is_synced);
         let deadline_ns = match wait {
             _ if !may_wait || copies == 0 => Some(0),
@@ -94,7 +95,7 @@ impl Conversation {
     }
 }
 
-/// WAITAOF's reply: how many have the writes on disk, here and elsewhere.
+/// Writes WAITAOF's reply: the number of local and of remote replicas that have the writes on disk.
 fn on_disks(out: &mut ReplyBuffer, here: i64, elsewhere: i64) {
     out.array_header(2);
     out.integer(here);

@@ -1,4 +1,4 @@
-//! WATCH, on this node or another one, wherever the keys are led, and EXEC after it.
+//! WATCH at the keys' leader, on this node or another, and the EXEC that follows it.
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
@@ -17,10 +17,10 @@ use larder_protocol::{Args, Slot};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// How often the node that watches keys is asked to pass EXEC on, before this node does it.
+/// Attempts to run EXEC through the node that watches the keys, before the local replica takes over.
 const TRIES_THERE_MAX: u32 = 8;
 
-/// What a connection has watched. Its watches end with this, also if the client leaves in the middle of EXEC.
+/// Guard that owns a connection's watches and ends them when dropped, also if the client disconnects during EXEC.
 pub(super) struct Ending {
     pub watch: Option<Box<Watch>>,
     dispatcher: Arc<Dispatcher>,
@@ -36,7 +36,7 @@ impl Drop for Ending {
 }
 
 impl Conversation {
-    /// The connection watches nothing from now on.
+    /// Takes the connection's watches.
     pub(super) fn take_watch(&mut self) -> Ending {
         let watch = self.watch.take();
         if watch.is_some() {
@@ -45,7 +45,8 @@ impl Conversation {
         Ending { watch, dispatcher: Arc::clone(&self.dispatcher), session: self.session.client.id }
     }
 
-    /// Runs a transaction unless a watched key has changed. The copy at which they are watched passes it on if another one leads now.
+    /// Runs a transaction unless a watched key has changed. The replica that watches the keys forwards it if the leader
+    /// has changed.
     pub(super) async fn exec_watched(&self, slot: Slot, watch: &Watch, block: &Block) -> Settled {
         let (dispatcher, session) = (&self.dispatcher, self.session.client.id);
         let (mut there, here) = match &watch.place {
@@ -57,7 +58,8 @@ impl Conversation {
         loop {
             let partition = dispatcher.routes.partition_of(slot);
             let role = partition.role();
-            // A node that has handed over what it leads may be about to stop. After keys were joined, it knows more than this one.
+            // A node that has transferred its leadership may be about to stop. After a merge, though, it knows more
+            // than this node.
             let leads = matches!(role, Role::Solo | Role::Leader);
             let is_handed_over =
                 partition.id() == watch.partition && (leads || dispatcher.leader_elsewhere(partition, role) != there);
@@ -105,7 +107,7 @@ impl Conversation {
                 ShareOutcome::Refused(Refusal::OutOfMemory) => return Settled::Failed(Failure::OutOfMemory),
                 ShareOutcome::Refused(Refusal::DiskFull) => return Settled::Failed(Failure::DiskFull),
                 ShareOutcome::Refused(Refusal::NotLeader(_)) => {}
-                // Nobody knows any more whether the keys have changed.
+                // It is no longer known whether the keys have changed.
                 ShareOutcome::Dirty | ShareOutcome::Refused(_) => return Settled::Dirty,
             }
             if partition.extent().is_between() {
@@ -159,10 +161,10 @@ impl Conversation {
             LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(slot));
         loop {
             if self.seen.together && !self.dispatcher.routes.is_together() {
-                // As if the keys had been spread just after this command.
+                // As if the keys had been split again just after this command.
                 return Ok(Place::Lost);
             }
-            // Keys may be joined meanwhile.
+            // Keys may be merged meanwhile.
             let partition = self.dispatcher.routes.partition_of(slot);
             let role = match self.watch_after_reaping(slot, candidate.args.from(1), None).await {
                 Ok(watched) => return Ok(Place::Local(watched)),
@@ -192,8 +194,8 @@ impl Conversation {
         }
     }
 
-    /// Watches keys on this node's copy, once expired ones are removed. The error is the role of a copy that does not lead, and what was
-    /// watched before.
+    /// Watches keys on the local replica, once expired ones are removed. On error, returns the role of the replica,
+    /// which does not lead, and the earlier watches.
     pub(super) async fn watch_after_reaping(
         &self,
         slot: Slot,

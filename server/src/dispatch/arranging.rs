@@ -1,4 +1,5 @@
-//! Joins the keys of all partitions, so that one command or transaction may use any of them together, and spreads them again.
+//! Merges the keys of all partitions into the first, so that a command or transaction may use any of them together, and
+//! splits them again.
 
 use super::route::{RoutedBlock, Settled};
 use super::run::Block;
@@ -21,37 +22,37 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often a step is tried again because another entry came between.
+/// Attempts per step; a step fails if another log entry comes in between.
 const TRIES: usize = 20;
 
-/// How long a command waits until the same nodes hold all partitions.
+/// How long a command waits for all partitions to be co-located.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
-/// How long keys of groups stay where they are at least. Copies that could not follow are replaced meanwhile; if keys moved again
-/// before that, most copies of a partition could be lost in the end.
+/// Minimum time between a merge and a split of replicated partitions. Replicas that could not follow are replaced
+/// meanwhile; if keys moved again sooner, a partition could lose the majority of its replicas.
 const REST_NS: u64 = 1_000_000_000;
 
-/// How often partitions that move to the same nodes are looked at.
+/// Poll interval while partitions are being co-located.
 const GATHERING_PERIOD: Duration = Duration::from_millis(500);
 
-/// How long key events are not stored after keys could not be joined.
+/// How long keyspace notifications are not stored after a failed merge.
 const EVENTS_RETRY_NS: u64 = 10_000_000_000;
 
-/// Why keys cannot be joined or spread on a cluster whose upgrade is not finished.
+/// The reason why keys cannot be merged or split before an upgrade is finished.
 const TOO_OLD: &str = "some nodes run a version that cannot do this: finish the upgrade first";
 
 enum Attempt {
     Done,
-    /// The nodes that will hold the partitions do not yet, or keys have just moved.
+    /// The partitions are not co-located yet, or the keys have just moved.
     NotYet(KeysUnmoved),
     Failed(KeysUnmoved),
 }
 
 impl Dispatcher {
-    /// Joins the keys, since a command needs several of them.
+    /// Merges the keys for a command that needs several slots.
     ///
     /// # Errors
-    /// What the command is to be answered if they stay spread.
+    /// The command's error reply, if the keys cannot be merged.
     pub async fn join_keys(&self) -> Result<(), Rejection> {
         let stay_spread = || {
             self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
@@ -75,25 +76,26 @@ impl Dispatcher {
         })
     }
 
-    /// Whether key events are stored in a stream, for which writes need joined keys.
+    /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
     pub(crate) fn keeps_key_events(&self, moment: Moment) -> bool {
         self.node.settings().live().keeps_key_events()
             && self.no_key_events_until_ns.load(Ordering::Relaxed) <= moment.boot_ns
     }
 
-    /// After keys could not be joined: for a while, key events are not stored, so that writes need no joined keys.
+    /// Suspends storing keyspace notifications after a failed merge, so that writes do not need merged keys.
     pub(crate) fn drop_key_events(&self, moment: Moment) {
         if self.keeps_key_events(moment) {
             self.no_key_events_until_ns.store(moment.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
             tracing::warn!(
-                "key events are not stored in notify-keyspace-stream: keys are spread, and cannot be joined"
+                "keyspace notifications are not stored in notify-keyspace-stream: keys are spread, and cannot be \
+                 merged"
             );
         }
     }
 
-    /// Joins the keys of all partitions, or spreads them again.
+    /// Merges the keys of all partitions, or splits them again.
     ///
-    /// Only the commands that come just now wait for this, for a few round trips at most, however much data there is.
+    /// Only concurrent commands wait for this, for a few round trips at most, however much data there is.
     ///
     /// # Errors
     /// If the partitions are not on the same nodes, or too few nodes can be reached.
@@ -103,7 +105,7 @@ impl Dispatcher {
             loop {
                 match self.try_to_arrange(together).await {
                     Attempt::Done => return Ok(()),
-                    // While a node joins, its copies come one after the other.
+                    // While a node joins, its replicas arrive one after the other.
                     Attempt::NotYet(_) if self.moment().boot_ns < give_up_ns => {
                         (self.world.sleep)(PLACEMENT_PAUSE).await;
                     }
@@ -113,7 +115,7 @@ impl Dispatcher {
         })
     }
 
-    /// LARDER KEYS: does what an operator decides.
+    /// Executes LARDER KEYS.
     pub(crate) async fn place_keys(self: &Arc<Self>, word: &[u8], out: &mut ReplyBuffer) {
         let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         let (stay_spread, together) = match word {
@@ -146,11 +148,11 @@ impl Dispatcher {
         }
     }
 
-    /// Has all partitions move to the same nodes, and joins their keys when they are there. Returns once the moves are decided.
+    /// Co-locates all partitions, then merges their keys. Returns once the moves are decided.
     async fn gather(self: &Arc<Self>) -> Result<(), KeysUnmoved> {
         self.node.gather_keys().await?;
         let this = Arc::clone(self);
-        // If this node stops before that, the next command that needs several slots joins them.
+        // If this node stops before that, the next command that needs several slots merges them.
         (self.world.spawn)(Box::pin(async move {
             while this.node.key_plan().gathering && this.arrange_keys(true).await.is_err() {
                 (this.world.sleep)(GATHERING_PERIOD).await;
@@ -160,7 +162,7 @@ impl Dispatcher {
     }
 
     async fn try_to_arrange(&self, together: bool) -> Attempt {
-        // No command on all partitions must find some joined and others not.
+        // A command on all partitions must not see a partial merge.
         let _alone = self.arranging.write().await;
         let partitions = self.routes.partitions();
         let plan = self.node.key_plan();
@@ -183,7 +185,7 @@ impl Dispatcher {
         }
         if partitions[0].locked().await.level < Level::JOINED_KEYS {
             let unmoved = KeysUnmoved { refused: true, reason: TOO_OLD.to_owned() };
-            // A node that has just started has not told its partitions yet.
+            // A node that has just started has not passed the feature level to its partitions yet.
             let is_known = self.node.level() < Level::JOINED_KEYS;
             return if is_known { Attempt::Failed(unmoved) } else { Attempt::NotYet(unmoved) };
         }
@@ -192,7 +194,7 @@ impl Dispatcher {
         }
         let layout = match self.node.order_keys(KeyOrder::Arrange { together, from }).await {
             Ok(layout) => layout,
-            // With few nodes, each will hold a copy of every partition.
+            // With few nodes, each will hold a replica of every partition.
             Err(unmoved) if unmoved.refused && self.is_small() && !self.node.key_plan().stay_spread => {
                 return Attempt::NotYet(unmoved);
             }
@@ -211,7 +213,7 @@ impl Dispatcher {
         self.routes.topology().nodes.len() <= self.node.settings().number(setting!("replicas")) as usize
     }
 
-    /// Goes on where somebody began to bring the partitions to another layout, and may be gone.
+    /// Completes a merge or split that another task or node started and may have abandoned.
     pub(crate) fn complete_arrangement(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let _alone = self.arranging.write().await;
@@ -222,8 +224,8 @@ impl Dispatcher {
         })
     }
 
-    /// Brings the logs of all partitions to a layout, which the directory has recorded. What is complete already is passed over,
-    /// so any node may do this again.
+    /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
+    /// are skipped, so any node may repeat this.
     async fn arrange(&self, layout: Layout) -> bool {
         let Some((first, others)) = self.routes.partitions().split_first() else { return false };
         let first = std::slice::from_ref(first);
@@ -248,12 +250,13 @@ impl Dispatcher {
         layout.is_first() || self.order(first, layout).await && self.order(others, layout).await
     }
 
-    /// Nobody waits for this: whatever the directory knows, the partitions have the layout.
+    /// Reports completion to the metadata group without waiting, since the partitions have reached the epoch either
+    /// way.
     fn tell_arranged(&self, layout: Layout) {
         (self.world.spawn)(self.node.order_keys(KeyOrder::Arranged(layout)).map(drop).boxed());
     }
 
-    /// Has the leaders of some partitions bring these to a layout, each on its own.
+    /// Asks the leaders of `partitions` to bring them to a partition map epoch, each independently.
     async fn order(&self, partitions: &[Arc<Partition>], layout: Layout) -> bool {
         let digits = layout.0.to_string();
         let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };

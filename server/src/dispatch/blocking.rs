@@ -1,9 +1,9 @@
-//! Blocking commands (BLPOP and others): tries them at the leader of their partition, lets them wait there, and moves them to the
-//! next leader when it changes.
+//! Blocking commands (BLPOP and others): tries them at the leader of their partition, lets them wait there, and moves
+//! them to the next leader when it changes.
 //!
-//! A wait that ends with a refusal has certainly done nothing, so it begins again at the next leader with the time that is left.
-//! If the leader is lost, this node's copy knows whether the command was served ([`Dispatcher::recall`]). Where it does not, the answer is
-//! `-UNCERTAIN`: an element may have been taken.
+//! A wait that ends with a refusal has certainly done nothing, so it begins again at the next leader with the time that
+//! is left. If the leader is lost, the local replica knows whether the command was served ([`Dispatcher::recall`]).
+//! Where it does not, the answer is `-UNCERTAIN`: an element may have been taken.
 
 use super::Dispatcher;
 use super::followers::FollowerQuery;
@@ -59,7 +59,8 @@ impl Dispatcher {
         }
     }
 
-    /// Tries a command at the leader of its partition, lets it wait there, and goes on to the next leader when that changes.
+    /// Tries a command at the leader of its partition, lets it wait there, and moves on to the next leader when that
+    /// changes.
     pub(crate) async fn run_waiting(self: Arc<Self>, mut wait: Wait) -> Waited {
         let mut search = LeaderSearch::new(wait.port, &self, &wait.partition);
         let mut hint = None;
@@ -129,8 +130,8 @@ impl Dispatcher {
         }
     }
 
-    /// Some arguments stand for the state at the moment when the command came, as `$` does in XREAD. Asks the leader for their
-    /// values, once, so that they stay the same at later leaders.
+    /// Some arguments stand for the state at the moment when the command came, as `$` does in XREAD. Asks the leader
+    /// for their values, once, so that they stay the same at later leaders.
     async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
         let Some(query) = wait.wanted.question() else { return Ok(()) };
         let Ok(block) = Block::inspect(query, wait.partition.seed()) else { return Ok(()) };
@@ -178,7 +179,7 @@ impl Dispatcher {
 }
 
 impl Dispatcher {
-    /// The outcome of a wait at another node. If that was lost, this node's copy knows whether the command was served.
+    /// Resolves the outcome of a remote wait. If it was lost, the local replica knows whether the command was served.
     async fn find_outcome(&self, outcome: Result<ShareOutcome, RecvError>, trace: Option<Trace>) -> ShareOutcome {
         match outcome {
             Ok(ShareOutcome::Uncertain) | Err(_) => {}
@@ -192,8 +193,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends a request that may take long to another node. Dropping the returned [`RemoteWaitHandle`] before the outcome has arrived ends it
-    /// there.
+    /// Sends a request that may take long to another node. Dropping the returned [`RemoteWaitHandle`] before the
+    /// outcome has arrived ends it there.
     pub(crate) fn begin_remote_wait(
         self: &Arc<Self>,
         leader: NodeNo,
@@ -264,8 +265,8 @@ impl Drop for RemoteWait<'_> {
 }
 
 impl Dispatcher {
-    /// Tries a blocking command for another node's connection, and lets it wait here. The wait is registered before anything is
-    /// awaited, so that a request to end it, which comes later, finds it.
+    /// Tries a blocking command for another node's connection, and lets it wait here. The wait is registered before
+    /// anything is awaited, so that a request to end it, which comes later, finds it.
     pub(crate) async fn serve_wait(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
@@ -290,7 +291,7 @@ impl Dispatcher {
         }
     }
 
-    /// Asks a node whether it is there. Every version answers a request to end a wait, also one that it does not have.
+    /// A liveness probe for a node. Every version answers a request to end a wait, even an unknown wait.
     fn asking(self: &Arc<Self>, node: NodeNo, partition: PartitionId) -> AskNode {
         let routes = Arc::clone(&self.routes);
         Arc::new(move || {
@@ -326,8 +327,8 @@ impl Dispatcher {
         }
     }
 
-    /// Ends all waits of connections of `node`, since the link to it is lost and replies cannot reach it. If a command is just
-    /// being served, that node does not know its outcome.
+    /// Ends all waits of connections of `node`, since the link to it is lost and replies cannot reach it. If a command
+    /// is just being served, that node does not know its outcome.
     pub fn drop_waits_of(&self, node: NodeNo) {
         for (_, end) in self.remote_waits.open.lock().iter().filter(|(who, _)| who.0 == node) {
             end.notify_one();

@@ -1,4 +1,4 @@
-//! The error BUSY, which other clients get while a script runs for long.
+//! The BUSY error, which other clients get while a script runs too long.
 
 use super::Dispatcher;
 use super::serve::every_reply;
@@ -7,7 +7,7 @@ use crate::setting;
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 
-/// How often those who wait look at how long the script has been running.
+/// How often waiting commands check the script's running time.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
 /// A script has been running for longer than `busy-reply-threshold`.
@@ -15,7 +15,7 @@ const LOOK_PERIOD: Duration = Duration::from_millis(100);
 pub(crate) struct ScriptRuns;
 
 impl Dispatcher {
-    /// [`Partition::turn`], unless a script takes so long that nobody waits for it.
+    /// [`Partition::turn`], but fails once a script has exceeded `busy-reply-threshold`.
     pub(super) async fn turn<'a>(&self, partition: &'a Partition) -> Result<Option<SemaphorePermit<'a>>, ScriptRuns> {
         let mut turn = Box::pin(partition.turn());
         loop {
@@ -35,7 +35,7 @@ impl Dispatcher {
     }
 }
 
-/// What commands are answered that do not wait for a script.
+/// The error for commands that stop waiting for a script.
 pub(super) const BUSY: &str =
     "BUSY a script has been running for long on these keys. SCRIPT KILL stops it if it has changed nothing";
 
@@ -43,12 +43,12 @@ pub(super) fn busy(count: u32) -> Replies {
     every_reply(count, &format!("-{BUSY}\r\n"))
 }
 
-/// Whether this is one of them.
+/// Whether a reply is the BUSY error.
 pub(crate) fn is_busy_reply(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").and_then(|error| error.strip_suffix(b"\r\n")) == Some(BUSY.as_bytes())
 }
 
-/// Whether these are such replies: nothing was done then.
+/// Whether all replies are the BUSY error, in which case nothing was executed.
 pub(crate) fn is_busy(replies: &Replies) -> bool {
     replies.bytes.starts_with(b"-BUSY ") && replies.bytes == busy(replies.len() as u32).bytes
 }

@@ -1,11 +1,11 @@
-//! Asks the leader not to take any more what was lost with a link to it.
+//! Fencing: asks the leader to refuse requests that were in flight on a lost link.
 //!
 //! ```text
-//! this node   --share 7--> (link lost)                 --fence up to 7--> leader: refuses 7 from now on, unless the log has it
-//! own copy    <--entries-- ... <--entry 90--           <--"up to entry 90"--
+//! this node   --request 7--> (link lost)   --fence up to 7-->    leader: refuses 7 unless it is in the log
+//! own replica <--entries ... entry 90--    <--"up to entry 90"--
 //! ```
-//! Once this node's copy has applied that entry, it knows whether the share took effect. Many clients that lose their answers together need
-//! one question for each partition.
+//! Once the local replica has applied that entry, it knows whether the sub-batch took effect. Clients that lose their
+//! replies at the same time need only one fence request per partition.
 
 use super::Dispatcher;
 use super::progress::Progress;
@@ -22,9 +22,9 @@ use tokio::sync::oneshot;
 /// Pause before the leader is asked again.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What the leaders were asked to refuse.
+/// The fences that this node has requested from leaders.
 pub(super) struct Fencing {
-    /// The number of the first receipt of this process.
+    /// The first request id of this process.
     first: u64,
     /// One for each partition.
     questions: Vec<Arc<Mutex<Question>>>,
@@ -32,13 +32,13 @@ pub(super) struct Fencing {
 
 #[derive(Default)]
 struct Question {
-    /// The last receipt that was lost.
+    /// The highest request id whose reply was lost.
     last_lost: u64,
     is_under_way: bool,
     answer: Option<Fenced>,
 }
 
-/// The receipts up to `last` are in the log before this entry, or never will be.
+/// A confirmed fence: requests with ids up to `last` are in the log before this entry, or never will be.
 #[derive(Debug, Clone, Copy)]
 struct Fenced {
     last: u64,
@@ -53,11 +53,12 @@ impl Fencing {
 }
 
 impl Dispatcher {
-    /// The term and the index of an entry that no share with this trace can follow any more. Asks the leader for it, if one is known.
+    /// The term and index of a log entry after which the traced sub-batch can no longer appear. If there is none yet,
+    /// requests a fence from the leader, if one is known.
     pub(super) fn fence(&self, partition: &Partition, trace: &Trace) -> Option<(u64, u64)> {
         let shared = &self.fencing.questions[partition.id().index()];
         let mut question = shared.lock();
-        // A later leader has put up no fence.
+        // The fence of an earlier term does not bind a later leader.
         let covers = |fenced: &Fenced| fenced.last >= trace.receipt.number && fenced.term >= u64::from(trace.term);
         if let Some(fenced) = question.answer.filter(covers) {
             return Some((fenced.term, fenced.index));
@@ -88,14 +89,14 @@ impl Dispatcher {
     }
 }
 
-/// Puts a fence up, if this node's copy leads, and says which entries are before it.
+/// Installs a fence if the local replica leads, and reports the log position that it takes effect at.
 pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) -> ShareOutcome {
     let standing = partition.see(|state| (state.role, state.term), |seen| (seen.role, seen.term));
     if standing.0 != Role::Leader {
         return ShareOutcome::Refused(Refusal::NotLeader(None));
     }
     partition.put_fence(fence).await;
-    // What the proposer took before this is in the log before it. The rest meets the fence.
+    // Sub-batches that the proposer took earlier precede this empty one in the log. Later ones meet the fence.
     let mut block = BytesMut::new();
     Receipt::NOBODYS.encode(&mut block, Scope::Nothing, Answer::Follows);
     let (done, outcome) = oneshot::channel();
@@ -106,7 +107,7 @@ pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) ->
     let state = partition.locked().await;
     match (state.role, state.term) == standing {
         true => ShareOutcome::Applied(Progress::applied(&state).reply()),
-        // Another leader may have taken some of them meanwhile.
+        // Another leader may have accepted some of the fenced requests meanwhile.
         false => ShareOutcome::Refused(Refusal::NotLeader(None)),
     }
 }

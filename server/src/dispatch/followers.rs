@@ -1,11 +1,11 @@
 //! WAIT: reports how many followers hold what a connection wrote.
 //!
-//! A write that was answered is on a majority already, so WAIT only reports and adds no safety. The partition's leader answers
-//! from what its followers have acknowledged. A reply does not say which log entry it came from, so the leader counts the
-//! followers that hold all that its log held when it was asked: never less than what the connection wrote.
+//! An acknowledged write is on a majority already, so WAIT only reports and adds no safety. The partition's leader
+//! answers from what its followers have acknowledged. A reply does not say which log entry it came from, so the leader
+//! counts the followers that hold all that its log held when it was asked: never less than what the connection wrote.
 //!
-//! WAITAOF asks the same about disks. Where each change is synced before it is acknowledged (`appendonly` with `appendfsync always`),
-//! the answer is the same; otherwise it is zero.
+//! WAITAOF asks the same about disks. Where each change is synced before it is acknowledged (`appendonly` with
+//! `appendfsync always`), the answer is the same; otherwise it is zero.
 
 use super::Dispatcher;
 use super::route::{Failure, LeaderSearch};
@@ -23,8 +23,8 @@ use std::time::Duration;
 /// First and longest pause between checks of what followers have acknowledged.
 const LOOK: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(20));
 
-/// A question to the leader of a partition: how many followers hold what its log holds now? It is answered once there are
-/// `copies` of them, or at the deadline.
+/// A request to a partition's leader for the number of followers that hold its current log. It is answered once there
+/// are `copies` of them, or at the deadline.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FollowerQuery {
     pub copies: u32,
@@ -33,7 +33,7 @@ pub(crate) struct FollowerQuery {
 }
 
 impl FollowerQuery {
-    /// The same question, to be answered at once.
+    /// The same request, to be answered at once.
     pub fn now(self) -> Self {
         Self { deadline_ns: Some(0), ..self }
     }
@@ -45,7 +45,7 @@ pub(crate) fn one_reply(mut out: ReplyBuffer) -> Replies {
 }
 
 impl Dispatcher {
-    /// The number of followers that hold what was written: the lowest one of these partitions.
+    /// The number of followers that hold the connection's writes: the minimum over the `written` partitions.
     pub(crate) async fn count(self: &Arc<Self>, written: &[PartitionId], query: FollowerQuery) -> Result<i64, Failure> {
         let counts = written.iter().map(|id| self.ask_leader(self.home(self.partition(*id)), query));
         let counts: Vec<i64> = join_all(counts).await.into_iter().collect::<Result<_, _>>()?;

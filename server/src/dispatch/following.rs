@@ -1,8 +1,8 @@
-//! EXEC under WATCH after the watched keys got another leader, or were joined with others.
+//! EXEC under WATCH after the watched keys got a new leader, or were merged.
 //!
-//! The copy at which a client watches keys notices every change also while it follows, since it applies the same entries. When EXEC
-//! comes, it has the new leader watch the keys, too, and catches up with what the new leader had applied by then. If none of the
-//! keys has changed until there, the new leader can do the rest.
+//! The replica on which a client watches keys sees every change also as a follower, since it applies the same entries.
+//! On EXEC, it asks the new leader to watch the keys too, and catches up to the leader's applied index at that moment.
+//! If no key has changed by then, the new leader can do the rest.
 
 use super::Dispatcher;
 use super::progress::Progress;
@@ -19,18 +19,18 @@ use larder_protocol::Args;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two looks whether this copy has caught up.
+/// Poll interval while the local replica catches up.
 const LOOK_PAUSE: Duration = Duration::from_millis(1);
-/// Number of looks after which EXEC is nil.
+/// Number of polls after which EXEC is nil.
 const LOOKS_MAX: u32 = 500;
 
-/// Keys that are watched at another node for an EXEC. They are watched no longer than that takes, also if the client leaves meanwhile.
+/// Guard for keys watched at another node during an EXEC. Dropping it ends the watch, also if the client disconnects.
 struct WatchedThere<'a> {
     dispatcher: &'a Dispatcher,
     node: NodeNo,
     partition: PartitionId,
     session: u64,
-    /// EXEC has ended it.
+    /// Whether EXEC has already ended the watch.
     is_over: bool,
 }
 
@@ -43,8 +43,8 @@ impl Drop for WatchedThere<'_> {
 }
 
 impl Dispatcher {
-    /// Runs a transaction whose keys are watched at this node's copy of their partition, which does not lead. `session` stands for the
-    /// client. If the outcome is a refusal, it may be tried again.
+    /// Runs a transaction whose keys are watched on the local replica, which does not lead. `session` identifies the
+    /// client. A refusal may be retried.
     pub(crate) async fn exec_at_leader(
         &self,
         partition: &Arc<Partition>,
@@ -54,7 +54,7 @@ impl Dispatcher {
     ) -> ShareOutcome {
         let role = partition.role();
         if role == Role::Absent {
-            // It does not notice changes any more.
+            // Without a replica, changes go unnoticed.
             return ShareOutcome::Dirty;
         }
         let leader = self.leader_elsewhere(partition, role);
@@ -84,7 +84,7 @@ impl Dispatcher {
         }
     }
 
-    /// Has another node watch the same keys. The outcome is that of the last request.
+    /// Asks another node to watch the same keys. The outcome is that of the last request.
     async fn watch_at(&self, node: NodeNo, partition: &Partition, watched: &Watched, session: u64) -> ShareOutcome {
         let mut outcome = ShareOutcome::Dirty;
         for (database, keys) in watched.by_database() {
@@ -101,10 +101,11 @@ impl Dispatcher {
         outcome
     }
 
-    /// Waits until this copy has applied an entry, and returns whether no watched key has changed until then.
+    /// Waits until the local replica has applied an entry, and returns whether no watched key has changed until then.
     async fn is_unchanged(&self, partition: &Partition, (term, index): (u64, u64), watched: &Watched) -> bool {
         for _ in 0..LOOKS_MAX {
-            // Another generation of the group counts anew, and may have the same numbers; but not with the same leader in the same term.
+            // Another generation of the group restarts its numbering, and may have the same numbers; but not with the
+            // same leader in the same term.
             let caught_up = partition
                 .see(|state| state.term == term && state.applied().is_some_and(|id| id.index >= index), |_| false);
             if caught_up || planted(Bug::WatchesDoNotFollow) {
@@ -116,7 +117,7 @@ impl Dispatcher {
     }
 }
 
-/// A command with these arguments: its bytes, and where each argument is.
+/// Encodes a WATCH of `keys`: its bytes, and the range of each argument.
 fn arguments(keys: &[&[u8]]) -> (Vec<u8>, Vec<(u32, u32)>) {
     let (mut bytes, mut ranges) = (Vec::new(), Vec::with_capacity(keys.len() + 1));
     for argument in std::iter::once(WATCH.name.as_bytes()).chain(keys.iter().copied()) {

@@ -1,6 +1,7 @@
-//! KEYS on a large partition: goes through it in slices, so that nobody else waits for long.
+//! KEYS on a large partition: scans it in slices, so that other commands do not wait for long.
 //!
-//! As with SCAN, keys that exist from beginning to end are found, here exactly once. Keys that come or go meanwhile may be found.
+//! As with SCAN, keys that exist from beginning to end are found, here exactly once. Keys that come or go meanwhile may
+//! be found.
 
 use super::Moment;
 use crate::commands::CommandError;
@@ -24,11 +25,11 @@ impl Keys {
         Self { options, pattern: pattern.to_vec() }
     }
 
-    /// Finds the keys on a copy, whose role and term are `standing`. If those change, the search is refused and begins again
-    /// elsewhere.
+    /// Finds the keys on a replica, whose role and term are `standing`. If those change, the search is refused and
+    /// begins again elsewhere.
     ///
-    /// This runs as a task on a core, between other tasks. A thread of its own would hold the lock nearly all the time, and every
-    /// access to the partition would wait until the scheduler runs both threads.
+    /// This runs as a task on a core, between other tasks. A thread of its own would hold the lock nearly all the time,
+    /// and every access to the partition would wait until the scheduler runs both threads.
     pub async fn find(self, partition: Arc<Partition>, standing: (Role, u64), moment: Moment) -> ShareOutcome {
         let filter = KeyFilter::new(&self.pattern);
         let mut keys = ReplyBuffer::new(self.options.version);

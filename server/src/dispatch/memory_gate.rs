@@ -1,4 +1,4 @@
-//! Whether there is memory for a command.
+//! Admission of commands by memory and disk space.
 
 use crate::ids::DatabaseNo;
 use crate::partition::upkeep::{Admission, Upkeep};
@@ -6,34 +6,35 @@ use crate::partition::{Partition, Role};
 
 /// Decides whether there is memory for a command.
 pub trait MemoryGate: Send + Sync + 'static {
-    /// Whether there is room for a write to `partition`, after evicting what may be evicted. The caller must not hold the
-    /// partition's lock. True for a partition that is led elsewhere: its leader decides.
+    /// Whether there is room for a write to `partition`, after evicting what may be evicted. The caller must not hold
+    /// the partition's lock. True for a partition that is led elsewhere: its leader decides.
     fn admit(&self, partition: &Partition) -> bool;
 
-    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](crate::commands::client_memory::LARGE_BYTES) or more: there must be
-    /// room for these bytes, too.
+    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](crate::commands::client_memory::LARGE_BYTES) or
+    /// more: there must be room for these bytes, too.
     fn admit_long(&self, partition: &Partition, _bytes: usize) -> bool {
         self.admit(partition)
     }
 
-    /// Whether changes can be logged where they have to be.
+    /// Whether the disk has space for the write-ahead log, where one is needed.
     fn has_disk(&self) -> bool {
         true
     }
 
-    /// Whether so many bytes fit within the limit at all. If not, the command is refused and nothing is evicted for it.
+    /// Whether this many bytes fit within the limit at all. If not, the command is refused and nothing is evicted for
+    /// it.
     fn may_ever_hold(&self, _bytes: usize) -> bool {
         true
     }
 
-    /// Whether there is room to queue a command for EXEC, after evicting what may be evicted. The queue takes memory of this
-    /// node, wherever the partition is led.
+    /// Whether there is room to queue a command for EXEC, after evicting what may be evicted. The queue takes memory of
+    /// this node, wherever the partition is led.
     fn admit_queued(&self) -> bool {
         true
     }
 
-    /// Whether there is known to be room for a write to any partition. Evicts nothing and takes no partition's lock, so the
-    /// caller may hold one.
+    /// Whether there is known to be room for a write to any partition. Evicts nothing and takes no partition's lock, so
+    /// the caller may hold one.
     fn has_room(&self) -> bool {
         false
     }
@@ -43,8 +44,8 @@ pub trait MemoryGate: Send + Sync + 'static {
         false
     }
 
-    /// Whether a database may take `bytes` more, after evicting what may be evicted from it. The caller must hold no partition's
-    /// lock.
+    /// Whether a database may take `bytes` more, after evicting what may be evicted from it. The caller must hold no
+    /// partition's lock.
     fn may_grow(&self, _database: DatabaseNo, _bytes: usize) -> bool {
         true
     }
@@ -76,8 +77,8 @@ impl MemoryGate for Unlimited {
 
 impl MemoryGate for Upkeep {
     fn admit(&self, partition: &Partition) -> bool {
-        // While evictions are under way the write is admitted; it waits for them before it enters the log. Where another node
-        // leads the partition, that node decides.
+        // While evictions are under way the write is admitted; it waits for them before it enters the log. Where
+        // another node leads the partition, that node decides.
         Self::admit(self) != Admission::Refused || !matches!(partition.role(), Role::Solo | Role::Leader)
     }
 

@@ -1,12 +1,12 @@
-//! The part of command execution that all connections of a node share: it finds commands, knows where partitions are led, runs
-//! blocks of commands here or forwards them, and serves those that other nodes forward.
+//! The part of command execution that all connections of a node share: it finds commands, knows where partitions are
+//! led, runs encoded batches here or forwards them, and serves those that other nodes forward.
 //!
 //! ```text
-//! conversation (one connection) --block--> route: run here -> partition, or an entry of its Raft group
+//! client executor --------encoded batch--> route: run here -> partition, or an entry of its Raft group
 //!                                                 forward  -> the leader's node, which serves it here
 //! ```
 //!
-//! A *share* is the commands of one connection's batch for one partition; it is applied as a whole.
+//! A *sub-batch* is the commands of one connection's batch for one partition; it is applied atomically.
 
 pub(crate) mod arguments;
 mod arranging;
@@ -54,14 +54,14 @@ pub struct Dispatcher {
     pub(crate) stats: Arc<Stats>,
     remote_watches: RemoteWatches,
     remote_waits: RemoteWaits,
-    /// Held by a command that works on all partitions, and, to write, while their keys are being joined or spread.
+    /// Held for reading by a command on all partitions, and for writing while their keys are merged or split again.
     pub(crate) arranging: tokio::sync::RwLock<()>,
-    /// Boot time until which keys are not joined for the sake of key events alone.
+    /// Boot time until which keys are not merged just to store keyspace notifications.
     no_key_events_until_ns: AtomicU64,
     /// Number of the next wait at another node.
     waits: AtomicU64,
     seeds: AtomicU64,
-    /// Number of the next receipt.
+    /// The next request id.
     receipts: AtomicU64,
     fencing: fencing::Fencing,
     pub(crate) world: World,
@@ -77,7 +77,7 @@ impl Dispatcher {
         Self::within(World::default(), routes, node, memory, stats)
     }
 
-    /// The same in another world.
+    /// Like `new`, with the given env (clocks, timers, RNG).
     pub fn within(
         world: World,
         routes: Arc<Routes>,
@@ -91,7 +91,7 @@ impl Dispatcher {
             partition.count_into(&stats);
             partition.know_scripts(scripts);
         }
-        // Greater than all that this node has used before its last start, unless its clock was set back.
+        // Greater than any request id that this node used before its restart, unless its clock was set back.
         let receipts_from = clock::ms_of((world.tick)()) << 20;
         Arc::new(Self {
             fencing: fencing::Fencing::new(receipts_from, routes.partitions().len()),
@@ -162,8 +162,8 @@ pub(crate) fn splitmix(mut z: u64) -> u64 {
 pub(crate) struct Moment {
     /// Wall clock, for the deadlines of items.
     pub(crate) wall: UnixMs,
-    /// For recency. Each command advances it by a lower bound of its running time, so that the commands of a batch have different
-    /// times.
+    /// For recency. Each command advances it by a lower bound of its running time, so that the commands of a batch have
+    /// different times.
     pub(crate) tick: Tick,
     /// Boot time, for leases and durations.
     pub(crate) boot_ns: u64,
@@ -188,7 +188,7 @@ impl Moment {
         self.boot_ns / 1_000_000
     }
 
-    /// Advances the recency clock after a command with so many arguments.
+    /// Advances the recency clock after a command with this many arguments.
     pub(crate) fn pass(&mut self, arguments: usize) {
         self.tick += arguments as u64;
     }

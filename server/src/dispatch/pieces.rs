@@ -1,4 +1,4 @@
-//! Splits a command with keys in several partitions, such as MGET, and makes one reply of those to its pieces.
+//! Splits a command with keys in several partitions, such as MGET, and merges the replies of its pieces.
 
 use super::arguments::Commands;
 use super::merge::{Part, merge};
@@ -73,8 +73,9 @@ impl Dispatcher {
 
     /// Merges the replies to the pieces.
     ///
-    /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing anywhere. A
-    /// write that may have been applied in part must not look as if it had not been: its error names the partitions in doubt.
+    /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing
+    /// anywhere. A write that may have been applied in part must not look as if it had not been: its error names the
+    /// partitions in doubt.
     pub(crate) async fn merge(
         &self,
         (fanout, writes): (Fanout, bool),

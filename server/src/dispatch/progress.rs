@@ -1,29 +1,29 @@
-//! How far the leader of a partition is, as it tells another node.
+//! The applied log position that a partition's leader reports to another node.
 
 use crate::partition::{Partition, PartitionState, Replies};
 
-/// How far a leader was when it was asked.
+/// A leader's position at the time of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     /// It had applied the entry with this index, in this term.
     At { term: u64, index: u64 },
-    /// It had made changes that are not committed. It has to be asked again.
+    /// It had speculative, uncommitted changes. The request has to be repeated.
     Unsettled,
 }
 
 impl Progress {
-    /// How far this node's copy, which leads, is now.
+    /// The current position of the local replica, which leads.
     pub fn of(partition: &Partition) -> Self {
         let settled = partition.see(|state| (!state.has_uncommitted()).then(|| Self::applied(state)), |_| None);
         settled.unwrap_or(Self::Unsettled)
     }
 
-    /// What a copy has applied, whatever changes it has made besides.
+    /// A replica's applied position, ignoring speculative changes.
     pub fn applied(state: &PartitionState) -> Self {
         Self::At { term: state.term, index: state.applied().map_or(0, |id| id.index) }
     }
 
-    /// The reply between nodes. Version 0.1 answers OK to WATCH.
+    /// Encodes it as a reply to another node. Version 0.1 answers OK to WATCH.
     pub fn reply(self) -> Replies {
         let line = match self {
             Self::At { term, index } => format!("+{term} {index}\r\n"),
@@ -32,7 +32,7 @@ impl Progress {
         Replies { ends: [line.len() as u32].into_iter().collect(), bytes: line.into(), ..Replies::default() }
     }
 
-    /// Reads such a reply.
+    /// Parses the result of `reply`.
     pub fn read(replies: &Replies) -> Option<Self> {
         let line = std::str::from_utf8(&replies.bytes).ok()?.strip_prefix('+')?.trim_end();
         if line == "-" {

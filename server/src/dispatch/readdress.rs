@@ -1,4 +1,4 @@
-//! Commands that were on their way while keys were joined or spread: they go to where their keys are now.
+//! Reroutes commands that were in flight while keys were merged or split again.
 
 use super::Dispatcher;
 use super::pieces::Piece;
@@ -15,16 +15,17 @@ use bytes::{Bytes, BytesMut};
 use larder_protocol::{Args, ReplyBuffer, Slot, slot_of};
 use std::sync::Arc;
 
-/// Consecutive commands of a block that have the same destination.
+/// Consecutive commands of an encoded batch that have the same destination.
 struct Part {
-    /// The partition of their keys, and the slot of the first one; `None` if the keys of one command are in several partitions.
+    /// The partition of their keys, and the slot of the first one; `None` if the keys of one command are in several
+    /// partitions.
     place: Option<(PartitionId, Slot)>,
     bytes: BytesMut,
     count: u32,
 }
 
 impl Dispatcher {
-    /// Whether a block was made for another layout of the keys than the present one.
+    /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.
     pub(super) fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
         let together = self.routes.is_together();
         match scope {
@@ -35,7 +36,7 @@ impl Dispatcher {
         }
     }
 
-    /// Where the keys of a command are while they are spread, if that is one partition.
+    /// The partition and first slot of a command's keys while keys are not merged, if they are in one partition.
     fn place(&self, spec: &CommandSpec, args: Args<'_>) -> Option<(PartitionId, Slot)> {
         let count = self.routes.partitions().len() as u16;
         let mut slots = key_positions(spec.keys, args).filter_map(|at| args.get(at)).map(slot_of);
@@ -44,7 +45,7 @@ impl Dispatcher {
         slots.all(|slot| PartitionId::of_slot(slot, count) == place).then_some((place, first))
     }
 
-    /// The place of the first command that is no message.
+    /// The destination of the first command that is not a pub/sub message.
     fn first_place(&self, block: &[u8]) -> Option<(PartitionId, Slot)> {
         let mut reader = BlockReader::new(block);
         loop {
@@ -55,8 +56,8 @@ impl Dispatcher {
         }
     }
 
-    /// Where a single command belongs now, with the command as it has to be sent there. `None` if its keys are in several
-    /// partitions.
+    /// Where a single command belongs now, with the command as it has to be sent there. `None` if its keys are in
+    /// several partitions.
     pub(super) fn destination(&self, block: &Bytes) -> Option<(Arc<Partition>, Bytes)> {
         let (id, scope) = if self.routes.is_together() {
             (PartitionId(0), Scope::All)
@@ -68,8 +69,8 @@ impl Dispatcher {
         Some((Arc::clone(self.partition(id)), block::with_scope(block, scope).ok()?))
     }
 
-    /// Delivers a block that is outdated. Nothing of it was carried out. While keys are spread, its commands may have to go to
-    /// several partitions: one after the other, in their order, unless they belong together.
+    /// Reroutes an outdated batch, none of which was executed. If keys are not merged, its commands may go to several
+    /// partitions: one after the other, in order, unless they must be atomic.
     pub(super) async fn deliver_anew(&self, routed: &RoutedBlock) -> Settled {
         let Some(mut parts) = self.parts(&routed.block) else { return Settled::Failed(Failure::Uncertain) };
         if let [part] = &mut parts[..] {
@@ -107,7 +108,8 @@ impl Dispatcher {
         }
     }
 
-    /// Delivers a single command with keys in several partitions in pieces. `None`, with nothing done, if it cannot be split.
+    /// Delivers a single command with keys in several partitions in pieces. `None`, with nothing done, if it cannot be
+    /// split.
     async fn deliver_split(&self, bytes: &Bytes, routed: &RoutedBlock) -> Option<Settled> {
         let mut reader = BlockReader::new(bytes);
         let command = reader.next_command().ok()??;
@@ -141,14 +143,14 @@ impl Dispatcher {
         Some(Settled::Applied(replies))
     }
 
-    /// Other commands for another partition, from the same client as `routed`.
+    /// A batch of other commands for another partition, from the same client as `routed`.
     fn like(&self, routed: &RoutedBlock, id: PartitionId, bytes: Bytes) -> Option<RoutedBlock> {
         let partition = Arc::clone(self.partition(id));
         let block = Block { by: routed.block.by, ..Block::inspect(bytes, partition.seed()).ok()? };
         Some(RoutedBlock { partition, block, port: routed.port, whole: routed.whole })
     }
 
-    /// Divides a block by the present destinations of its commands.
+    /// Divides an encoded batch by the current destinations of its commands.
     fn parts(&self, block: &Block) -> Option<Vec<Part>> {
         if self.routes.is_together() {
             let bytes = block::with_scope(&block.bytes, Scope::All).ok()?;
@@ -159,7 +161,7 @@ impl Dispatcher {
         let mut reader = BlockReader::new(&bytes);
         let (mut start, first_place) = (0, self.first_place(&bytes));
         while let Some(command) = reader.next_command().ok()? {
-            // A message has no key, and goes with the rest of its transaction.
+            // A pub/sub message has no key, and goes with the rest of its transaction.
             let place = match is_message(command.spec) {
                 true => first_place,
                 false => self.place(command.spec, command.args),

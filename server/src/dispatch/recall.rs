@@ -1,8 +1,8 @@
-//! Finds out what became of a write whose answer was lost with the leader (decision 0033).
+//! Outcome recovery: determines whether a write took effect after its reply was lost with the leader (decision 0033).
 //!
-//! This node's own copy of the partition tells, as soon as another leader has committed something ([`Trace`]), or the present one has
-//! promised not to take the write any more ([`fencing`](super::fencing)). So the write is answered, or sent again, and the client sees
-//! neither an error nor a second effect.
+//! The local replica knows the outcome as soon as another leader has committed an entry ([`Trace`]), or the current
+//! leader has fenced the write ([`fencing`](super::fencing)). So the write is acknowledged or sent again, and the
+//! client sees neither an error nor a duplicate effect.
 
 use super::Dispatcher;
 use super::route::RoutedBlock;
@@ -13,19 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// For how long the leader, or a new one, is waited for.
+/// How long outcome recovery waits for the leader, or for a new one.
 const WAIT_NS: u64 = 3_000_000_000;
-/// Pause between two looks at the copy.
+/// Interval at which the local replica is polled.
 const LOOK_PAUSE: Duration = Duration::from_millis(2);
 
 impl Dispatcher {
-    /// Names a block that is about to be sent to the leader's node, if this node can find out what becomes of it.
+    /// Assigns a request id to a batch that is about to be forwarded, if this node can recover its outcome.
     pub(super) fn trace(&self, routed: &RoutedBlock) -> Option<Trace> {
         let block = &routed.block;
         (block.writes && block.arranges.is_none()).then(|| self.trace_for(&routed.partition, block.by)).flatten()
     }
 
-    /// The same for a share of the connection `by`.
+    /// Like `trace`, for a sub-batch of the connection `by`.
     pub(crate) fn trace_for(&self, partition: &Arc<Partition>, by: u64) -> Option<Trace> {
         if by == 0 {
             return None;
@@ -34,8 +34,8 @@ impl Dispatcher {
         partition.look_out(receipt, self.routes.term(partition.id()))
     }
 
-    /// Finds out what became of a share whose answer was lost. Replies for which `counts` is false may be followed by others, as long as
-    /// the leader is the same.
+    /// Recovers the outcome of a sub-batch whose reply was lost. Replies for which `counts` is false are not final
+    /// while the leader stays the same.
     pub(crate) async fn recall(&self, trace: Option<Trace>, counts: impl Fn(&Replies) -> bool) -> Fate {
         let Some(trace) = trace else { return Fate::Unknown };
         if planted(Bug::FateIsGuessed) {

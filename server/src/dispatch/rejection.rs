@@ -4,10 +4,10 @@ use super::busy::BUSY;
 use larder_protocol::{Args, ReplyBuffer, Slot};
 use std::io::Write;
 
-/// Most bytes of a client's input that an error repeats (Redis: 128).
+/// Maximum bytes of a client's input that an error repeats (Redis: 128).
 const REPEATED_BYTES_MAX: usize = 128;
 
-/// Why a command was not carried out.
+/// Why a command was not executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rejection {
     /// No such command.
@@ -22,7 +22,7 @@ pub enum Rejection {
     NoAuth,
     /// The user may not do this; contains the whole error.
     Denied(Vec<u8>),
-    /// The user may not do this any more.
+    /// The user lost the permission while the command was blocked.
     DeniedNow,
     /// The command is not allowed between MULTI and EXEC.
     NotInTransaction,
@@ -34,13 +34,13 @@ pub enum Rejection {
     BadKeys,
     /// Memory is over the limit.
     OutOfMemory,
-    /// This node alone would have to log the change, and its disk is full.
+    /// The disk is too full for the write-ahead log of a solo partition.
     DiskFull,
     /// Another node, at this address, serves the slot.
     Moved(Slot, String),
     /// No leader was found in time.
     Down,
-    /// While a command on all partitions was on its way, their keys were joined or spread. It is carried out again.
+    /// The keys were merged or split again while a command on all partitions was in flight. It is executed again.
     KeysMoved,
     /// The command was proposed or sent, and its outcome is unknown.
     Uncertain,
@@ -60,9 +60,9 @@ pub enum Rejection {
     ExecAbort,
     /// EXEC, which a gate refused.
     ExecRefused(Box<Rejection>),
-    /// A script has been running for long.
+    /// A script has exceeded `busy-reply-threshold`.
     Busy,
-    /// This node still loads the items that it had saved.
+    /// This node is still loading its checkpoint or replaying its write-ahead log.
     Loading,
     /// The client has subscribed and speaks RESP2; contains the name of the command.
     Subscribed(&'static str),
@@ -107,7 +107,7 @@ impl Rejection {
             }
             Self::TooManyClients => "ERR max number of clients reached",
             Self::NoAuth => "NOAUTH Authentication required.",
-            Self::DeniedNow => "NOPERM the rights of this user have changed while the command was waiting",
+            Self::DeniedNow => "NOPERM the permissions of this user have changed while the command was waiting",
             Self::NotInTransaction => "ERR Command not allowed inside a transaction",
             Self::TransactionOrder => {
                 "ERR Command not allowed inside a transaction between commands on the keys of one slot"
@@ -130,7 +130,7 @@ impl Rejection {
             Self::ExecAbort => "EXECABORT Transaction discarded because of previous errors.",
             Self::TransactionTooLong => "ERR the transaction is too long",
             Self::InvalidCursor => "ERR invalid cursor",
-            Self::Malformed => "ERR a node of another version sent a reply that makes no sense",
+            Self::Malformed => "ERR a node of another version sent a malformed reply",
         };
         out.error(text);
     }

@@ -1,8 +1,8 @@
-//! Sends blocks of commands to the copies that can run them, and retries when a leader has changed.
+//! Routes encoded batches to the replicas that can run them, and retries after leader changes.
 //!
-//! A refused block was certainly not appended to a log. So it is routed again, whole and in order, until a deadline. A block with
-//! writes that was appended, or may have been, is sent again only if this node has found out that it was lost
-//! ([`Dispatcher::recall`]); a block of reads alone always is.
+//! A refused batch was certainly not appended to a log, so it is routed again, whole and in order, until a deadline. A
+//! batch with writes that was or may have been appended is sent again only if outcome recovery shows that it was lost
+//! ([`Dispatcher::recall`]). A read-only batch is always sent again.
 
 use super::busy::busy;
 use super::rejection::Rejection;
@@ -26,14 +26,15 @@ use std::time::Duration;
 const CLIENT_PORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command on the cluster port waits until a leader is known.
 const CLUSTER_PORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a command looks for a leader right after another one failed to find it: an application must not hang while a majority
-/// is lost.
+/// How long a command looks for a leader right after another one failed to find it: an application must not hang while
+/// a majority is lost.
 const TIMEOUT_AFTER_FAILED_SEARCH: Duration = Duration::from_millis(100);
 /// First pause before a retry; it doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 /// Longest pause before a retry.
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
-/// So many retries are made in any case, some 100 ms: a node that was suspended itself then hears of the new leader.
+/// Minimum number of retries, about 100 ms: a node that was itself suspended needs that long to learn of the new
+/// leader.
 const RETRIES_MIN: u32 = 7;
 
 /// The retry deadline and the backoff of a command that looks for the leader of a partition.
@@ -80,23 +81,23 @@ impl LeaderSearch {
     }
 }
 
-/// A block, the partition that it is for, and the port that its commands came in at.
+/// An encoded batch, its partition, and the port on which its commands arrived.
 pub(crate) struct RoutedBlock {
     pub partition: Arc<Partition>,
     pub block: Block,
     pub port: PortKind,
-    /// Whether its commands belong together, so that no other partition may carry out a part of them.
+    /// Whether its commands are atomic, so that they must not be divided among partitions.
     pub whole: bool,
 }
 
-/// The final result for a block.
+/// The final result of an encoded batch.
 #[derive(Debug)]
 pub(crate) enum Settled {
     /// One reply for each command.
     Applied(Replies),
     /// A watched key had changed.
     Dirty,
-    /// Not carried out, or the outcome is unknown.
+    /// Not executed, or the outcome is unknown.
     Failed(Failure),
 }
 
@@ -107,20 +108,20 @@ pub(crate) enum Failure {
     Elsewhere(NodeNo),
     /// No leader was found in time.
     Down,
-    /// The command was for all partitions, whose keys have been joined or spread meanwhile.
+    /// The command was for all partitions, whose keys have been merged or split again meanwhile.
     KeysMoved,
     /// The keys are in several partitions.
     KeysSpread,
     /// The leader has no memory for it.
     OutOfMemory,
-    /// It cannot be logged.
+    /// The disk is too full for the write-ahead log.
     DiskFull,
     /// Appended or sent; the outcome is unknown.
     Uncertain,
 }
 
 impl Dispatcher {
-    /// Runs a block here, or sends it to the leader. `hint` counts more than what this node knows about the leader.
+    /// Runs an encoded batch here, or sends it to the leader. `hint` overrides this node's knowledge of the leader.
     pub(crate) fn send(&self, routed: &RoutedBlock, hint: Option<NodeNo>, moment: Moment) -> Sent {
         match self.run_or_find(routed, hint, moment) {
             Ok(sent) => sent,
@@ -128,7 +129,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sends a block to another node.
+    /// Forwards an encoded batch to another node.
     fn send_away(&self, routed: &RoutedBlock, leader: NodeNo) -> Sent {
         let request = self.request(routed);
         match self.trace(routed) {
@@ -140,7 +141,7 @@ impl Dispatcher {
         }
     }
 
-    /// Runs a block here. The error is the node to forward it to.
+    /// Runs an encoded batch here. The error is the node to forward it to.
     fn run_or_find(&self, routed: &RoutedBlock, hint: Option<NodeNo>, moment: Moment) -> Result<Sent, NodeNo> {
         let partition = &routed.partition;
         let sent = self.run_here(partition, &routed.block, None, moment);
@@ -161,15 +162,15 @@ impl Dispatcher {
     fn request(&self, routed: &RoutedBlock) -> Forward {
         self.node.stats().forwarded_commands.fetch_add(u64::from(routed.block.count), Ordering::Relaxed);
         let Block { bytes, count, by, .. } = &routed.block;
-        // The other node knows from whom the request comes.
+        // Strip the node number: the receiver knows the sender.
         let by = by & ((1 << 40) - 1);
         Forward { by, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) }
     }
 
-    /// [`Dispatcher::send`] for several blocks. Those that only read and go to the same node share one message and its cost,
-    /// unless they are long.
+    /// [`Dispatcher::send`] for several batches. Read-only batches for the same node travel in one message, unless they
+    /// are long.
     fn send_all(&self, routed_blocks: &[RoutedBlock], moment: Moment) -> Vec<Sent> {
-        /// Most bytes of commands in one message.
+        /// Maximum bytes of commands in one message.
         const TOGETHER_BYTES_MAX: usize = 256 * 1024;
         let mut sent: Vec<Option<Sent>> = Vec::with_capacity(routed_blocks.len());
         let mut together: SmallVec<[(NodeNo, Vec<usize>, usize); 4]> = SmallVec::new();
@@ -182,7 +183,7 @@ impl Dispatcher {
                 Err(leader) => leader,
             };
             let bytes = routed.block.bytes.len();
-            // Blocks that may take long are sent alone, too, since their replies may be long.
+            // Batches that may be expensive are sent alone too, since their replies may be long.
             if routed.block.writes || routed.block.needs_estimate || bytes > TOGETHER_BYTES_MAX {
                 sent.push(Some(self.send_away(routed, leader)));
                 continue;
@@ -210,20 +211,20 @@ impl Dispatcher {
         sent.into_iter().flatten().collect()
     }
 
-    /// Sends a block, and retries until there is a final result.
+    /// Sends an encoded batch, and retries until there is a final result.
     pub(crate) async fn deliver(&self, routed: &RoutedBlock, moment: Moment) -> Settled {
         let sent = self.send(routed, None, moment);
         self.settle(routed, sent, moment).await
     }
 
-    /// [`Dispatcher::deliver`] for several blocks at the same time.
+    /// [`Dispatcher::deliver`] for several batches concurrently.
     pub(crate) async fn deliver_all(&self, routed_blocks: &[RoutedBlock], moment: Moment) -> Vec<Settled> {
         let sent = self.send_all(routed_blocks, moment);
         join_all(routed_blocks.iter().zip(sent).map(|(routed, sent)| self.settle(routed, sent, moment))).await
     }
 
-    /// [`Dispatcher::deliver_all`] for blocks of independent commands: if a leader has no memory, the commands that need none are
-    /// run all the same.
+    /// [`Dispatcher::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
+    /// need none are run all the same.
     pub(crate) async fn deliver_independent(&self, routed_blocks: &[RoutedBlock], moment: Moment) -> Vec<Settled> {
         if let [routed] = routed_blocks {
             let sent = self.send(routed, None, moment);
@@ -255,7 +256,8 @@ impl Dispatcher {
         }
     }
 
-    /// Waits for the outcome of a block that was sent, and routes it again while it is refused and time is left.
+    /// Waits for the outcome of an encoded batch that was sent, and routes it again while it is refused and time is
+    /// left.
     async fn settle(&self, routed: &RoutedBlock, mut sent: Sent, moment: Moment) -> Settled {
         let mut search = LeaderSearch::from(moment.boot_ns, routed.port, &routed.partition);
         loop {
@@ -276,7 +278,7 @@ impl Dispatcher {
                     replies.lookups.count_into(&self.stats);
                     return Settled::Applied(replies);
                 }
-                // With fewer replies than commands, the block was carried out but its results are lost.
+                // With fewer replies than commands, the batch was executed but its results are lost.
                 ShareOutcome::Applied(_) => return Settled::Failed(Failure::Uncertain),
                 ShareOutcome::Uncertain if routed.block.writes && !planted(Bug::UncertainIsSentAgain) => {
                     match self.recall(trace, |_| true).await {
@@ -321,8 +323,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the commands of a block one by one, as planted bugs do: [`Bug::ExecInParts`], and from last to first
-    /// [`Bug::ReroutedOvertakes`].
+    /// Sends the commands of an encoded batch one by one, as planted bugs do: [`Bug::ExecInParts`], and from last to
+    /// first [`Bug::ReroutedOvertakes`].
     pub(crate) async fn deliver_one_by_one(&self, routed: &RoutedBlock, backwards: bool) -> Settled {
         let (mut blocks, mut replies) = (Vec::new(), Vec::new());
         let mut reader = BlockReader::new(&routed.block.bytes);
@@ -355,7 +357,7 @@ impl Dispatcher {
         Settled::Applied(all)
     }
 
-    /// Sends a block, but answers the reads that it begins with as they were before that, as [`Bug::ReadsGoAhead`] does.
+    /// Sends an encoded batch, but answers its leading reads from the state before it, as [`Bug::ReadsGoAhead`] does.
     pub(crate) async fn deliver_reads_first(&self, routed: &RoutedBlock) -> Settled {
         let (mut bytes, mut reader) = (BytesMut::new(), BlockReader::new(&routed.block.bytes));
         while let Ok(Some(command)) = reader.next_command()
@@ -412,7 +414,7 @@ impl Dispatcher {
     }
 }
 
-/// Merges the replies of a block from which some commands were left out: those that were `refused` get `rejection`.
+/// Merges the replies of a batch from which some commands were left out: those that were `refused` get `rejection`.
 fn fill_in(replies: &Replies, refused: &[bool], rejection: &Rejection) -> Replies {
     let mut all = Replies::default();
     let mut out = ReplyBuffer::default();

@@ -1,4 +1,4 @@
-//! Runs commands on this node's copy of a partition: at once under its lock, or through its proposer.
+//! Runs commands on the local replica of a partition: at once under its lock, or through its proposer.
 
 use super::busy::{ScriptRuns, busy};
 use super::keys::Keys;
@@ -26,14 +26,15 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The outcome of a block that was sent to a copy, or the promise of one.
+/// The outcome of an encoded batch that was sent to a replica, or a channel for it.
 pub(crate) enum Sent {
     Now(ShareOutcome),
     /// The outcome will arrive here. If the sender is dropped, it is unknown.
     Later(oneshot::Receiver<ShareOutcome>),
-    /// The same, from another node. If the outcome is unknown, this node can find it out ([`Dispatcher::recall`]).
+    /// The outcome will arrive from another node. If it is lost, this node can recover it ([`Dispatcher::recall`]).
     Traced(oneshot::Receiver<ShareOutcome>, Trace),
-    /// Nothing was done, since long work on the partition is under way. The caller waits for its turn and sends the block again.
+    /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
+    /// again.
     Busy,
 }
 
@@ -46,7 +47,7 @@ impl Sent {
         self.traced_outcome().await.0
     }
 
-    /// The outcome, and by what it can be found out if it is unknown.
+    /// The outcome, and the trace for recovering it if it is unknown.
     pub async fn traced_outcome(self) -> (ShareOutcome, Option<Trace>) {
         match self {
             Self::Now(outcome) => (outcome, None),
@@ -57,7 +58,7 @@ impl Sent {
     }
 }
 
-/// Encoded commands for one partition, with what is known about them.
+/// An encoded batch of commands for one partition, with a summary of their properties.
 #[derive(Debug, Clone)]
 pub(crate) struct Block {
     pub bytes: Bytes,
@@ -70,22 +71,23 @@ pub(crate) struct Block {
     pub scripts: bool,
     /// Whether scripts must not take more memory.
     pub is_full: bool,
-    /// Whether their running time has to be estimated before they run.
+    /// Whether their cost has to be estimated before they run.
     pub needs_estimate: bool,
     /// The client that has sent them ([`Context::by`](crate::commands::Context::by)).
     pub by: u64,
     /// The last term in which they may be appended to the log ([`Share::term_max`]).
     pub term_max: u64,
-    /// Whether its commands name their keys, so that the partition must hold those. Other commands are for whatever is there.
+    /// Whether its commands name their keys, so that the partition must hold those. Other commands apply to whichever
+    /// keys the partition has.
     pub keyed: bool,
-    /// The layout that it brings its partition to, if it is a command that does so.
+    /// The partition map epoch that it brings its partition to, if it is a merge or split command.
     pub arranges: Option<Layout>,
-    /// Slot and hash of the key of each command that has exactly one. Empty unless [`Block::inspect`] built the block.
+    /// Slot and hash of the key of each command that has exactly one. Empty unless [`Block::inspect`] built the batch.
     pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
 }
 
 impl Block {
-    /// Builds a block from encoded commands by looking at each of them. `seed` is that of the key hash.
+    /// Builds a `Block` by inspecting each of the encoded commands. `seed` is the seed of the key hash.
     pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BlockError> {
         let mut block = Self {
             bytes: bytes.clone(),
@@ -123,12 +125,12 @@ impl Block {
 }
 
 impl Block {
-    /// Which keys it needs.
+    /// The scope of keys that it needs in its partition.
     pub fn scope(&self) -> Scope {
         block::scope(&self.bytes)
     }
 
-    /// Estimates how long its commands will take. Stops once that is more than [`LONG`].
+    /// Estimates the cost of its commands. Stops once that exceeds [`LONG`].
     fn effort(&self, state: &mut PartitionState) -> Effort {
         let mut sum = Effort::from(self.count) * effort::COMMAND;
         let mut reader = BlockReader::new(&self.bytes);
@@ -141,8 +143,8 @@ impl Block {
 
     /// Runs its commands, which were inspected before, under the lock of their partition.
     ///
-    /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any reply, a
-    /// command whose reply exceeds the [`ReplyBudget`] is answered with an error instead.
+    /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any
+    /// reply, a command whose reply exceeds the [`ReplyBudget`] is answered with an error instead.
     fn run(
         &self,
         state: &mut PartitionState,
@@ -190,14 +192,14 @@ impl Block {
         Some((replies, ran))
     }
 
-    /// The arguments of KEYS, if that is the block's only command.
+    /// The arguments of KEYS, if that is the batch's only command.
     fn keys_alone(&self) -> Option<Keys> {
         let mut reader = BlockReader::new(&self.bytes);
         let command = reader.next_command().ok()??;
         (self.count == 1 && command.spec.lists_keys).then(|| Keys::new(command.options, &command.args[1]))
     }
 
-    /// The block without the commands that have this flag, and for each command whether it was left out.
+    /// The batch without the commands that have this flag, and for each command whether it was left out.
     pub fn without(&self, flag: Flags) -> Result<(Self, Vec<bool>), BlockError> {
         let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
         let mut rest =
@@ -217,8 +219,8 @@ impl Block {
     }
 }
 
-/// Whether this copy, whose state the caller has locked, may answer without a log entry. Keys may have moved since the caller
-/// chose the partition.
+/// Whether the local replica, whose state the caller has locked, may answer locally, without a log entry. Keys may have
+/// moved since the caller chose the partition.
 #[inline]
 pub(crate) fn answers_alone(
     state: &PartitionState,
@@ -238,7 +240,7 @@ pub(crate) fn answers_alone(
     }
 }
 
-/// Estimates how long a command will take.
+/// Estimates the cost of a command.
 pub(crate) fn effort(
     state: &mut PartitionState,
     spec: &CommandSpec,
@@ -253,9 +255,9 @@ pub(crate) fn effort(
 }
 
 impl Dispatcher {
-    /// Runs a block on this node's copy: at once if the copy may answer alone, else through a log entry. Refuses if the copy does
-    /// not lead. Long work is done on another thread; others see the partition as if its lock were held all the time, except for
-    /// KEYS, which goes through it in slices.
+    /// Runs an encoded batch on the local replica: at once if it may answer locally, else through a log entry. Refuses
+    /// if the replica does not lead. Expensive work is offloaded to another thread, during which the partition appears
+    /// locked. KEYS is the exception: it scans in slices.
     pub(crate) fn run_here(
         &self,
         partition: &Arc<Partition>,
@@ -264,7 +266,7 @@ impl Dispatcher {
         moment: Moment,
     ) -> Sent {
         let Some(mut guard) = partition.enter() else { return Sent::Busy };
-        // This comes before the look at the role, since a change of role makes EXEC nil.
+        // Check the watch before the role, since a change of role makes EXEC nil.
         if watched.is_some_and(|watched| watched.is_dirty(&guard, moment.wall())) {
             return Sent::Now(ShareOutcome::Dirty);
         }
@@ -304,7 +306,8 @@ impl Dispatcher {
         }
         drop(guard);
         let (done, outcome) = oneshot::channel();
-        // An entry that moves keys contains nothing else. The proposer ensures that for shares with a watch, so this one gets an empty one.
+        // An entry that moves keys contains nothing else. The proposer ensures that for sub-batches with a watch, so
+        // this one gets an empty one.
         let watch = watched.map(|watched| watched.token.clone()).or_else(|| block.arranges.map(|_| Arc::default()));
         let (by, term_max, grows, scripts) = (block.by, block.term_max, block.denyoom, block.scripts);
         let (block, count) = (block.bytes.clone(), block.count);
@@ -312,7 +315,7 @@ impl Dispatcher {
         Sent::Later(outcome)
     }
 
-    /// [`Dispatcher::run_here`], which waits for long work on the partition to end, and for the outcome.
+    /// [`Dispatcher::run_here`], which waits for offloaded work on the partition to end, and for the outcome.
     pub(crate) async fn run_in_turn(
         &self,
         partition: &Arc<Partition>,

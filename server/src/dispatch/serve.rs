@@ -37,8 +37,8 @@ struct RemoteWatch {
 type Accepted = (Arc<Partition>, ForwardKind, Block);
 
 impl Dispatcher {
-    /// Carries out a request of node `from` on this node's copy of a partition. Refuses if this copy does not lead, so that the
-    /// asking node looks for the leader elsewhere.
+    /// Executes a request of node `from` on the local replica of a partition. Refuses if the replica does not lead, so
+    /// that the sender looks for the leader elsewhere.
     ///
     /// Call it right after the request was read: the lease for its reads is checked against the clock as read here.
     pub async fn serve_forward(self: &Arc<Self>, request: Forward, from: NodeNo) -> ShareOutcome {
@@ -51,8 +51,8 @@ impl Dispatcher {
         outcome
     }
 
-    /// [`Dispatcher::serve_forward`] for several requests that came in one message. Prefetches the memory for all of their
-    /// lookups before the first one runs. The outcomes are in the order of the requests.
+    /// [`Dispatcher::serve_forward`] for several requests that came in one message. Prefetches the memory for all of
+    /// their lookups before the first one runs. The outcomes are in the order of the requests.
     pub async fn serve_reads(self: &Arc<Self>, requests: Vec<Forward>, from: NodeNo) -> Vec<ShareOutcome> {
         let moment = self.moment();
         let accepted: Vec<_> = requests.into_iter().map(|request| self.accept(request, from)).collect();
@@ -87,7 +87,7 @@ impl Dispatcher {
         }
         match Block::inspect(block, partition.seed()) {
             Ok(block) if block.count == count => {
-                // One that another node has passed on has its node's number already.
+                // A request that was forwarded twice already carries the number of its origin node.
                 let by = if by == 0 || by >> 40 != 0 { by } else { u64::from(from.0) << 40 | by };
                 Ok((partition, kind, Block { by, term_max: u64::from(term_max), ..block }))
             }
@@ -106,7 +106,7 @@ impl Dispatcher {
             && self.node.clients().pause.refuses_forwarded()
             && self.is_held_by_pause(&block)
         {
-            // The other node has missed the pause, or is ahead with its end. It tries again.
+            // The sender has missed the pause, or has already seen its end. It will retry.
             return ShareOutcome::Refused(Refusal::NotLeader(None));
         }
         let mut outcome = match kind {
@@ -132,14 +132,15 @@ impl Dispatcher {
             }
         };
         if block.scripts || block.writes && block.keys.contains(&None) && has_message(&block.bytes) {
-            // What the client publishes next leaves from its own node, and could overtake what was published for it here.
+            // The client's next PUBLISH leaves from its own node, and could overtake the messages published for it
+            // here.
             self.node.clients().other_nodes.committed_messages().arrived().await;
         }
         if let ShareOutcome::Applied(replies) = &mut outcome
             && (replies.lookups != Lookups::default() || replies.calls.is_some())
             && self.node.level() < Level::FORWARDED_STATS
         {
-            // The other node may not know what to do with these.
+            // A node below this feature level cannot decode these stats.
             std::mem::take(&mut replies.lookups).count_into(&self.stats);
             let calls = replies.calls.take().unwrap_or_default();
             calls.iter().for_each(|(_, call)| self.node.clients().monitors.show(&*self.node, call));
@@ -147,7 +148,7 @@ impl Dispatcher {
         outcome
     }
 
-    /// Whether CLIENT PAUSE for writes holds a block.
+    /// Whether CLIENT PAUSE for writes holds back an encoded batch.
     pub(crate) fn is_held_by_pause(&self, block: &Block) -> bool {
         let clients = self.node.clients();
         let mut reader = BlockReader::new(&block.bytes);
@@ -182,14 +183,14 @@ impl Dispatcher {
         self.run_in_turn(partition, &block, watched, self.moment()).await
     }
 
-    /// Whether there is memory for what a block may store.
+    /// Whether there is memory for the writes of an encoded batch.
     pub(super) fn has_memory_for(&self, partition: &Partition, block: &Block) -> bool {
         self.memory.admit(partition)
             && (!self.memory.limits_databases()
                 || growing_databases(&block.bytes).all(|database| self.memory.may_grow(database, 0)))
     }
 
-    /// Asks the other nodes for scripts that the block names and this node does not know.
+    /// Asks the other nodes for scripts that the batch names and this node does not know.
     async fn seek_scripts(&self, block: &Block) {
         let scripts = &self.node.clients().scripts;
         let mut digests = Vec::new();
@@ -244,7 +245,7 @@ impl Dispatcher {
         let keys = (command.options, command.args.from(1));
         let (result, watched) = match self.watch_here(partition, keys, before, self.moment().wall(), even_due) {
             Ok(watched) => (Ok(()), Some(watched)),
-            // The connection gives up all its watches then, and does not say so.
+            // The connection then drops all its watches without sending an Unwatch.
             Err((why @ WatchRefusal::Role(_), before)) => {
                 if let Some(before) = before {
                     before.forget(partition);
@@ -266,10 +267,11 @@ impl Dispatcher {
         block: &Block,
         moment: Moment,
     ) -> ShareOutcome {
-        // The watch is unknown if the link was lost since WATCH, or the node that it was made at was restarted: EXEC answers nil.
+        // The watch is unknown if the link was lost since WATCH, or the node that it was made at was restarted: EXEC
+        // answers nil.
         let Some(watch) = self.remote_watches.open.lock().remove(&who) else { return ShareOutcome::Dirty };
         let mut outcome = ShareOutcome::Refused(Refusal::NotLeader(None));
-        // Otherwise one of both nodes has not heard yet where the keys are.
+        // If they differ, one of the two nodes has not learned of a merge or split yet.
         if Arc::ptr_eq(self.home(&watch.partition), partition) {
             outcome = self.admit_and_run(partition, block, Some(&watch.watched), moment).await;
             if let ShareOutcome::Refused(Refusal::NotLeader(_)) = outcome {
@@ -293,8 +295,8 @@ impl Dispatcher {
         }
     }
 
-    /// Forgets all watches of connections of `node`, since the link to it is lost, and perhaps their Unwatch with it. Their EXECs
-    /// will answer nil.
+    /// Forgets all watches of connections of `node`, since the link to it is lost, and perhaps their Unwatch with it.
+    /// Their EXECs will answer nil.
     pub fn drop_watches_of(&self, node: NodeNo) {
         let mut open = self.remote_watches.open.lock();
         for (_, watch) in open.extract_if(|who, _| who.0 == node) {
@@ -315,7 +317,7 @@ pub(super) fn every_reply(count: u32, line: &str) -> Replies {
     replies
 }
 
-/// Answers every command of a block that this node cannot read with an error. Nothing was done.
+/// Answers every command of an encoded batch that this node cannot read with an error. Nothing was done.
 pub(crate) fn unreadable(count: u32, why: &str) -> ShareOutcome {
     let line = format!("-ERR the node that leads the partition cannot read the request: {why}\r\n");
     ShareOutcome::Applied(every_reply(count, &line))

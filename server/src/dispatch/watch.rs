@@ -14,10 +14,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Keys watched at this node's copy of their partition.
+/// Keys watched on the local replica of their partition.
 #[derive(Debug, Default)]
 pub(crate) struct Watched {
-    /// Set once one of the keys has changed, or the copy begins with other items, so that changes may have been missed.
+    /// Set once one of the keys has changed, or the replica's items were replaced, so that changes may have been
+    /// missed.
     pub token: WatchToken,
     keys: BTreeSet<(DatabaseNo, Box<[u8]>)>,
 }
@@ -57,15 +58,15 @@ impl Watched {
 /// Where a connection's keys are watched.
 #[derive(Debug)]
 pub(crate) enum Place {
-    /// At this node's copy.
+    /// On the local replica.
     Local(Watched),
-    /// At the copy of this other node, and also at this node's, if it has one: that will do if the other one is lost.
+    /// On the replica of another node, and also on the local one, if any, as a fallback if that node is lost.
     Remote(NodeNo, Option<Watched>),
     /// Nowhere any more. EXEC is nil.
     Lost,
 }
 
-/// What a connection watches: keys of one slot.
+/// A connection's watches: keys of one slot.
 #[derive(Debug)]
 pub(crate) struct Watch {
     pub slot: Slot,
@@ -75,12 +76,12 @@ pub(crate) struct Watch {
     pub keys: usize,
 }
 
-/// Why keys cannot be watched at this node's copy.
+/// Why keys cannot be watched on the local replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WatchRefusal {
-    /// The copy does not lead; it has this role.
+    /// The replica does not lead; it has this role.
     Role(Role),
-    /// Long work on the partition is under way.
+    /// Offloaded work holds the partition.
     Busy,
     /// One of the keys has expired and was not removed yet: its removal must not count as a change.
     Due,
@@ -92,8 +93,8 @@ pub(crate) const REAP_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) const REAP_PAUSES_MAX: u32 = 100;
 
 impl Dispatcher {
-    /// Watches `keys` of a database at this node's copy, which must lead. `watched` is what the connection watches already. With
-    /// `even_due`, expired keys are watched, too.
+    /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
+    /// already. With `even_due`, expired keys are watched, too.
     pub(crate) fn watch_here(
         &self,
         partition: &Partition,
@@ -129,7 +130,8 @@ impl Dispatcher {
         Ok(watched)
     }
 
-    /// Watches `keys` at this node's copy although it does not lead. It may notice a change from just before, but misses none from now on.
+    /// Watches `keys` on the local replica although it does not lead. It may notice a change from just before, but
+    /// misses none from now on.
     pub(crate) fn watch_along(
         &self,
         partition: &Partition,

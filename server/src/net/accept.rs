@@ -16,10 +16,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Connections that wait to be accepted. The system may allow fewer (`net.core.somaxconn`, 4096 by default). A client that finds no
-/// room tries again after a second, and then later and later.
+/// Length of the listen backlog. The kernel may allow less (`net.core.somaxconn`, 4096 by default). A client that finds
+/// it full retries after a second, then with growing delays.
 const BACKLOG: i32 = 16_384;
-/// So many connections are accepted before the clients that are there have their turn.
+/// Connections accepted before yielding to established clients.
 const AT_ONCE: u64 = 32;
 /// Pause after accept has failed, as when there are no file descriptors left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -31,35 +31,35 @@ pub(super) const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
 
 const PROTECTED: &[u8] =
     b"-DENIED protected mode: without a password only clients on this machine are let in. Set requirepass, or \
-protected-mode no if everybody who can reach this port may use the data.\r\n";
+        protected-mode no if every host that can reach this port may use the data.\r\n";
 
 /// A bound socket, and which kind of clients it is for.
 pub struct Listener {
     pub(super) kind: PortKind,
     pub(super) socket: std::net::TcpListener,
-    /// There if it speaks TLS.
+    /// Set if the listener accepts TLS.
     pub(super) certificates: Option<Arc<Certificates>>,
-    /// Whether clients may do without TLS. Then their first byte tells what they speak.
+    /// Whether plaintext is accepted. If TLS is accepted too, a client's first byte decides.
     pub(super) is_plain: bool,
 }
 
 impl Listener {
-    /// A socket that [`bind`] has bound.
+    /// A plaintext listener on a socket from [`bind`].
     pub fn new(socket: std::net::TcpListener, kind: PortKind) -> Self {
         Self { kind, socket, certificates: None, is_plain: true }
     }
 
-    /// The same for clients with and without TLS.
+    /// A listener for both plaintext and TLS clients.
     pub fn either(socket: std::net::TcpListener, kind: PortKind, certificates: Option<Arc<Certificates>>) -> Self {
         Self { kind, socket, certificates, is_plain: true }
     }
 
-    /// The same for clients that speak TLS.
+    /// A listener for TLS clients only.
     pub fn secure(socket: std::net::TcpListener, kind: PortKind, certificates: Arc<Certificates>) -> Self {
         Self { kind, socket, certificates: Some(certificates), is_plain: false }
     }
 
-    /// The same socket with another descriptor. Fails where the process has none left.
+    /// Duplicates the listener's file descriptor. Fails if the process has none left.
     pub fn try_clone(&self) -> io::Result<Self> {
         let certificates = self.certificates.clone();
         Ok(Self { kind: self.kind, socket: self.socket.try_clone()?, certificates, is_plain: self.is_plain })
@@ -121,7 +121,7 @@ pub(super) async fn accept(
     }
 }
 
-/// How a new connection goes on.
+/// The listener's parameters for setting up a new connection.
 struct Way {
     kind: PortKind,
     certificates: Option<Arc<Certificates>>,
@@ -139,13 +139,13 @@ impl Way {
         }
     }
 
-    /// The same for a client behind a proxy.
+    /// Reads the PROXY protocol header, then sets up the connection.
     async fn pass_on(self, shared: Arc<Shared>, mut stream: TcpStream, proxy: SocketAddr) {
         static FAILED: WarningLimiter = WarningLimiter::new();
         let header = tokio::time::timeout(proxied::TIME, proxied::client_address(&mut stream)).await;
         match header.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(client) => self.begin(&shared, stream, client.unwrap_or(proxy)),
-            // Checks of a load balancer may connect, and close at once.
+            // A load balancer's health check may connect and close at once.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => {
                 if let Some(silent) = FAILED.may_repeat() {
@@ -156,7 +156,7 @@ impl Way {
     }
 }
 
-/// Begins a connection over TLS.
+/// Starts a TLS connection.
 fn secure(
     shared: &Arc<Shared>,
     stream: TcpStream,
@@ -165,7 +165,8 @@ fn secure(
     certificates: Arc<Certificates>,
 ) -> io::Result<()> {
     let node = &shared.dispatcher.node;
-    // Descriptors are there for so many. The first ones beyond `maxclients` are told so once they can read it.
+    // File descriptors are reserved for this many connections. The first clients beyond `maxclients` get their error
+    // after the handshake.
     let connections = (node.clients().len() + shared.handshakes.under_way()) as u64;
     if connections >= node.settings().live().maxclients() + operators::PLACES as u64 {
         node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
@@ -175,7 +176,7 @@ fn secure(
     tokio::spawn(async move {
         let (handshakes, stats) = (&shared.handshakes, shared.dispatcher.node.stats());
         let secured = handshakes.shake_hands(&stream, Vec::new(), &certificates, peer, stats).await;
-        // A failure was reported.
+        // `shake_hands` has already reported a failure.
         let Ok(tls) = secured else { return };
         if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), peer, kind, None) {
             tracing::debug!(%peer, %error, "a connection was lost while it was accepted");
@@ -184,7 +185,7 @@ fn secure(
     Ok(())
 }
 
-/// Lets a client in, unless there are too many. With `certificates` it may begin TLS.
+/// Admits a client, unless there are too many. With `certificates`, the client may start TLS.
 fn admit(
     shared: &Arc<Shared>,
     mut stream: Socket,
@@ -225,7 +226,8 @@ pub(super) fn prepare(shared: &Shared, stream: &TcpStream) -> io::Result<SocketA
     stream.local_addr()
 }
 
-/// Probes a connection that has been idle for so many seconds, then again after each third of that, as in Redis. 0: no probes.
+/// Probes a connection that has been idle for `seconds`, then again after each third of that, as in Redis. 0: no
+/// probes.
 fn keepalive(seconds: u64) -> Option<TcpKeepalive> {
     let probes = TcpKeepalive::new().with_time(Duration::from_secs(seconds)).with_retries(KEEPALIVE_PROBES);
     (seconds > 0).then(|| probes.with_interval(Duration::from_secs((seconds / 3).max(1))))

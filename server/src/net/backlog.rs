@@ -1,16 +1,18 @@
-//! Replies that a socket has not taken yet.
+//! The backlog of a connection: replies that its socket has not accepted yet.
 
 use bytes::{Buf, BytesMut};
 use larder_protocol::ReplyBuffer;
 use std::collections::VecDeque;
 use std::io;
 
-/// Replies are copied, once, into chunks of this size. The first chunks are smaller, so that a few bytes take little memory.
+/// Replies are copied, once, into chunks of this size. The first chunks are smaller, so that a few bytes take little
+/// memory.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 const CHUNK_BYTES_MIN: usize = 512;
-/// Replies from this size on are not copied: their buffer itself becomes a chunk. A copy would double the memory for a moment.
+/// Replies from this size on are not copied: their buffer itself becomes a chunk. A copy would double the memory for a
+/// moment.
 const WHOLE_BYTES_MIN: usize = 2 * 1024 * 1024;
-/// Bytes that are sent in one go before other connections have their turn.
+/// Bytes sent before yielding to other connections.
 pub(super) const SENT_AT_ONCE: usize = 1024 * 1024;
 
 /// Replies in order, in chunks that are freed as they are sent.
@@ -36,7 +38,7 @@ impl Backlog {
         self.chunks.len()
     }
 
-    /// Takes over what `replies` holds after the first `sent` bytes, and empties it.
+    /// Moves the content of `replies` after the first `sent` bytes into the backlog, and empties `replies`.
     pub fn keep(&mut self, replies: &mut ReplyBuffer, sent: usize) {
         let length = replies.len() - sent;
         self.bytes += length;
@@ -62,8 +64,8 @@ impl Backlog {
         replies.truncate(0);
     }
 
-    /// Passes chunks to `send`, which returns how much it took, until it would block or [`SENT_AT_ONCE`] is reached. Returns the
-    /// sum.
+    /// Passes chunks to `send`, which returns how much it took, until it would block or [`SENT_AT_ONCE`] is reached.
+    /// Returns the sum.
     pub fn send(&mut self, mut send: impl FnMut(&[u8]) -> io::Result<usize>) -> io::Result<usize> {
         let before = self.bytes;
         while let Some(first) = self.chunks.front_mut()
@@ -109,7 +111,7 @@ mod tests {
         let mut dice = 1u64;
         for batch in batches.into_iter().cycle().take(60) {
             let mut buffer = replies(batch, &mut all);
-            // The socket has taken the beginning of the first ones itself.
+            // The socket has already accepted the start of the first replies.
             let sent = if out.is_empty() && backlog.len() == 0 { buffer.len() / 2 } else { 0 };
             out.extend_from_slice(&buffer.as_slice()[..sent]);
             backlog.keep(&mut buffer, sent);

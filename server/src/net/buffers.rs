@@ -1,4 +1,5 @@
-//! The buffers that a connection works with. Its core's pool lends them while there is input, so idle connections hold none.
+//! A connection's input and output buffers. They are borrowed from a per-core pool while there is input, so idle
+//! connections hold none.
 
 use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES, RunningCommandMemory};
 use crate::commands::port::NodePort;
@@ -12,7 +13,7 @@ use std::cell::RefCell;
 const INPUT_BYTES: usize = 16 * 1024;
 /// With less room than this, a buffer grows before the next read.
 const SPARE_BYTES_MIN: usize = 2 * 1024;
-/// The most that is read at once: a command of 64 KiB and what is around it.
+/// Maximum bytes per read: a command of 64 KiB with its framing.
 const READ_BYTES_MAX: usize = 128 * 1024;
 /// A buffer that has grown beyond this is freed, not pooled: allocating such a buffer takes no longer than filling it.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
@@ -22,12 +23,12 @@ const KEPT_BYTES: usize = 4 * 1024 * 1024;
 
 thread_local! {
     // Boxed, so that a connection's task holds no more than a pointer while it is idle.
-    #[expect(clippy::vec_box, reason = "what is lent is moved between pool and task as it is")]
+    #[expect(clippy::vec_box, reason = "boxes move between the pool and the tasks without copying")]
     static POOL: RefCell<(Vec<Box<Buffers>>, usize)> = const { RefCell::new((Vec::new(), 0)) };
 }
 
-/// How much room to make for a client's next bytes, learnt from what it sent before. It doubles when that room was filled and
-/// shrinks slowly while little comes, so that a batch of commands arrives, and is answered, in one piece.
+/// Adaptive size of a client's next read. It doubles when a read fills the buffer and shrinks slowly while reads are
+/// small, so that a batch of commands is read, and answered, in one piece.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadSizeEstimate(u32);
 
@@ -41,7 +42,7 @@ impl ReadSizeEstimate {
     /// `length` bytes were read into a buffer that had room for `room`.
     pub fn learn(&mut self, length: usize, room: usize) {
         let now = self.0 as usize;
-        // TLS may bring a little more.
+        // A TLS read may return slightly more than `room`.
         if length >= room {
             self.0 = now.max((room * 2).min(READ_BYTES_MAX)) as u32;
         } else if length < now / 4 {
@@ -56,10 +57,9 @@ pub(super) struct Buffers {
     pub input: BytesMut,
     pub batch: CommandBatch,
     pub output: ReplyBuffer,
-    /// Accounts for the memory of long commands ([`LONG_BYTES`]) while they are carried
-    /// out.
+    /// Accounts for the memory of long commands ([`LONG_BYTES`]) while they are executed.
     pub passing: Option<RunningCommandMemory>,
-    /// The same for a command that will be refused for its length, or has just been.
+    /// Accounts for the memory of a command that will be refused for its length, or has just been.
     pub hopeless: Option<RunningCommandMemory>,
 }
 
@@ -100,11 +100,11 @@ impl Buffers {
         self.input.capacity() + self.output.capacity()
     }
 
-    /// Accounts for input that has arrived, of which an argument still misses so many bytes.
+    /// Accounts for the input received so far. `missing` is the number of bytes that the current argument still lacks.
     ///
-    /// What is longer than the memory limit will be refused, so it must not push out data before that: neither by what it holds, nor
-    /// by what it adds to the resident memory. That may be four times the buffer: when it grows, there are the old one and the new
-    /// one, and the one before is only just being given back.
+    /// A command longer than the memory limit will be refused, so it must not cause evictions first, neither by its
+    /// buffer nor by its effect on resident memory. That effect may be four times the buffer: during growth the old and
+    /// the new buffer coexist, and the one before them is still being freed.
     pub fn account(&mut self, missing: usize, client: &Client, node: &dyn NodePort) {
         let (held, limit) = (self.input.len(), node.settings().live().maxmemory());
         let is_hopeless = limit > 0 && (held + missing) as u64 > limit;
@@ -112,11 +112,12 @@ impl Buffers {
         client.memory.set(ClientMemoryKind::Query, if is_hopeless { 0 } else { held as u64 });
     }
 
-    /// Makes room to read into. `missing` is what the argument that is arriving still needs, 0 if unknown.
+    /// Reserves space for the next read. `missing` is the number of bytes that the current argument still lacks, 0 if
+    /// unknown.
     ///
-    /// The length that a client announces is not trusted: the buffer grows by at most what it holds already, so a client has to
-    /// send half of what it makes the server reserve. Only what it has sent before (`appetite`) is reserved in advance, and kept
-    /// only while bytes keep coming ([`Buffers::shrunk_to_content`]).
+    /// The length that a client announces is not trusted: the buffer grows by at most what it holds already, so a
+    /// client has to send half of what it makes the server reserve. Only the estimate from its earlier reads
+    /// (`appetite`) is reserved in advance, and kept only while bytes keep coming ([`Buffers::shrunk_to_content`]).
     pub fn reserve(&mut self, missing: usize, appetite: ReadSizeEstimate) {
         let held = self.input.len();
         if held == 0 {
@@ -130,8 +131,8 @@ impl Buffers {
         }
     }
 
-    /// Shrinks the buffers of a client that has stopped in the middle of a command, in proportion to what it has sent. Decoded
-    /// commands that still wait to be carried out stay valid, and so do their positions in the input.
+    /// Shrinks the buffers of a client that has stopped in the middle of a command, in proportion to what it has sent.
+    /// Decoded commands that still wait to be executed stay valid, and so do their positions in the input.
     pub fn shrunk_to_content(mut self: Box<Self>) -> Box<Self> {
         let held = self.input.len();
         // A long buffer that has just doubled takes no memory for its empty half, but a copy of it would.
@@ -144,7 +145,7 @@ impl Buffers {
         let small = Box::new(Self {
             input,
             batch: std::mem::take(&mut self.batch),
-            // The command still arrives.
+            // The command is still arriving.
             hopeless: self.hopeless.take(),
             ..Self::default()
         });

@@ -1,4 +1,4 @@
-//! The node's certificates for TLS, which may change while it runs.
+//! The node's TLS certificates, which can be reloaded at run time.
 
 use super::client_certificates::NotingVerifier;
 use super::tls::Tls;
@@ -22,15 +22,15 @@ use x509_cert::der::Decode;
 
 /// The settings that name a file.
 const FILES: [SettingName; 3] = [setting!("tls-cert-file"), setting!("tls-key-file"), setting!("tls-ca-cert-file")];
-/// Those for the certificate and key with which the node connects to others, if these are not the same.
+/// The settings for a separate client certificate and key, used on outgoing connections.
 const CLIENT_FILES: [SettingName; 2] = [setting!("tls-client-cert-file"), setting!("tls-client-key-file")];
 
-/// What new connections begin with.
+/// The TLS configuration for new connections.
 pub struct Certificates {
     current: RwLock<(Loaded, Version)>,
 }
 
-/// What the files have given.
+/// The configuration built from the certificate files.
 #[derive(Clone)]
 struct Loaded {
     clients: Arc<ServerConfig>,
@@ -40,23 +40,23 @@ struct Loaded {
     ends_ms: Vec<(SettingName, UnixMs)>,
 }
 
-/// Names of the files, and when each was changed last.
+/// The file names and their modification times.
 type Version = Vec<(String, Option<SystemTime>)>;
 
 impl Certificates {
     /// Reads the files that the settings name.
     ///
     /// # Errors
-    /// If one is missing or makes no sense; the text says which.
+    /// If a file is missing or invalid; the message names it.
     pub fn load(settings: &Settings) -> Result<Self, String> {
         let version = version(settings);
         Ok(Self { current: RwLock::new((read(settings)?, version)) })
     }
 
-    /// Reads the files again if they have changed. Connections that are open keep what they have.
+    /// Reloads the files if they have changed. Open connections are not affected.
     ///
     /// # Errors
-    /// If they make no sense: the earlier ones stay in use.
+    /// If the files are invalid; the previous certificates then stay in use.
     pub fn renew(&self, settings: &Settings) -> Result<bool, String> {
         let version = version(settings);
         if self.current.read().1 == version {
@@ -66,34 +66,34 @@ impl Certificates {
         let mut current = self.current.write();
         current.1 = version;
         let new = read?;
-        // An authority that is over may stand beside others in its file, and does no harm there.
+        // Only the node's own certificates are checked: an expired CA certificate beside valid ones does no harm.
         let now = clock::unix_ms();
         for own in [FILES[0], CLIENT_FILES[0]] {
             let is_over = |loaded: &Loaded| loaded.ends_ms.iter().any(|(file, end_ms)| *file == own && *end_ms < now);
             if is_over(&new) && !is_over(&current.0) {
-                return Err(format!("{own} {}: it is over already", settings.get(own)));
+                return Err(format!("{own} {}: it has already expired", settings.get(own)));
             }
         }
         current.0 = new;
         Ok(true)
     }
 
-    /// What pages over HTTPS begin with.
+    /// The configuration for HTTPS.
     pub fn http(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current.read().0.http)
     }
 
-    /// What links to other nodes begin with, if there is an authority for them.
+    /// The configuration for peer links, if a CA is configured.
     pub fn peers(&self) -> Option<PeerCertificates> {
         self.current.read().0.peers.clone()
     }
 
-    /// For each setting that names certificates: when the first of them is no longer valid.
+    /// The earliest expiry time in each certificate file, by setting.
     pub fn ends_ms(&self) -> Vec<(SettingName, UnixMs)> {
         self.current.read().0.ends_ms.clone()
     }
 
-    /// The state of a new connection.
+    /// Creates the TLS state of a new connection.
     pub(super) fn begin(&self) -> io::Result<Box<Tls>> {
         let config = Arc::clone(&self.current.read().0.clients);
         let connection = ServerConnection::new(config).map_err(io::Error::other)?;
@@ -126,7 +126,7 @@ fn read(settings: &Settings) -> Result<Loaded, String> {
     let known = || {
         authorities.clone().ok_or_else(|| {
             format!(
-                "tls-auth-clients {wanted} needs {}: who signs the clients' certificates. Or set it to no",
+                "tls-auth-clients {wanted} needs {}, the CA of the clients' certificates. Or set it to no",
                 FILES[2]
             )
         })
@@ -149,18 +149,18 @@ fn read(settings: &Settings) -> Result<Loaded, String> {
             wanted: tls_cluster,
         }),
         None if tls_cluster == Wanted::No => None,
-        None => return Err(format!("tls-cluster needs {}: who signs the nodes' certificates", FILES[2])),
+        None => return Err(format!("tls-cluster needs {}, the CA of the nodes' certificates", FILES[2])),
     };
     Ok(Loaded { clients: own.server(&provider, clients)?, http: own.server(&provider, None)?, peers, ends_ms })
 }
 
-/// The node's certificate, with those that lead to its authority, and its key.
+/// The node's certificate chain and private key.
 struct Own {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     /// The settings that name their files.
     files: [SettingName; 2],
-    /// When the first certificate of the chain is no longer valid.
+    /// The earliest expiry time in the chain.
     end_ms: UnixMs,
 }
 
@@ -170,7 +170,7 @@ impl Own {
         let [certificate, key] = [path(files[0])?, path(files[1])?];
         let chain = certificates(files[0], &certificate)?;
         let key = PrivateKeyDer::from_pem_file(&key).map_err(|error| {
-            // Some forms are headed like a key without a passphrase.
+            // Some encrypted keys have the PEM header of an unencrypted one.
             let is_encrypted = std::fs::read_to_string(&key).is_ok_and(|text| text.contains("ENCRYPTED"));
             match error {
                 _ if is_encrypted => {
@@ -188,7 +188,7 @@ impl Own {
         format!("{} and {} do not go together: {error}", self.files[0], self.files[1])
     }
 
-    /// For connections that come in. With a verifier, clients have to show a certificate, too.
+    /// The configuration for incoming connections. With a verifier, clients must present a certificate.
     fn server(
         &self,
         provider: &Arc<CryptoProvider>,
@@ -206,14 +206,14 @@ impl Own {
         let mut config = builder
             .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(|error| self.unmatched(&error))?;
-        // Most clients prefer the cipher suite that costs most.
+        // Use the server's order, since most clients prefer the most expensive cipher suite.
         config.ignore_client_order = true;
-        // Clients that come back need no certificates again.
+        // Session tickets let returning clients skip the certificate exchange.
         config.ticketer = rustls::crypto::ring::Ticketer::new().map_err(|error| error.to_string())?;
         Ok(Arc::new(config))
     }
 
-    /// For connections to other nodes.
+    /// The configuration for connections to other nodes.
     fn client(&self, provider: &Arc<CryptoProvider>, roots: &Arc<RootCertStore>) -> Result<Arc<ClientConfig>, String> {
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build();
         let verifier = AnyName::new(verifier.map_err(|error| error.to_string())?);
@@ -235,7 +235,7 @@ fn unreadable(error: &pem::Error) -> String {
     }
 }
 
-/// Those in a file, and when the first of them ends.
+/// Loads the CA certificates in a file, and returns their earliest expiry time too.
 fn authorities(path: &str) -> Result<(Arc<RootCertStore>, UnixMs), String> {
     let about = |error: String| format!("{} {path}: {error}", FILES[2]);
     let all = certificates(FILES[2], path)?;
@@ -247,7 +247,7 @@ fn authorities(path: &str) -> Result<(Arc<RootCertStore>, UnixMs), String> {
     Ok((Arc::new(roots), end_ms))
 }
 
-/// When the first certificate of a node's chain is no longer valid.
+/// The earliest expiry time in a node's chain.
 fn first_end(chain: &[CertificateDer<'_>]) -> Result<UnixMs, String> {
     let own = x509_cert::Certificate::from_der(&chain[0]).map_err(|error| error.to_string())?;
     if own.tbs_certificate.version != x509_cert::Version::V3 {

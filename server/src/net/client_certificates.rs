@@ -1,4 +1,4 @@
-//! The certificates that clients show: whose they are, and why one is refused.
+//! Client certificates: their common names, and the subjects of refused ones for the log.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -12,14 +12,14 @@ use x509_cert::der::{Decode, Tag, Tagged};
 
 /// Attribute of a subject that names the user (`tls-auth-clients-user CN`).
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
-/// A subject is written into the log up to this length: anybody can make a certificate.
+/// Maximum length of a logged subject, which is untrusted input.
 const SUBJECT_CHARS_MAX: usize = 200;
 
 thread_local! {
     static REFUSED: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// The subject of the certificate that this thread has refused last, if that was not asked for already. rustls only tells why.
+/// Takes the subject of the certificate that this thread refused last. rustls reports only the reason.
 pub(super) fn take_refused() -> Option<String> {
     REFUSED.take()
 }
@@ -43,7 +43,7 @@ fn subject(certificate: &CertificateDer<'_>) -> String {
     }
 }
 
-/// Leaves everything to another verifier, and notes whom it refuses.
+/// Delegates to another verifier, and records the subject of each refused certificate.
 #[derive(Debug)]
 pub(super) struct NotingVerifier(pub Arc<dyn ClientCertVerifier>);
 
@@ -112,7 +112,7 @@ mod tests {
         let shop = of(&[(DnType::OrganizationName, "office"), (DnType::CommonName, "shop")]);
         assert_eq!(common_name(&shop).unwrap(), b"shop");
         assert!(subject(&shop).contains("CN=shop"), "{}", subject(&shop));
-        // Not that of the user `shop`.
+        // This must not match the user `shop`.
         assert_eq!(common_name(&of(&[(DnType::CommonName, "shop\0x")])).unwrap(), b"shop\0x");
         assert_eq!(common_name(&of(&[(DnType::OrganizationName, "office")])), None);
         let long = subject(&of(&[(DnType::CommonName, &"\n".repeat(1000))]));

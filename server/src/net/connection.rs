@@ -1,4 +1,4 @@
-//! One connection: read, decode, carry out, write.
+//! The loop of one connection: read, decode, execute, write.
 
 use super::buffers::Buffers;
 use super::connection_io::ConnectionIo;
@@ -26,20 +26,21 @@ use tokio::time::Instant;
 
 /// After the last reply, up to this much input is read and discarded, so that the close does not cut that reply off.
 const LINGER_BYTES_MAX: usize = 1024 * 1024;
-/// Time limit for that.
+/// Time limit for discarding that input.
 const LINGER: Duration = Duration::from_millis(200);
 
 /// Longest command (Redis: `client-query-buffer-limit`).
 const COMMAND_BYTES_MAX: u32 = 1 << 30;
-/// Messages are sent in pieces of about this size, with commands of the subscriber in between.
+/// Approximate size of one write of pub/sub messages. The subscriber's commands run between the writes.
 const MESSAGE_BYTES_AT_ONCE: usize = 64 * 1024;
-/// How often a subscriber's task yields to others before it sends messages, so that publishers with commands ready can add theirs. On
-/// an idle core that takes no time; on a busy one it saves system calls.
+/// How often a subscriber's task yields to others before it sends messages, so that publishers with commands ready can
+/// add theirs. On an idle core that takes no time; on a busy one it saves system calls.
 const GATHERING_TURNS: usize = 3;
-/// After messages that went to many subscribers, the next ones wait for this long, and leave together. A single message is not delayed.
+/// After a message with many subscribers, the following ones are batched for this long. A single message is not
+/// delayed.
 const GATHERING_TIME: Duration = Duration::from_millis(1);
-/// More input than this is there only when the client went on sending while one of its commands waited. The connection then
-/// yields to others between batches.
+/// Input size from which the connection yields between batches. So much input accumulates only if the client kept
+/// sending while one of its commands was blocked.
 const LONG_INPUT_BYTES: usize = 256 * 1024;
 
 /// The state of a connection's task.
@@ -52,14 +53,14 @@ pub(super) struct Connection {
     connection_io: ConnectionIo,
     /// Held while an incomplete command of an unauthenticated client is kept.
     unauthenticated_permit: Option<UnauthenticatedInput>,
-    /// There until the first byte has come, if the port speaks TLS, too.
+    /// TLS detection, until the first byte has arrived, on a port that also accepts TLS.
     door: Option<Door>,
 }
 
-/// What becomes of the command that has not arrived completely.
+/// The handling of a partially received command.
 #[derive(Clone, Copy)]
 enum Arriving {
-    /// It is kept. The most bytes that one of its arguments has lacked stand for the length of its longest one.
+    /// It is buffered. The length of its longest argument is estimated by the most bytes that any argument has lacked.
     Kept { longest_bytes: usize },
     /// It is too long for the memory limit: its bytes are dropped as they come, and it is answered OOM.
     Discarded,
@@ -73,7 +74,7 @@ impl Arriving {
 pub(super) enum End {
     /// The other end closed, or the socket failed.
     Lost,
-    /// No more commands are carried out: the connection closes once the waiting replies are sent.
+    /// No more commands are executed: the connection closes once the waiting replies are sent.
     Said,
     /// It continues on another core.
     Moves(Place),
@@ -95,8 +96,8 @@ impl Connection {
         }
     }
 
-    /// Serves until either end closes, or until CLIENT KILL or a stop of the node interrupts it. Returns a place on
-    /// another core if it has to continue there. None of its commands is under way then.
+    /// Serves until either end closes, or until CLIENT KILL or a shutdown interrupts it. Returns the new core
+    /// assignment if the connection must migrate; none of its commands is in flight then.
     pub async fn run(&mut self, stream: &mut Socket, place: &mut Place) -> Option<Place> {
         let client = Arc::clone(&self.client);
         tokio::select! {
@@ -163,14 +164,14 @@ impl Connection {
         }
     }
 
-    /// Looks at the first bytes, once they have come: the client may speak TLS.
+    /// Inspects the first bytes, once they have arrived, and starts TLS if the client does.
     async fn pass_door(&mut self, stream: &mut Socket) -> Result<(), End> {
         if self.connection_io.buffers.as_ref().is_none_or(|buffers| buffers.input.is_empty()) {
             return Ok(());
         }
         let (Some(door), Some(buffers)) = (self.door.take(), self.connection_io.buffers.take()) else { return Ok(()) };
         let passed = if Door::is_secure(&buffers.input) {
-            // Thousands may wait for their turn, so they keep no buffers.
+            // Thousands of clients may wait for a handshake, so they hold no buffers meanwhile.
             let records = buffers.input.to_vec();
             buffers.give_back();
             let secured = door.secure(stream, records, &self.client, &*self.node).await;
@@ -181,7 +182,7 @@ impl Connection {
             Door::pass_plain(stream, &self.client, &*self.node)
         };
         passed.map_err(|error| {
-            tracing::debug!(client = self.client.id, %error, "a client did not get in");
+            tracing::debug!(client = self.client.id, %error, "a client was not admitted");
             End::Lost
         })
     }
@@ -218,7 +219,7 @@ impl Connection {
         }
     }
 
-    /// Sends messages that wait, as many as fit into a buffer.
+    /// Sends pending pub/sub messages, as many as fit into a buffer.
     async fn deliver(&mut self, stream: &mut Socket, inbox: &Inbox) -> Result<(), End> {
         for _ in 0..GATHERING_TURNS {
             tokio::task::yield_now().await;
@@ -231,8 +232,8 @@ impl Connection {
         written
     }
 
-    /// Accounts for the incomplete command that stays in the buffer. False: the client is not authenticated, and the node already
-    /// keeps as many incomplete commands of such clients as it allows.
+    /// Accounts for the incomplete command that stays in the buffer. False: the client is not authenticated, and the
+    /// node already keeps as many incomplete commands of such clients as it allows.
     fn keep_rest(&mut self) -> bool {
         let missing = self.decoder.missing_bytes();
         let rest = self.connection_io.buffers.as_mut().map_or(0, |buffers| {
@@ -257,8 +258,8 @@ impl Connection {
         true
     }
 
-    /// Decides whether to keep the incomplete command, of which `held` bytes have arrived. It may have one value of up to `maxmemory`;
-    /// all the rest has to fit into the limit of a request.
+    /// Decides whether to keep the incomplete command, of which `held` bytes have arrived. It may have one value of up
+    /// to `maxmemory`; all the rest has to fit into the limit of a request.
     fn admit_arriving(&mut self, held: usize) {
         let Arriving::Kept { longest_bytes } = self.arriving else { return };
         let (live, missing) = (self.node.settings().live(), self.decoder.missing_bytes());
@@ -270,8 +271,8 @@ impl Connection {
         self.arriving = if is_too_long { Arriving::Discarded } else { Arriving::Kept { longest_bytes } };
     }
 
-    /// Drops what has arrived of a discarded command, and answers it if that was all. A command that breaks the protocol ends there,
-    /// too; the decoder reports that next.
+    /// Drops what has arrived of a discarded command, and answers it if that was all. A command that breaks the
+    /// protocol ends there, too; the decoder reports that next.
     fn discard(&mut self, buffers: &mut Buffers) {
         let discarded = self.decoder.discard(&buffers.input);
         if let Ok((bytes, is_complete)) = discarded {
@@ -284,7 +285,7 @@ impl Connection {
         self.arriving = Arriving::NONE;
     }
 
-    /// Carries out every complete command that was read.
+    /// Executes every complete command that was read.
     async fn handle_input(&mut self, stream: &mut Socket) -> Result<(), End> {
         while let Some(mut buffers) = self.connection_io.buffers.take() {
             let authenticated = self.conversation.session().authenticated;
@@ -328,8 +329,8 @@ impl Connection {
                 _ => self.arriving = Arriving::NONE,
             }
             if complete > 0 && consumed >= LARGE_BYTES as usize {
-                // From now on the values that this input becomes are counted. Counting both would evict twice as much as
-                // necessary.
+                // From now on the values that this input becomes are counted. Counting both would evict twice as much
+                // as necessary.
                 self.client.memory.set(ClientMemoryKind::Query, 0);
             }
             if complete > 0 && consumed >= LONG_BYTES {
@@ -347,8 +348,8 @@ impl Connection {
                         let polled = executed.as_mut().poll(context);
                         if polled.is_pending() {
                             has_waited = true;
-                            // Meanwhile the waiting replies are sent. An error is ignored here, since the next write reports it
-                            // again.
+                            // Meanwhile the waiting replies are sent. An error is ignored here, since the next write
+                            // reports it again.
                             let _ = connection_io.poll_send(stream, context);
                         }
                         polled
@@ -391,7 +392,8 @@ impl Connection {
             }
             let is_long = buffers.input.len() > LONG_INPUT_BYTES;
             self.connection_io.buffers = Some(buffers);
-            // A protocol error after complete commands is reported by the next turn of the loop, when those are answered.
+            // A protocol error after complete commands is reported by the next turn of the loop, when those are
+            // answered.
             if complete == 0 && !matches!(self.arriving, Arriving::Discarded) {
                 return Ok(());
             }
@@ -431,8 +433,8 @@ impl Connection {
         self.connection_io.write(stream, &mut output).await
     }
 
-    /// Puts the messages that wait behind the replies. So a client that keeps values never sees the reply to its own write without the
-    /// message that its old value is void.
+    /// Appends pending push messages to the replies, so that a client with client-side caching never sees the reply to
+    /// its own write without the invalidation.
     #[inline]
     fn add_messages(&mut self, output: &mut ReplyBuffer) {
         if let Some(inbox) = self.client.inbox()
@@ -451,8 +453,8 @@ impl Drop for Connection {
     }
 }
 
-/// Shuts our side down and reads what the client was still sending. Closing with unread input would send a reset, which may keep
-/// the client from reading the last replies.
+/// Shuts our side down and reads what the client was still sending. Closing with unread input would send a reset, which
+/// may keep the client from reading the last replies.
 async fn linger(stream: &mut Socket) -> io::Result<()> {
     stream.shutdown().await?;
     let mut left = LINGER_BYTES_MAX;

@@ -1,8 +1,8 @@
-//! Bytes between a client's socket and its commands: input that is not carried out yet, replies that are not sent yet.
+//! The socket I/O of a connection: input that is not executed yet, and replies that are not sent yet.
 //!
-//! Many clients send all they have before they read the first reply. So a connection goes on reading while its replies wait here.
-//! Two settings limit them: `client-output-buffer-limit` per client, `maxmemory-clients` for all together. Beyond the latter
-//! nothing more is read from clients whose replies wait, and `sweep` closes those that take none.
+//! Many clients send all they have before they read the first reply. So a connection goes on reading while its replies
+//! wait here. Two settings limit them: `client-output-buffer-limit` per client, `maxmemory-clients` for all together.
+//! Beyond the latter nothing more is read from clients whose replies wait, and `sweep` closes those that take none.
 
 use super::backlog::{Backlog, SENT_AT_ONCE};
 use super::buffers::{Buffers, ReadSizeEstimate};
@@ -29,10 +29,10 @@ use tokio::net::TcpStream;
 
 /// While a command of a client waits, at least this much of its further input is read.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
-/// How often a client whose replies wait is looked at.
+/// Poll interval for a client with pending replies.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-/// The bytes of one connection.
+/// The I/O state of one connection.
 pub(super) struct ConnectionIo {
     node: Arc<dyn NodePort>,
     client: Arc<Client>,
@@ -54,13 +54,13 @@ impl ConnectionIo {
         self.backlog.is_some()
     }
 
-    /// Waits for bytes and appends them to the input. Buffers are taken only when bytes have come. `missing` is what the argument
-    /// that is arriving still needs, 0 if unknown.
+    /// Waits for bytes and appends them to the input. Buffers are taken only when bytes have come. `missing` is the
+    /// number of bytes that the current argument still lacks, 0 if unknown.
     pub async fn read(&mut self, stream: &mut Socket, missing: usize) -> io::Result<usize> {
         poll_fn(|context| self.poll_read(stream, missing, context)).await
     }
 
-    /// The same, but returns `None` when another client opens this one's inbox, to redirect its invalidations there.
+    /// Like `read`, but returns `None` when another client opens this one's inbox to redirect its invalidations there.
     pub async fn read_while_no_inbox(&mut self, stream: &mut Socket, missing: usize) -> Option<io::Result<usize>> {
         poll_fn(|context| match self.poll_read(stream, missing, context) {
             Poll::Pending if self.client.inbox().is_some() => Poll::Ready(None),
@@ -106,9 +106,9 @@ impl ConnectionIo {
         Box::pin(self.pace(stream)).await
     }
 
-    /// Slows down a client whose replies wait, before its next commands are carried out. It always yields to other connections,
-    /// since the full socket no longer makes this one wait; and if no more replies may pile up (`must_stop`), it waits until they
-    /// may.
+    /// Applies backpressure to a client with pending replies before its next commands are executed. Always yields to
+    /// other connections, since the full socket no longer blocks this one. If no more replies may accumulate
+    /// (`must_stop`), waits until they may.
     async fn pace(&mut self, stream: &mut Socket) -> Result<(), End> {
         tokio::task::yield_now().await;
         self.client.set_activity(Activity::Writing);
@@ -147,8 +147,8 @@ impl ConnectionIo {
         self.attend(stream, work).await
     }
 
-    /// Sends the waiting replies of a connection that is closing. Input is read and discarded meanwhile, since some clients read
-    /// only when they have sent everything.
+    /// Sends the waiting replies of a connection that is closing. Input is read and discarded meanwhile, since some
+    /// clients read only when they have sent everything.
     pub async fn drain(&mut self, stream: &mut Socket) {
         self.client.set_activity(Activity::Writing);
         self.buffers = None;
@@ -167,8 +167,9 @@ impl ConnectionIo {
         self.attend(stream, work).await;
     }
 
-    /// While a command is parked: sends waiting replies, reads input, and returns when the client has closed the connection. A
-    /// close shows only after everything that was sent before it, so all of that is read, within the bounds of `may_read_early`.
+    /// While a command is parked: sends waiting replies, reads input, and returns when the client has closed the
+    /// connection. A close shows only after everything that was sent before it, so all of that is read, within the
+    /// bounds of `may_read_early`.
     pub async fn watch(&mut self, stream: &mut Socket, mut missing: usize) -> End {
         let work = |connection_io: &mut Self, stream: &mut Socket, context: &mut Context<'_>| {
             if let Poll::Ready(Err(_)) = connection_io.poll_send(stream, context) {
@@ -206,8 +207,8 @@ impl ConnectionIo {
         if self.is_behind() { End::Said } else { End::Lost }
     }
 
-    /// Whether to read more while a command of the client is parked. A little is always read; from authenticated clients, as much
-    /// as one command may have, while clients together hold less than `maxmemory-clients`.
+    /// Whether to read more while a command of the client is parked. A little is always read; from authenticated
+    /// clients, as much as one command may have, while clients together hold less than `maxmemory-clients`.
     fn may_read_early(&self) -> bool {
         let held = self.buffers.as_ref().map_or(0, |buffers| buffers.input.len());
         let clients = self.node.clients();
@@ -218,15 +219,15 @@ impl ConnectionIo {
                 && (most == 0 || (clients.much() as u64) < most)
     }
 
-    /// Whether no more commands are carried out until the client has taken waiting replies: always before it has authenticated,
-    /// later where too many replies wait for all clients together (unless it has CLIENT NO-EVICT).
+    /// Whether execution must pause until the client has read pending replies: always before it has authenticated, and
+    /// later while the pending replies of all clients exceed the limit (unless it has CLIENT NO-EVICT).
     fn must_stop(&self) -> bool {
         let too_many = || self.node.clients().replies.excess_bytes() > 0 && !self.client.no_evict.load(Relaxed);
         self.is_behind() && (!self.authenticated || too_many())
     }
 
-    /// Polls `work` until it is done. While replies wait, it is polled periodically, since other clients also affect whether it
-    /// may go on, and the socket is offered more each time.
+    /// Polls `work` until it is done. While replies wait, it is polled periodically, since other clients also affect
+    /// whether it may go on, and the socket is offered more each time.
     async fn attend<T>(
         &mut self,
         stream: &mut Socket,
@@ -239,8 +240,8 @@ impl ConnectionIo {
                 done = poll_fn(|context| work(self, stream, context)) => return done,
                 () = clock::beat(LOOK_PERIOD), if is_behind => {}
             }
-            // The system reports room in a socket only when a third of its buffer is free. A client that reads slowly would seem
-            // to take nothing for minutes, so the socket is tried without such a report.
+            // The kernel reports a socket as writable only when a third of its buffer is free. A slow reader would seem
+            // stuck for minutes, so try the socket without that event.
             if let Some(backlog) = &mut self.backlog {
                 // An error is ignored here, since the next send reports it again.
                 let sent = backlog.send(|bytes| stream.send(bytes)).unwrap_or(0);
@@ -320,8 +321,8 @@ impl Drop for ConnectionIo {
     }
 }
 
-/// Notices that the other end has closed although earlier input is still unread. It registers a duplicate of the socket with the
-/// system's events: the stream itself is always readable then, and so could not wait for the close.
+/// Notices that the other end has closed although earlier input is still unread. It registers a duplicate of the socket
+/// with the event loop: the stream itself is always readable then, and so could not wait for the close.
 struct CloseWatcher(io::Result<TcpStream>);
 
 impl CloseWatcher {

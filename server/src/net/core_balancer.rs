@@ -1,9 +1,9 @@
-//! Decides which cores the connections are on: as few as can carry them (decision 0005).
+//! Assigns connections to cores, using as few cores as can carry the load (decision 0005).
 //!
-//! Threads that share what one could do wake up more often, find less to do each time, and pass the partitions' cache lines back
-//! and forth: an unpipelined GET costs a tenth more on two threads than on one. So connections gather on the first core while it
-//! can carry them, and spread when it cannot. The load of the cores is measured ten times a second. A connection that has to move
-//! does so itself between two batches, when none of its commands is under way.
+//! Threads that split the work of one wake up more often, find less to do each time, and pass the partitions' cache
+//! lines back and forth: an unpipelined GET costs a tenth more on two threads than on one. So connections gather on the
+//! first core while it can carry them, and spread when it cannot. The load of the cores is measured ten times a second.
+//! A connection that has to move does so itself between two batches, when none of its commands is under way.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -22,18 +22,20 @@ const BUSY: f64 = 0.9;
 const CALM: f64 = 0.8;
 /// How many measurements in a row must agree before fewer cores are used.
 const CALM_PERIODS: u32 = 5;
-/// Where threads spend more than this share of their time waiting for a processor, there are too many of them.
+/// Fraction of time spent waiting for a CPU above which there are too many threads.
 const CROWDED: f64 = 0.1;
-/// So there are where they spend more than this share waiting for the locks of partitions, as when scripts run on joined keys.
+/// Fraction of time spent waiting for partition locks above which there are too many threads, as when scripts run on
+/// merged keys.
 const CONTENDED: f64 = 0.25;
-/// How many measurements in a row must say that.
+/// Consecutive measurements that must show such contention.
 const CONTENDED_PERIODS: u32 = 2;
-/// How many measurements then pass before more threads are tried again: doubled each time, from the first number to the second.
+/// Backoff in measurements before more threads are tried again. It doubles from the first number up to the second.
 const CROWDED_PERIODS: (u32, u32) = (50, 600);
-/// A busy core gives connections away when its load exceeds that of the calmest core by more than this.
+/// A busy core gives connections away when its load exceeds that of the least loaded core by more than this.
 const IMBALANCE: f64 = 0.5;
-/// For so many measurements after the number of active cores has changed, connections move to cores that have fewer busy ones.
-/// Later only an overloaded core gives some away, since equal numbers of connections need not mean equal work.
+/// For this many measurements after the number of active cores has changed, connections move to cores that have fewer
+/// busy ones. Later only an overloaded core gives some away, since equal numbers of connections need not mean equal
+/// work.
 const SETTLING_PERIODS: u32 = 5;
 /// No core.
 const NONE: usize = usize::MAX;
@@ -41,7 +43,7 @@ const NONE: usize = usize::MAX;
 /// Which connections of a node are on which core.
 pub(super) struct CoreBalancer {
     cores: Vec<CoreState>,
-    /// Connections belong on the first so many cores.
+    /// Number of active cores. Connections are assigned to cores `0..active`.
     active: AtomicUsize,
     /// Number of the current measurement.
     period: AtomicU32,
@@ -53,18 +55,18 @@ pub(super) struct CoreBalancer {
 
 struct CoreState {
     runtime: Handle,
-    /// The kernel's accounting of the thread (`schedstat`): nanoseconds on a processor, nanoseconds of waiting for one, and more.
+    /// The thread's `schedstat` file: nanoseconds on a CPU, nanoseconds waiting for one, and more.
     account: Option<File>,
     connections: AtomicUsize,
     /// Connections that have had something to do since the last measurement.
     busy: AtomicIsize,
-    /// The same for the period before.
+    /// The value of `busy` in the previous period.
     was_busy: AtomicIsize,
 }
 
 impl CoreBalancer {
-    /// `cores`: runtime and thread id of each. Where the kernel does not report how busy threads are, connections are spread over
-    /// all cores from the beginning.
+    /// `cores`: runtime and thread id of each. Where the kernel does not report how busy threads are, connections are
+    /// spread over all cores from the beginning.
     pub fn new(cores: Vec<(Handle, i32)>) -> Arc<Self> {
         let cores: Vec<CoreState> = cores
             .into_iter()
@@ -122,7 +124,8 @@ impl CoreBalancer {
         Some(calmest)
     }
 
-    /// Measures the cores until the task is dropped. `lock_waits` says for how long threads have waited for partitions so far.
+    /// Measures the cores until the task is dropped. `lock_waits` returns the total time that threads have waited for
+    /// partition locks.
     pub async fn watch(self: Arc<Self>, lock_waits: impl Fn() -> Duration) {
         if self.cores.len() == 1 || self.active.load(Relaxed) == self.cores.len() {
             return;
@@ -171,7 +174,7 @@ impl CoreBalancer {
     }
 }
 
-/// Processor time of a thread.
+/// CPU time of a thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Used {
     running_ns: u64,
@@ -193,19 +196,19 @@ impl CoreState {
 struct Tuner {
     /// Measurements in a row that allowed for fewer cores.
     calm: u32,
-    /// Measurements in a row in which threads waited too much for processors.
+    /// Consecutive measurements in which threads waited too long for a CPU.
     crowded: u32,
-    /// The same for locks.
+    /// Consecutive measurements in which threads waited too long for locks.
     contended: u32,
     /// Measurements left before more cores are tried again.
     held: u32,
-    /// Value of `held` after the latest retreat; the next one doubles it.
+    /// Value of `held` after the latest backoff; the next backoff doubles it.
     hold: u32,
 }
 
 impl Tuner {
-    /// How many cores should be active. `load` is the share of time that each core was busy; `waiting` the share that the active
-    /// ones waited for a processor, and `locked` for a partition, summed up.
+    /// The number of cores that should be active. `load` is each core's busy fraction. `waiting` and `locked` are the
+    /// fractions of time that the active cores waited for a CPU and for partition locks, summed over the cores.
     fn wanted(&mut self, active: usize, load: &[f64], (waiting, locked): (f64, f64)) -> usize {
         let sum: f64 = load[..active].iter().sum();
         self.held = self.held.saturating_sub(1);
@@ -213,11 +216,11 @@ impl Tuner {
         self.crowded = if active > 1 && waiting > CROWDED * (sum + waiting) { self.crowded + 1 } else { 0 };
         self.contended = if active > 1 && locked > CONTENDED * active as f64 { self.contended + 1 } else { 0 };
         if self.crowded >= CALM_PERIODS {
-            // There are more threads than free processors, so they only take turns.
+            // There are more threads than free CPUs, so they only take turns.
             self.retreat();
             active.div_ceil(2)
         } else if self.contended >= CONTENDED_PERIODS {
-            // As many threads as wait on average add nothing.
+            // Drop as many threads as wait on average, since they add no throughput.
             self.retreat();
             active - (locked.round() as usize).clamp(1, active - 1)
         } else if self.calm >= CALM_PERIODS {
@@ -231,7 +234,7 @@ impl Tuner {
         }
     }
 
-    /// Has more cores not be tried for a while.
+    /// Backs off: no further cores are tried for a while.
     fn retreat(&mut self) {
         (self.crowded, self.contended) = (0, 0);
         self.hold = (self.hold * 2).clamp(CROWDED_PERIODS.0, CROWDED_PERIODS.1);
@@ -250,7 +253,7 @@ impl CeilDiv for isize {
     }
 }
 
-/// A connection's place on a core. Dropping it frees the place.
+/// A connection's assignment to a core. Dropping it releases the assignment.
 pub(super) struct Place {
     core_balancer: Arc<CoreBalancer>,
     core: usize,

@@ -1,4 +1,4 @@
-//! Ports that speak Redis's protocol with and without TLS: the first byte tells which.
+//! TLS detection on ports that accept both TLS and plaintext: the first byte decides.
 
 use super::certificates::Certificates;
 use super::handshakes::Handshakes;
@@ -9,24 +9,24 @@ use crate::setting;
 use std::io;
 use std::sync::Arc;
 
-/// The first byte of a client that speaks TLS. No command begins with it.
+/// The first byte of a TLS handshake. No command starts with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 const WANTS_TLS: &[u8] = b"-DENIED this port wants TLS (tls-required)\r\n";
 
-/// What a connection needs to begin TLS.
+/// The certificates and handshake threads that a connection needs to start TLS.
 pub(super) struct Door {
     pub certificates: Arc<Certificates>,
     pub handshakes: Arc<Handshakes>,
 }
 
 impl Door {
-    /// Whether a client whose first bytes are `input` speaks TLS.
+    /// Whether `input` is the start of a TLS handshake.
     pub fn is_secure(input: &[u8]) -> bool {
         input.first() == Some(&HANDSHAKE_RECORD)
     }
 
-    /// Begins TLS with a client that has sent `records`.
+    /// Performs the handshake with a client that has sent `records`.
     pub async fn secure(
         self,
         stream: &mut Socket,
@@ -40,12 +40,12 @@ impl Door {
         Ok(())
     }
 
-    /// Refuses a client that speaks no TLS where that is required, unless it is on this machine.
+    /// Refuses a plaintext client if TLS is required, unless it is on this machine.
     pub fn pass_plain(stream: &mut Socket, client: &Client, node: &dyn NodePort) -> io::Result<()> {
         let is_required = node.settings().get(setting!("tls-required")) == "yes";
         if is_required && !client.address.ip().to_canonical().is_loopback() {
             let _ = stream.try_write(WANTS_TLS);
-            return Err(io::Error::other("it speaks no TLS"));
+            return Err(io::Error::other("the client does not use TLS"));
         }
         Ok(())
     }

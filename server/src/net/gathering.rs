@@ -1,17 +1,18 @@
-//! Replies to several clients leave together.
+//! Batches the reply writes of a core's connections.
 //!
-//! Were each sent at once, a client that is done with one reply before the next is there would fall asleep in between, and the next
-//! send would have to wake it. That costs the sender several microseconds where both are on one machine, more than a quick command. So
-//! whoever has replies lets the other connections of its core carry out their commands first.
+//! If each reply were sent at once, a client process could go to sleep between two replies, and the next send would
+//! have to wake it. On one machine that costs the sender several microseconds, more than a fast command. So a
+//! connection with replies first lets the other connections of its core execute their commands.
 //!
-//! Replies that had to wait for other nodes leave at once. They come together anyway, and the clients' next commands, too, should be in
-//! time for the next log entry: three nodes would take a fifth more processor time for a SET at a pipeline of 16.
+//! Replies that had to wait for other nodes are sent at once. They arrive together anyway, and the clients' next
+//! commands should be in time for the next log entry: otherwise three nodes would take a fifth more CPU time for a SET
+//! at a pipeline depth of 16.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::task::Poll;
 
-/// So many connections wait for others at most, since each keeps its buffers.
+/// Maximum number of connections that wait at once, since each holds its buffers.
 const WAITING_MAX: u32 = 64;
 
 thread_local! {
@@ -37,7 +38,7 @@ impl Drop for Waiting {
     }
 }
 
-/// Lets the tasks go first that are ready now. Without any, it returns at once.
+/// Yields to the tasks that are ready now. Returns at once if there are none.
 pub(super) async fn after_others() {
     let Some(_waiting) = Waiting::enter() else { return };
     let mut is_last = false;
@@ -45,7 +46,7 @@ pub(super) async fn after_others() {
         if std::mem::replace(&mut is_last, true) {
             return Poll::Ready(());
         }
-        // Unlike tokio's `yield_now`, this does not look for events of sockets first, which takes a system call.
+        // Unlike tokio's `yield_now`, this does not poll for socket events first, which takes a system call.
         context.waker().wake_by_ref();
         Poll::Pending
     })

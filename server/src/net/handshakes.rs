@@ -1,10 +1,10 @@
-//! Handshakes of TLS with clients.
+//! TLS handshakes with clients.
 //!
-//! One takes a processor as long as some hundred commands, and thousands of clients may come back at once. Those that have stayed
-//! connected must not wait for them, so handshakes are computed on threads of their own, which the system prefers less:
+//! A handshake costs as much CPU as some hundred commands, and thousands of clients may reconnect at once. Established
+//! clients must not wait for them, so handshakes are computed on separate threads of lower priority:
 //!
 //! ```text
-//! core:             waits for a place, reads records ─┐              ┌─► sends records, reads the next ones
+//! core:             takes a permit and reads records ─┐              ┌─► sends records, reads the next ones
 //! handshake thread:                                   └─► computes ──┘
 //! ```
 
@@ -26,27 +26,27 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Most handshakes at a time: each may take 64 KiB. Further clients wait.
+/// Maximum concurrent handshakes, since each may take 64 KiB. Further clients wait.
 const PLACES: usize = 1024;
-/// How long a client may take for its part of one. What it waits for this node does not count.
+/// Time limit for the client's side of a handshake. Time spent waiting for this node does not count.
 const CLIENT_TIME: Duration = Duration::from_secs(10);
-/// How long a client that was refused may take to read why.
+/// How long a refused client may take to read the alert.
 const PARTING_TIME: Duration = Duration::from_millis(200);
 /// Bytes that are read at once. They may contain the first commands, for which rustls has room for 16 KiB.
 const READ_BYTES: usize = 4096;
-/// How much less the system prefers the threads (nice(2)).
+/// The nice(2) value of the handshake threads.
 const NICENESS: i32 = 5;
 
 /// The limit of handshakes, and the threads that compute them.
 pub(super) struct Handshakes {
     places: Semaphore,
-    /// Clients that are in a handshake or wait for a place.
+    /// Clients that are in a handshake or wait for a permit.
     under_way: AtomicUsize,
-    /// There from the first handshake on.
+    /// The job queue, created at the first handshake.
     jobs: OnceLock<mpsc::Sender<Job>>,
 }
 
-/// Records that came from a client, and the state that they change.
+/// Records received from a client, and the TLS state that they advance.
 struct Job {
     tls: Box<Tls>,
     records: Vec<u8>,
@@ -61,7 +61,7 @@ struct Refused {
     error: io::Error,
 }
 
-/// A client that is counted.
+/// Counts a client in `under_way` until it is dropped.
 struct UnderWay<'a>(&'a AtomicUsize);
 
 impl<'a> UnderWay<'a> {
@@ -89,7 +89,7 @@ impl Handshakes {
         self.under_way.load(Ordering::Relaxed)
     }
 
-    /// Agrees on keys with a client that has sent `records` so far, and counts how that ends.
+    /// Performs the handshake with a client that has sent `records` so far, and counts the outcome.
     pub async fn shake_hands(
         &self,
         tcp: &TcpStream,
@@ -112,7 +112,7 @@ impl Handshakes {
 
     async fn agree(&self, tcp: &TcpStream, mut records: Vec<u8>, certificates: &Certificates) -> io::Result<Box<Tls>> {
         let _place = self.places.acquire().await.map_err(io::Error::other)?;
-        // Clients that have given up cost nothing more.
+        // Skip the computation for clients that have already disconnected.
         if tcp.ready(Interest::READABLE).now_or_never().is_some_and(|ready| ready.is_ok_and(|it| it.is_read_closed())) {
             return Err(ErrorKind::UnexpectedEof.into());
         }
@@ -123,7 +123,7 @@ impl Handshakes {
             }
             let computed;
             (tls, computed) = self.compute(tls, std::mem::take(&mut records)).await?;
-            // Also if it has failed: the client learns why.
+            // Flush after a failure too, so that the client gets the alert.
             let sent = within(&mut left, poll_fn(|context| tls.poll_flush(tcp, context))).await;
             computed.and(sent)?;
         }
@@ -138,16 +138,16 @@ impl Handshakes {
     }
 }
 
-/// Starts as many threads as there are processors. They end with the sender.
+/// Starts one thread per CPU. The threads end when the sender is dropped.
 fn start_threads() -> mpsc::Sender<Job> {
     let (sender, jobs) = mpsc::channel::<Job>();
     let jobs = Arc::new(Mutex::new(jobs));
     for number in 0..std::thread::available_parallelism().map_or(1, NonZero::get) {
         let jobs = Arc::clone(&jobs);
         let work = move || {
-            // Without it, clients only wait a little longer meanwhile.
+            // If this fails, established clients merely wait a little longer during handshakes.
             let _ = rustix::process::setpriority_process(None, NICENESS);
-            // The next job is waited for under the lock, so the others wait for that.
+            // One thread waits for the next job while it holds the lock; the others wait for the lock.
             while let Ok(Job { mut tls, records, done }) = { jobs.lock().recv() } {
                 let computed = tls.feed(&records).map_err(|error| match take_refused() {
                     Some(subject) => io::Error::other(Refused { subject, error }),
@@ -164,7 +164,7 @@ fn start_threads() -> mpsc::Sender<Job> {
     sender
 }
 
-/// Reads what has come, once something has.
+/// Waits for input, and reads it.
 async fn read(tcp: &TcpStream, records: &mut Vec<u8>) -> io::Result<()> {
     records.resize(READ_BYTES, 0);
     loop {
@@ -181,7 +181,8 @@ async fn read(tcp: &TcpStream, records: &mut Vec<u8>) -> io::Result<()> {
     }
 }
 
-/// Reads what a refused client still sends. Closing with unread input would take from it the alert that says why.
+/// Discards a refused client's remaining input. Closing with unread input would send a reset, and the client would lose
+/// the alert.
 async fn part(tcp: &TcpStream) -> io::Result<()> {
     SockRef::from(tcp).shutdown(Shutdown::Write)?;
     let mut rest = Vec::new();
@@ -190,7 +191,7 @@ async fn part(tcp: &TcpStream) -> io::Result<()> {
     }
 }
 
-/// Waits for the client for as long as `left` says, and subtracts the time.
+/// Runs `work` within the time budget `left`, and subtracts the time taken.
 async fn within<T>(left: &mut Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let begun = Instant::now();
     let done = tokio::time::timeout(*left, work).await;
@@ -198,8 +199,8 @@ async fn within<T>(left: &mut Duration, work: impl Future<Output = io::Result<T>
     done?
 }
 
-/// Counts a handshake that has failed. Operators have to see whose certificates are refused, but whoever connects must not fill the
-/// log.
+/// Counts and logs a failed handshake. Operators must see whose certificates are refused, but clients must not be able
+/// to flood the log.
 fn report(error: &io::Error, peer: SocketAddr, stats: &Stats) {
     static REFUSED: WarningLimiter = WarningLimiter::new();
     static DISTRUSTED: WarningLimiter = WarningLimiter::new();
@@ -209,7 +210,7 @@ fn report(error: &io::Error, peer: SocketAddr, stats: &Stats) {
     let refused = cause.and_then(|cause| cause.downcast_ref::<Refused>());
     if refused.is_some() || of_tls == Some(&rustls::Error::NoCertificatesPresented) {
         stats.tls_refused_certificates.fetch_add(1, Ordering::Relaxed);
-        // The error may contain the time, and so be another one each time.
+        // The error text may contain the time, so it cannot serve as the key of the rate limiter.
         let who = format!("{address} {}", refused.map_or("", |refused| &refused.subject));
         if let Some(silent) = REFUSED.may_warn(&who, Instant::now()) {
             tracing::warn!(%address, reason = %error, silent, "refused a client for its certificate (tls-auth-clients)");
@@ -220,9 +221,9 @@ fn report(error: &io::Error, peer: SocketAddr, stats: &Stats) {
     if let Some(rustls::Error::AlertReceived(alert)) = of_tls {
         if let Some(silent) = DISTRUSTED.may_warn(&format!("{address} {alert:?}"), Instant::now()) {
             tracing::warn!(%address, alert = ?alert, silent,
-                "a client has broken off the handshake of TLS: it may not trust this node's certificate");
+                "a client aborted the TLS handshake: it may not trust this node's certificate");
         }
         return;
     }
-    tracing::debug!(%peer, %error, "a client did not get to speak TLS");
+    tracing::debug!(%peer, %error, "a TLS handshake with a client failed");
 }

@@ -6,8 +6,9 @@
 //!      read -> decode a batch -> Conversation::execute -> one write -> again
 //! ```
 //!
-//! Replies that the socket does not take wait in `connection_io`, and the task goes on reading: many clients send all they have before
-//! they read. An idle connection holds no buffers; it takes them from its core's pool when bytes arrive.
+//! Replies that the socket does not take wait in `connection_io`, and the task goes on reading: many clients send all
+//! they have before they read. An idle connection holds no buffers; it takes them from its core's pool when bytes
+//! arrive.
 
 mod accept;
 mod backlog;

@@ -1,8 +1,8 @@
-//! Connections beyond `maxclients`: a few from this machine are let in, and may run operators' commands only.
+//! Reserved connections beyond `maxclients`: a few local clients are admitted, for operator commands only.
 //!
-//! Operators' tools such as `larder status` use the client port, so an ordinary client from this machine may get such a place,
-//! too. It is refused at its first command, or after a second in which it has sent nothing. Connections that fall idle later are
-//! closed, so that places become free soon.
+//! Operators' tools such as `larder status` use the client port, so an ordinary client from this machine may get such a
+//! connection, too. It is refused at its first command, or after a second in which it has sent nothing. Connections
+//! that fall idle later are closed, to free the reserve.
 
 use super::accept::{TOO_MANY, prepare};
 use super::server::Shared;
@@ -16,11 +16,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How many of them there may be at a time. File descriptors are reserved for them.
+/// Number of reserved connections. File descriptors are set aside for them.
 pub(super) const PLACES: usize = 16;
-/// How long a new connection may send nothing.
+/// Timeout for the first byte of a new connection.
 const SILENCE: Duration = Duration::from_secs(1);
-/// How long one may be idle later. `larder drain` asks several times a second.
+/// Idle timeout after that. `larder drain` polls several times a second.
 const IDLE_MS_MAX: u64 = 5000;
 
 pub(super) struct OperatorSlots(Arc<Semaphore>);
@@ -32,7 +32,7 @@ impl Default for OperatorSlots {
 }
 
 impl OperatorSlots {
-    /// Reserves a place for a connection from `peer`, if that is this machine and a place is free.
+    /// Takes a permit for a connection from `peer`, if that is a loopback address and a permit is free.
     pub fn take(&self, peer: SocketAddr) -> Option<OwnedSemaphorePermit> {
         if !peer.ip().to_canonical().is_loopback() {
             return None;

@@ -1,4 +1,4 @@
-//! The PROXY protocol: a proxy says whose connection it passes on, before the first byte of the client.
+//! The PROXY protocol: a proxy sends the client's address before the client's first byte.
 //!
 //! ```text
 //! version 1: "PROXY TCP4 client proxy client-port proxy-port\r\n", or "PROXY UNKNOWN ...\r\n"
@@ -19,14 +19,15 @@ const PROXIED: u8 = 0x21;
 const LOCAL: u8 = 0x20;
 const TCP4: u8 = 0x11;
 const TCP6: u8 = 0x21;
-/// A proxy has it ready when it connects.
+/// Timeout for the header, which a proxy sends as soon as it connects.
 pub(super) const TIME: Duration = Duration::from_secs(5);
 
 fn foreign() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a proxy must begin with the PROXY protocol (proxy-protocol-from)")
 }
 
-/// Reads just the header. Returns the client's address; `None` if the proxy speaks for itself, or does not know.
+/// Reads just the header. Returns the client's address; `None` for the proxy's own connections, or if the address is
+/// unknown.
 pub(super) async fn client_address(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let mut start = [0; SIGNATURE.len()];
     stream.read_exact(&mut start).await?;

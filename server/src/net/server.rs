@@ -25,18 +25,18 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// How often a stop checks whether all connections are closed.
+/// How often a shutdown checks whether all connections are closed.
 const STOP_PAUSE: Duration = Duration::from_millis(5);
-/// How long connections that are killed at the end of a stop may take to close.
+/// How long connections that are killed at the end of a shutdown may take to close.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Closing a connection takes as long as several commands. Only so many are closed before other clients have their turn.
+/// Limits how many connections close before other clients get a turn: a close takes as long as several commands.
 static CLOSING: Semaphore = Semaphore::const_new(32);
 
 /// Serves the client port and the cluster port.
 ///
-/// It stops in two steps. First the listeners close, and so does each connection when it has finished its current batch. What is
-/// left after the grace period is killed.
+/// It stops in two steps. First the listeners close, and so does each connection when it has finished its current
+/// batch. What is left after the grace period is killed.
 pub struct Server {
     shared: Arc<Shared>,
     addresses: Vec<(PortKind, SocketAddr)>,
@@ -48,15 +48,15 @@ pub(super) struct Shared {
     pub dispatcher: Arc<Dispatcher>,
     pub cores: Arc<Cores>,
     pub handshakes: Arc<Handshakes>,
-    /// Places for connections beyond `maxclients`.
+    /// Permits for connections beyond `maxclients`.
     pub operators: operators::OperatorSlots,
-    /// Proxies, which say whose connections they pass on.
+    /// Networks of trusted proxies, which send a PROXY protocol header.
     pub proxies: Networks,
 }
 
 impl Shared {
-    /// Starts the task of a connection that was let in. `operator_commands_only`: it may run operators' commands only. With a door it
-    /// may begin TLS.
+    /// Starts the task of an admitted connection. `operator_commands_only` restricts it to operator commands. With
+    /// `door`, the client may start TLS.
     pub fn open(
         &self,
         stream: Socket,
@@ -90,7 +90,7 @@ fn go_on(mut connection: Connection, stream: Detached, mut place: Place) {
             }
             return;
         }
-        // Thousands of clients may go at once.
+        // Thousands of clients may disconnect at once.
         let turn = CLOSING.acquire().await;
         drop((connection, stream, place));
         tokio::task::yield_now().await;
@@ -134,8 +134,8 @@ impl Server {
         self.tasks.lock().drain(..).for_each(|task| task.abort());
     }
 
-    /// Closes listeners and connections: idle ones at once, the others when their current batch is answered, or at the latest
-    /// when `grace` is over.
+    /// Closes listeners and connections: idle ones at once, the others when their current batch is answered, or at the
+    /// latest when `grace` is over.
     pub async fn stop(&self, grace: Duration) {
         self.close_listeners();
         let clients = self.shared.dispatcher.node.clients();
@@ -147,7 +147,7 @@ impl Server {
         }
         let left = clients.len();
         if left > 0 {
-            tracing::info!(connections = left, "closing connections that are still at work");
+            tracing::info!(connections = left, "closing connections that are still executing commands");
         }
         let deadline = Instant::now() + KILL_TIMEOUT;
         while !clients.is_empty() && Instant::now() < deadline {

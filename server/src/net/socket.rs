@@ -16,14 +16,14 @@ pub(super) struct Socket {
     tls: Option<Box<Tls>>,
 }
 
-/// A socket that no core's events report on: it may move to another core.
+/// A socket that is registered with no event loop, so that it can move to another core.
 pub(super) struct Detached {
     tcp: std::net::TcpStream,
     tls: Option<Box<Tls>>,
 }
 
 impl Detached {
-    /// Registers the socket with the events of the core that it is now on.
+    /// Registers the socket with the current core's event loop.
     pub fn attach(self) -> io::Result<Socket> {
         Ok(Socket { tcp: TcpStream::from_std(self.tcp)?, tls: self.tls })
     }
@@ -34,12 +34,12 @@ impl Socket {
         Self { tcp, tls }
     }
 
-    /// Goes on over TLS, after the handshake.
+    /// Switches to TLS after the handshake.
     pub fn secure(&mut self, tls: Box<Tls>) {
         self.tls = Some(tls);
     }
 
-    /// The common name in the certificate that the client has shown.
+    /// The common name in the client's certificate.
     pub fn client_name(&self) -> Option<Vec<u8>> {
         self.tls.as_ref()?.client_name()
     }
@@ -52,7 +52,7 @@ impl Socket {
         Ok(Detached { tcp: self.tcp.into_std()?, tls: self.tls })
     }
 
-    /// Sends what the system takes at once.
+    /// Writes as much as the kernel accepts without blocking.
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.tls {
             None => self.tcp.try_write(bytes),
@@ -60,7 +60,7 @@ impl Socket {
         }
     }
 
-    /// The same, also if the system has not reported that there is room.
+    /// Like `try_write`, but also if the socket has not been reported writable.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let socket = SockRef::from(&self.tcp);
         match &mut self.tls {
@@ -69,17 +69,17 @@ impl Socket {
         }
     }
 
-    /// Ready when the system reports room.
+    /// Ready when the socket is writable.
     pub fn poll_write_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.tcp.poll_write_ready(context)
     }
 
-    /// Ready when nothing that was written waits for room.
+    /// Ready when all buffered output has been written.
     pub fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.tls.as_mut().map_or(Poll::Ready(Ok(())), |tls| tls.poll_flush(&self.tcp, context))
     }
 
-    /// Ready when there is something to read, or the end.
+    /// Ready when there is input or EOF.
     pub fn poll_read_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.tls {
             None => self.tcp.poll_read_ready(context),
@@ -87,16 +87,16 @@ impl Socket {
         }
     }
 
-    /// Waits for the first byte, or the end.
+    /// Waits for the first byte or EOF.
     pub async fn first_byte(&mut self) -> io::Result<()> {
         match &mut self.tls {
-            // What the system reports of a new socket may be wrong.
+            // The readiness of a new socket may be spurious, so peek.
             None => self.tcp.peek(&mut [0]).await.map(drop),
             Some(tls) => poll_fn(|context| tls.poll_first_byte(&mut self.tcp, context)).await,
         }
     }
 
-    /// Appends what there is to `buffer`, as far as it has room; 0 bytes mean the end.
+    /// Appends input to `buffer`, up to its capacity; 0 bytes mean EOF.
     pub fn poll_read(&mut self, buffer: &mut BytesMut, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         match &mut self.tls {
             None => pin!(self.tcp.read_buf(buffer)).poll(context),
@@ -104,7 +104,7 @@ impl Socket {
         }
     }
 
-    /// Says that nothing more will be written.
+    /// Closes the write side.
     pub async fn shutdown(&mut self) -> io::Result<()> {
         if let Some(tls) = &mut self.tls {
             tls.say_goodbye();
@@ -113,7 +113,7 @@ impl Socket {
         self.tcp.shutdown().await
     }
 
-    /// Reads bytes that nobody is interested in.
+    /// Reads input that will be discarded, without decrypting it.
     pub async fn discard(&mut self, rest: &mut [u8]) -> io::Result<usize> {
         self.tcp.read(rest).await
     }

@@ -1,5 +1,5 @@
-//! Once a second, closes connections that have been idle for too long, or have read too slowly for too long, and enforces the
-//! limit on replies and messages that wait for all clients together.
+//! Once a second, closes connections that have been idle for too long, or have read too slowly for too long, and
+//! enforces the limit on replies and messages that wait for all clients together.
 
 use crate::clock;
 use crate::commands::port::NodePort;
@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// When too many replies wait for all clients together, a client that has taken none for so long is closed.
+/// When the pending replies of all clients exceed the limit, a client that has read nothing for this long is closed.
 const STUCK: Duration = Duration::from_secs(10);
 
 /// Limit the rate of warnings about closed clients.
@@ -60,7 +60,7 @@ pub(super) async fn sweep(node: Arc<dyn NodePort>) {
     }
 }
 
-/// Closes clients that take none of their replies, those with the most first, until the rest is within the limit.
+/// Closes clients that read none of their replies, largest backlog first, until the rest is within the limit.
 fn make_room(node: &dyn NodePort) {
     let (replies, messages) = (&node.clients().replies, &node.clients().subscriptions);
     let limit = replies.bytes_max();
@@ -80,7 +80,7 @@ fn make_room(node: &dyn NodePort) {
         let bytes = client.waiting_bytes();
         if let Some(silent) = STUCK_CLOSED.may_repeat() {
             tracing::warn!(client = client.id, address = %client.address, bytes, limit, silent,
-                "closing a client that takes no replies: more wait for all clients than maxmemory-clients allows");
+                "closing a client that takes no replies: the pending replies of all clients exceed maxmemory-clients");
         }
         node.stats().evicted_clients.fetch_add(1, Ordering::Relaxed);
         client.kill();

@@ -1,7 +1,7 @@
-//! The state of a client's connection over TLS.
+//! The TLS state of a client connection.
 //!
-//! rustls turns records into bytes and back, and never touches the socket. What comes is read into a buffer that all connections of a
-//! core share, since rustls itself asks for no more than 4 KiB at a time.
+//! rustls turns records into bytes and back, and never touches the socket. Incoming records are read into a buffer that
+//! all connections of a core share, since rustls itself asks for no more than 4 KiB at a time.
 
 use super::client_certificates::common_name;
 use bytes::BytesMut;
@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The most that is read at once, and the least: most records of clients are shorter.
+/// Maximum and minimum size of a read. Most client records are shorter than the minimum.
 const READ_BYTES_MAX: usize = 64 * 1024;
 const READ_BYTES_MIN: usize = 4 * 1024;
 
@@ -32,7 +32,7 @@ pub(super) struct Tls {
 /// Passes records to a socket.
 type Send<'a> = &'a mut dyn FnMut(&[IoSlice<'_>]) -> io::Result<usize>;
 
-/// Lets rustls write to one.
+/// Adapts a `Send` function to `Write`, for rustls.
 struct To<'a>(Send<'a>);
 
 impl Write for To<'_> {
@@ -49,9 +49,9 @@ impl Write for To<'_> {
     }
 }
 
-/// Sends what the socket takes at once.
+/// Writes as much as the socket accepts without blocking.
 pub(super) fn try_send(tcp: &TcpStream, records: &[IoSlice<'_>]) -> io::Result<usize> {
-    // The system is quicker with one piece than with a list of one.
+    // A plain write is faster than a vectored write of one buffer.
     if let [record] = records { tcp.try_write(record) } else { tcp.try_write_vectored(records) }
 }
 
@@ -60,17 +60,17 @@ impl Tls {
         Self { connection, plain_bytes: 0, has_ended: false }
     }
 
-    /// Whether the two sides have not agreed on keys yet.
+    /// Whether the handshake is still in progress.
     pub fn is_handshaking(&self) -> bool {
         self.connection.is_handshaking()
     }
 
-    /// The common name in the certificate that the client has shown.
+    /// The common name in the client's certificate.
     pub fn client_name(&self) -> Option<Vec<u8>> {
         common_name(self.connection.peer_certificates()?.first()?)
     }
 
-    /// Takes records of the handshake, and what came with them.
+    /// Processes handshake records, and any application data that came with them.
     pub fn feed(&mut self, mut records: &[u8]) -> io::Result<()> {
         while !records.is_empty() && !self.has_ended {
             self.process(&mut records)?;
@@ -78,7 +78,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Takes some of the records.
+    /// Processes a prefix of `records`.
     fn process(&mut self, records: &mut &[u8]) -> io::Result<()> {
         self.connection.read_tls(records)?;
         let state = self.connection.process_new_packets();
@@ -88,7 +88,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Encrypts as much of `bytes` as there is room for, and has `send` take the records. What it does not take waits here.
+    /// Encrypts as much of `bytes` as can be buffered, and passes the records to `send`. Unsent records stay buffered.
     pub fn write(&mut self, bytes: &[u8], send: Send<'_>) -> io::Result<usize> {
         self.send(send)?;
         let mut taken = 0;
@@ -110,7 +110,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Ready when no record waits any more.
+    /// Ready when all buffered records have been sent.
     pub fn poll_flush(&mut self, tcp: &TcpStream, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             match self.send(&mut |records| try_send(tcp, records)) {
@@ -120,7 +120,7 @@ impl Tls {
         }
     }
 
-    /// Ready when there may be something to read, or the end. Sends what waits meanwhile.
+    /// Ready when there may be input or EOF. Flushes buffered records meanwhile.
     pub fn poll_read_ready(&mut self, tcp: &TcpStream, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.plain_bytes > 0 || self.has_ended {
             return Poll::Ready(Ok(()));
@@ -131,7 +131,7 @@ impl Tls {
         tcp.poll_read_ready(context)
     }
 
-    /// Ready when the client has sent something, or the end. It stays here.
+    /// Ready when the client has sent application data or EOF. The data stays buffered.
     pub fn poll_first_byte(&mut self, tcp: &mut TcpStream, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.plain_bytes == 0 && !self.has_ended {
             let mut records = [0; READ_BYTES_MIN];
@@ -143,7 +143,7 @@ impl Tls {
         Poll::Ready(Ok(()))
     }
 
-    /// Appends decrypted bytes to `buffer`: as many as it has room for, and up to a record more. 0 bytes mean the end.
+    /// Appends decrypted bytes to `buffer`: as many as it has room for, and up to a record more. 0 bytes mean EOF.
     pub fn poll_read(
         &mut self,
         tcp: &mut TcpStream,
@@ -177,7 +177,7 @@ impl Tls {
             self.has_ended = records.is_empty();
             while !records.is_empty() && !self.has_ended {
                 if let Err(error) = self.process(&mut records) {
-                    // The client learns why.
+                    // Send the alert, so that the client learns the reason.
                     let _ = self.send(&mut |records| try_send(tcp, records));
                     return Poll::Ready(Err(error));
                 }
@@ -202,7 +202,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Tells the client that nothing more will come.
+    /// Queues a close_notify alert.
     pub fn say_goodbye(&mut self) {
         self.connection.send_close_notify();
     }

@@ -9,7 +9,8 @@ use crate::dispatch::watch::Watch;
 use larder_protocol::ReplyBuffer;
 
 impl Transaction {
-    /// Moves the commands that publish into the share, if there is one, but not past a command that has to run before or after it.
+    /// Moves the commands that publish into the sub-batch, if there is one, but not past a command that has to run
+    /// before or after it.
     pub(super) fn share_messages(&mut self, port: PortKind) {
         let Some(first) = self.entries.iter().position(|queued| queued.shared) else { return };
         let last = self.entries.iter().rposition(|queued| queued.shared).unwrap_or(first);
@@ -40,7 +41,7 @@ impl Conversation {
             self.read_clocks();
         }
         self.exec_queued(transaction, watch, out).await?;
-        // As for PUBLISH, the reply says that the messages are at the other nodes.
+        // As for PUBLISH, the reply implies that the messages have reached the other nodes.
         self.dispatcher.node.clients().other_nodes.committed_messages().arrived().await;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The commands between MULTI and EXEC, and what is known about them.
+//! The queue of commands between MULTI and EXEC, and its summary flags.
 
 use crate::commands::block::CommandOptions;
 use crate::commands::effort::{self, Effort};
@@ -19,17 +19,17 @@ use larder_protocol::{Args, Flags, Slot, slot_of};
 #[derive(Clone, Copy)]
 pub(super) struct Queued {
     pub(super) entry: &'static Entry,
-    /// Whether it is part of the share, which is carried out as a whole. Others run beside it.
+    /// Whether it is part of the sub-batch, which is executed atomically. Other commands run before or after that.
     pub(super) shared: bool,
 }
 
 impl Queued {
-    /// Whether the share may need what it does, if it comes before: it removes keys, or loads scripts.
+    /// Whether a later sub-batch may depend on it: it removes keys or loads scripts.
     pub(super) fn comes_first(&self) -> bool {
         !self.shared && (self.entry.is_everywhere() || self.entry.spec.family == Family::Scripting)
     }
 
-    /// The command that stands for it in the share.
+    /// The command that stands for it in the sub-batch.
     pub(super) fn spec(&self, port: PortKind) -> &'static CommandSpec {
         transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)
     }
@@ -53,11 +53,11 @@ pub(in crate::conversation) struct Transaction {
     pub(super) commands: Commands,
     /// Length of its longest command, which does not count against the limit of a request.
     pub(super) longest_bytes: usize,
-    /// How many of the commands are in the share.
+    /// How many of the commands are in the sub-batch.
     pub(super) data: usize,
     /// Whether a command on all partitions came after one on the slot.
     pub(super) closed: bool,
-    /// Whether keys were together when one of its commands was queued, so that it may need several.
+    /// Whether keys were merged when one of its commands was queued, so that it may span several slots.
     pub(super) together: bool,
     /// Whether it needs keys of several slots, watched ones included.
     pub(super) needs_several: bool,
@@ -66,7 +66,8 @@ pub(in crate::conversation) struct Transaction {
 }
 
 impl Transaction {
-    /// Whether commands on the slot are refused from now on, since a command on all partitions would be in the middle of them.
+    /// Whether commands on the slot are refused from now on, since a command on all partitions would be in the middle
+    /// of them.
     pub fn is_closed_to_data(&self) -> bool {
         self.closed
     }
@@ -90,12 +91,12 @@ impl Transaction {
         self.commands.push(candidate.args.iter());
     }
 
-    /// Whether all commands are in the share.
+    /// Whether all commands are in the sub-batch.
     pub(super) fn is_all_data(&self) -> bool {
         self.data == self.entries.len()
     }
 
-    /// Whether it is nothing but commands on keys that are together, as far as is known.
+    /// Whether it consists only of data commands whose keys are, as far as is known, in one partition.
     pub fn is_plain(&self, together: bool) -> bool {
         !self.aborted
             && !self.flushes
@@ -114,7 +115,7 @@ impl Transaction {
         self.commands.memory_bytes()
     }
 
-    /// Whether its share needs keys of several slots, and was queued while it could have them.
+    /// Whether its sub-batch needs keys of several slots, and was queued while keys were merged.
     pub(super) fn needs_joined_keys(&self) -> bool {
         let mut slots = self
             .iter()
@@ -127,7 +128,7 @@ impl Transaction {
         self.together && slots.any(|slot| slot != first)
     }
 
-    /// Estimates how long it will take.
+    /// Estimates its cost.
     pub(super) fn effort(&self, state: &mut PartitionState, options: CommandOptions) -> Effort {
         let commands = self.entries.len() as Effort * effort::COMMAND;
         let needs_estimate = self.iter().filter(|(queued, args)| queued.entry.needs_estimate(*args));
@@ -136,7 +137,8 @@ impl Transaction {
         })
     }
 
-    /// The databases for which its commands may need memory, one for each such command. It begins with this one selected.
+    /// The databases for which its commands may need memory, one for each such command. `selected` is the database at
+    /// its start.
     pub fn growing_databases(&self, mut selected: DatabaseNo) -> impl Iterator<Item = DatabaseNo> {
         self.commands().filter_map(move |(entry, args)| {
             if entry.spec.prepares == Prepares::Database {
