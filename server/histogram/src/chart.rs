@@ -2,7 +2,7 @@ use std::fmt;
 
 use crate::{Histogram, lowest_of};
 
-/// The characters of the longest bar.
+/// The length of the longest bar, in characters.
 const LONGEST: u128 = 40;
 
 /// Histograms drawn as text, one below the other.
@@ -12,19 +12,19 @@ pub struct AsciiChart {
 }
 
 impl AsciiChart {
-    /// A chart of nothing yet.
+    /// An empty chart.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The chart with one more histogram at its end.
+    /// Appends a histogram to the chart.
     pub fn add(mut self, name: &'static str, histogram: Histogram) -> Self {
         self.histograms.push((name, histogram));
         self
     }
 
-    /// Below each name a line for every bucket with values: the lowest that belongs there, a bar, and the count. Bars
-    /// are relative to the largest count of their histogram.
+    /// Formats each histogram as its name, then one line per non-empty bucket: the bucket's lower bound, a bar, and the
+    /// count. Bars are relative to the largest count of their histogram.
     pub fn detailed(&self) -> impl fmt::Display {
         fmt::from_fn(|f| {
             for (name, histogram) in &self.histograms {

@@ -1,13 +1,13 @@
-//! Histograms of whole numbers, for openraft alone.
+//! Integer histograms, used only by openraft.
 //!
 //! openraft keeps sixteen of them for every Raft group (batch sizes, budgets, latencies) and depends on a crate of this
 //! name. The published one computes 26 MB of tables on first use, more than an idle node needs for everything else.
-//! This one has what openraft calls and no tables. Remove it, and the `[patch.crates-io]` that puts it in place, once a
-//! published release does without them. openraft always records, but shows its histograms with its feature
-//! `runtime-stats` alone.
+//! This one has what openraft calls and no tables. Remove it, and its `[patch.crates-io]` entry, once a published
+//! release has no such tables. openraft always records its histograms, but only exposes them with its `runtime-stats`
+//! feature.
 //!
 //! A histogram counts values in buckets: one for each value below 8, and from there on four for each power of two, all
-//! of the same width. What it reports of a value is the middle of its bucket, which is at most an eighth (12.5 %) off.
+//! of the same width. A value is reported as the midpoint of its bucket, with an error of at most 12.5 %.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -21,16 +21,16 @@ use std::marker::PhantomData;
 
 pub use chart::AsciiChart;
 
-/// Each power of two has two to the power of this many buckets.
+/// The base-2 logarithm of the number of buckets per power of two.
 const SPLIT_BITS: u32 = 2;
 
-/// How often values occurred. Empty, it has nothing on the heap; then 8 bytes for each bucket up to the highest in use,
-/// which is 2 KB at most, and some 300 bytes for values up to 1000.
+/// A histogram. It allocates nothing while empty, and then 8 bytes per bucket up to the highest in use: at most 2 KB,
+/// and about 300 bytes for values up to 1000.
 ///
 /// The type parameter does nothing: openraft writes `Histogram::<()>`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    /// By bucket. The last one is never 0, so that equal contents are equal.
+    /// The count of each bucket. The last one is never 0, so that equal contents compare equal.
     counts: Vec<u64>,
     parameter: PhantomData<T>,
 }
@@ -46,14 +46,14 @@ impl Histogram {
         self.record_n(value, 1);
     }
 
-    /// Counts `value` `times` times. Counts stop at their maximum: statistics are no reason to panic.
+    /// Counts `value` `times` times. Counts saturate instead of overflowing.
     pub fn record_n(&mut self, value: u64, times: u64) {
         if times == 0 {
             return;
         }
         let bucket = bucket_of(value);
         if bucket >= self.counts.len() {
-            // There are few buckets to grow by, and many histograms: no room to spare.
+            // Reserve exactly: there are many histograms, and each grows only a few times.
             self.counts.reserve_exact(bucket + 1 - self.counts.len());
             self.counts.resize(bucket + 1, 0);
         }
@@ -77,7 +77,7 @@ impl Histogram {
         }
     }
 
-    /// The smallest value that `permille` ‰ of all `samples` do not exceed, about; 0 if there are none.
+    /// The approximate value that `permille` ‰ of all `samples` do not exceed; 0 if there are none.
     fn percentile(&self, samples: u64, permille: u64) -> u64 {
         let rank = (u128::from(samples) * u128::from(permille)).div_ceil(1000);
         let mut seen = 0;
@@ -89,14 +89,14 @@ impl Histogram {
     }
 }
 
-/// The bucket of a value: its highest bits, as many as tell the buckets of one power of two apart, after the buckets of
-/// all lower powers.
+/// The bucket of a value. Its highest bit selects the power of two, and the next `SPLIT_BITS` bits the bucket within
+/// it.
 fn bucket_of(value: u64) -> usize {
     let dropped = (u64::BITS - value.leading_zeros()).saturating_sub(SPLIT_BITS + 1);
     ((dropped as usize) << SPLIT_BITS) + (value >> dropped) as usize
 }
 
-/// How many low bits of a value its bucket does not tell.
+/// The number of low bits that a bucket does not distinguish.
 fn dropped_bits(bucket: usize) -> usize {
     (bucket >> SPLIT_BITS).saturating_sub(1)
 }
@@ -107,31 +107,31 @@ fn lowest_of(bucket: usize) -> u64 {
     ((bucket - (dropped << SPLIT_BITS)) as u64) << dropped
 }
 
-/// How many values share a bucket.
+/// The number of distinct values in a bucket.
 fn width_of(bucket: usize) -> u64 {
     1 << dropped_bits(bucket)
 }
 
-/// The number of values in a histogram, and the values that a share of them does not exceed. All 0 without values.
+/// The sample count and percentiles of a histogram. All 0 if it is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PercentileStats {
     /// How many values were counted.
     pub samples: u64,
-    /// What 0.1 % of them do not exceed.
+    /// The 0.1th percentile.
     pub p0_1: u64,
-    /// What 1 % do not exceed.
+    /// The 1st percentile.
     pub p1: u64,
-    /// What 5 % do not exceed.
+    /// The 5th percentile.
     pub p5: u64,
-    /// What 10 % do not exceed.
+    /// The 10th percentile.
     pub p10: u64,
-    /// What half of them do not exceed: the median.
+    /// The median.
     pub p50: u64,
-    /// What 90 % do not exceed.
+    /// The 90th percentile.
     pub p90: u64,
-    /// What 99 % do not exceed.
+    /// The 99th percentile.
     pub p99: u64,
-    /// What 99.9 % do not exceed.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 

@@ -33,7 +33,7 @@ fn percentiles_are_an_eighth_off_at_most() {
         state
     };
     for round in 0..500 {
-        // Of all magnitudes up to one that differs by round.
+        // Values of all magnitudes, up to a maximum that varies by round.
         let magnitudes = 1 + random() % 64;
         let mut values: Vec<u64> = (0..1 + random() % 3000).map(|_| random() >> (63 - random() % magnitudes)).collect();
         let mut histogram = Histogram::new();

@@ -1,6 +1,6 @@
-//! Sequences of commands against a keyspace. For any sequence, nothing panics and every command gives one well-formed reply. All
-//! structures agree with each other, and the memory account with a recount. Another keyspace gives the same replies and ends up
-//! with the same items, and a snapshot carries all of them.
+//! Sequences of commands against a keyspace. For any sequence, nothing panics and every command gives one well-formed
+//! reply. All structures agree with each other, and the memory accounting with a recount. Another keyspace gives the
+//! same replies and ends up with the same items, and a snapshot carries all of them.
 
 use super::reply;
 use super::shapes::SHAPES;
@@ -12,11 +12,11 @@ use crate::keyspace::collections::limits::Limits;
 use crate::level::Level;
 use larder_protocol::ProtocolVersion;
 
-/// Most commands of one sequence.
+/// The maximum number of commands of one sequence.
 const COMMANDS_MAX: usize = 80;
-/// Numbers up to this may serve as offsets and counts, since they are done quickly.
+/// Offsets and counts up to this are allowed, because commands with them finish quickly.
 const SMALL_MAX: i64 = 100_000;
-/// Numbers from here on are refused as offsets and counts, or mean everything.
+/// Offsets and counts from this on are allowed, because commands refuse them or treat them as "all".
 const LARGE_MIN: i64 = 1 << 32;
 
 const KEYS: &[&[u8]] =
@@ -66,7 +66,7 @@ pub(super) fn run(input: &[u8]) {
                 check_copy(&mut one);
                 continue;
             }
-            // Thresholds change on all copies at the same time.
+            // Thresholds change on all replicas at the same time.
             7 => {
                 let limits = Limits::from_words(std::array::from_fn(|_| u32::from(source.byte()) % 9));
                 let limits = limits.at(Level(1 + source.byte() % 2));

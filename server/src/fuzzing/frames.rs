@@ -1,6 +1,6 @@
 //! Data from a peer link: frames, parts of long messages, and the messages in them.
 //!
-//! Only nodes that know the cluster's secret can send it, but a newer or a faulty one must not do any harm, either.
+//! Only nodes that know the cluster's secret can send it, but a newer or faulty node must not cause harm either.
 
 use crate::cluster::forwarding;
 use crate::commands::block::BlockReader;

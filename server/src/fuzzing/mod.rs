@@ -4,8 +4,8 @@
 //!
 //! - as tests, in every `cargo test`: the corpus in `server/fuzz/corpus` is replayed, then mutated a bounded number of
 //!   times from a seed that a failure prints (`replay`);
-//! - guided by coverage, for any length of time: `server/fuzz/run TARGET SECONDS` builds them with libFuzzer and instrumentation
-//!   on the stable toolchain. That is what `--cfg fuzzing` is for.
+//! - guided by coverage, for any length of time: `server/fuzz/run TARGET SECONDS` builds them with libFuzzer and
+//!   instrumentation on the stable toolchain. That is what `--cfg fuzzing` is for.
 //!
 //! An input that revealed a bug goes into the corpus, and a test of that bug beside the code that was fixed.
 
@@ -23,7 +23,7 @@ mod shapes;
 mod source;
 mod strings;
 
-/// A decoder or handler that takes bytes from outside.
+/// A decoder or handler of untrusted bytes.
 pub struct Target {
     /// Also the name of its folder in the corpus.
     pub name: &'static str,

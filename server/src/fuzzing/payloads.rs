@@ -1,5 +1,5 @@
-//! RESTORE of any payload. It is either refused, or becomes a value that serves every command of its type and that DUMP returns
-//! again.
+//! RESTORE of any payload. It is either refused, or becomes a value that serves every command of its type and that DUMP
+//! returns again.
 
 use super::reply;
 use crate::commands::table;
@@ -47,8 +47,8 @@ pub(super) fn run(input: &[u8]) {
     again(&mut bench);
 }
 
-/// Dumps the key and restores it elsewhere, where it must be the same. A large value that has become small is restored in the
-/// small encoding, as in Redis. Its dump then differs from the first one, but stays the same from then on.
+/// Dumps the key and restores it elsewhere, where it must be the same. A large value that has become small is restored
+/// in the small encoding, as in Redis. Its dump then differs from the first one, but stays the same from then on.
 fn again(bench: &mut Bench) {
     let dump = dump_of(bench);
     if dump.is_empty() {

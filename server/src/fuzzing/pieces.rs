@@ -1,4 +1,5 @@
-//! Pieces of a snapshot: any piece is either refused, or gives a sound keyspace that can be sent on unchanged.
+//! Snapshot parts: any input is either refused, or loads into a consistent keyspace that survives another snapshot
+//! unchanged.
 
 use crate::keyspace::{Arriving, HashSeed, Keyspace};
 use bytes::BytesMut;
@@ -16,7 +17,7 @@ pub(super) fn run(piece: &[u8]) {
     copy.check_invariants();
 }
 
-/// Sends a keyspace in pieces, and returns what arrives.
+/// Takes a snapshot of a keyspace and loads it into a new one.
 pub(super) fn resent(keyspace: &mut Keyspace) -> Keyspace {
     let mut copy = Arriving::new(keyspace.seed());
     keyspace.open_view();

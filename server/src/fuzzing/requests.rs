@@ -1,5 +1,5 @@
-//! The request decoder: however a stream is split, it gives the same commands, and each of them decodes to itself if encoded
-//! again.
+//! The request decoder: however a stream is split, it gives the same commands, and each of them decodes to itself if
+//! encoded again.
 
 use larder_protocol::{CommandBatch, Limits, ProtocolError, RequestDecoder};
 

@@ -1,4 +1,4 @@
-//! What scripts can feed to the libraries that they have: any bytes are decoded or refused.
+//! The Lua libraries that scripts can call: any bytes are decoded or refused.
 
 use super::source::Source;
 use crate::commands::table;

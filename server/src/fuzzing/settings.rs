@@ -1,5 +1,5 @@
-//! The configuration file: any content is either refused or accepted, and what is accepted stays the same when it is written
-//! back.
+//! The configuration file: any content is either refused or accepted, and accepted settings survive a rewrite
+//! unchanged.
 
 use crate::config::{SETTINGS, Settings};
 

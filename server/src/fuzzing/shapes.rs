@@ -1,6 +1,6 @@
-//! The syntax of commands for the fuzzer, which sometimes departs from it. `K` is a key, `F` a field or member, `V` a value, `I`
-//! an integer, `N` a floating point number, `S` the id of a stream's entry, `R` the bound of a range, `D` a payload of DUMP.
-//! `[a|b c]` is one of these or none. Anything else stands for itself.
+//! The syntax of commands for the fuzzer, which sometimes departs from it. `K` is a key, `F` a field or member, `V` a
+//! value, `I` an integer, `N` a floating point number, `S` the id of a stream's entry, `R` the bound of a range, `D` a
+//! DUMP payload. `[a|b c]` is one of these or none. Anything else stands for itself.
 
 /// Each string is one form of a command. Commands that are missing here are never called.
 #[rustfmt::skip]

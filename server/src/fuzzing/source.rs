@@ -1,6 +1,6 @@
 //! Derives choices from the bytes of an input, so that a fuzzer that changes bytes changes choices.
 
-/// The rest of an input.
+/// The unread rest of an input.
 pub(super) struct Source<'a>(pub &'a [u8]);
 
 impl<'a> Source<'a> {
@@ -26,12 +26,12 @@ impl<'a> Source<'a> {
         self.below(n) == n - 1
     }
 
-    /// One of these.
+    /// Picks an element of `from`.
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.below(from.len())]
     }
 
-    /// Up to `most` bytes as they are.
+    /// Up to `most` raw bytes.
     pub fn bytes(&mut self, most: usize) -> &'a [u8] {
         let length = self.below(most + 1).min(self.0.len());
         let (bytes, rest) = self.0.split_at(length);

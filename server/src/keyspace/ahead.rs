@@ -1,5 +1,6 @@
-//! Prefetches the memory of items that are about to be looked up, in steps: each step reads what the previous one has prefetched.
-//! `conversation::ahead` takes one step for all commands of a group before it takes the next. Changes nothing.
+//! Prefetches the memory of items that are about to be looked up. It works in steps, each of which reads what the
+//! previous one prefetched. The client executor runs one step for all commands of a group before it runs the next.
+//! Prefetching has no effect on the data.
 
 use super::items::Items;
 use super::memory::prefetch::{prefetch, prefetch_line};
@@ -13,28 +14,28 @@ impl Region {
         self.items.table.prefetch(hash);
     }
 
-    /// Step 2: prefetches the record of where the item's page is. Needs the bucket of [`Region::prefetch_bucket`].
+    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Region::prefetch_bucket`].
     #[inline]
     pub fn prefetch_page(&self, hash: u64) {
         let Items { table, heap, .. } = &self.items;
         table.likely(hash, |at| heap.arena.prefetch_page(at));
     }
 
-    /// Step 3: prefetches the item. Needs the record of [`Region::prefetch_page`].
+    /// Step 3: prefetches the item. Reads the entry of [`Region::prefetch_page`].
     #[inline]
     pub fn prefetch_item(&self, hash: u64) {
         let Items { table, heap, .. } = &self.items;
         table.likely(hash, |at| prefetch(heap.arena.chunk(at)));
     }
 
-    /// Step 4: for a value outside of its chunk, prefetches the record of where it is. Needs the item of
+    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
     /// [`Region::prefetch_item`].
     #[inline]
     pub fn prefetch_outside(&self, hash: u64) {
         self.items.each_outside(hash, prefetch_line);
     }
 
-    /// Step 5: prefetches the beginning of such a value. Needs the record of [`Region::prefetch_outside`].
+    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Region::prefetch_outside`].
     #[inline]
     pub fn prefetch_value(&self, hash: u64) {
         let frames = self.items.heap.arena.frames();
@@ -45,7 +46,8 @@ impl Region {
         });
     }
 
-    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of [`Region::prefetch_value`].
+    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
+    /// [`Region::prefetch_value`].
     pub fn prefetch_members<'a>(&self, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
         self.items.each_outside(hash, |outside| {
             if let Body::Large(large) = &outside.body {
@@ -56,7 +58,7 @@ impl Region {
 }
 
 impl Items {
-    /// Visits the outside parts of the items that may have this hash.
+    /// Visits the overflow values of the items that may have this hash.
     #[inline]
     fn each_outside(&self, hash: u64, visit: impl Fn(&OverflowValue)) {
         self.table.likely(hash, |at| {

@@ -1,26 +1,26 @@
-//! Memory for items: chunks in size classes, kept dense.
+//! The slab allocator for items: chunks in size classes, without holes.
 //!
 //! ```text
 //! reference (u32):  class (8 bits) | page | chunk of the page      (24 bits together)
 //! class:            pages of the same size, each cut into chunks of the same size
 //! ```
-//! The chunks in use of a class are always its first `count` ones: freeing a chunk moves the last one into the hole (the caller
-//! fixes references to it), and pages that become empty are given back. So there is no fragmentation, and [`Arena::bytes`] is the
-//! memory really held. A page is a run of frames (see `frames`) of 4 to 256 KiB; the last page of a class touches only the frames
-//! that it needs. In a small class, a remainder of less than a frame lies in an allocation of its own, the *tail*, which grows in
-//! steps of [`TAIL_STEP`]: a partition has a hundred classes, a node a dozen partitions, and half a frame for each would be more
-//! than the items of a small cache.
+//! The chunks in use of a class are always its first `count` ones: freeing a chunk moves the last one into the hole
+//! (the caller fixes references to it), and pages that become empty are released. So there is no fragmentation, and
+//! [`Arena::bytes`] is exact. A page is a run of frames (see `frames`) of 4 to 256 KiB; the last page of a class
+//! touches only the frames that it needs. In a small class, a remainder of less than a frame is stored in an allocation
+//! of its own, the *tail*, which grows in steps of [`TAIL_STEP`]: a partition has a hundred classes, a node a dozen
+//! partitions, and half a frame for each would be more than the items of a small cache.
 
 use super::frames::{FRAME_BYTES, Frame, Frames};
 use super::memory::prefetch::prefetch_line;
 
-/// Refers to a chunk. Valid until that chunk is moved.
+/// A reference to a chunk. Valid until that chunk is moved.
 pub(super) type Ref = u32;
 
-/// Refers to no chunk.
+/// The null reference.
 pub(super) const NIL: Ref = u32::MAX;
 
-/// Orders that keep a mark for each page: see [`Order`](super::order::Order).
+/// The orders that store a mark for each page; see [`Order`](super::order::Order).
 #[derive(Clone, Copy)]
 pub(super) enum Mark {
     /// The order by last use.
@@ -36,9 +36,9 @@ pub(super) const CHUNK_BYTES_MAX: usize = 16 * 1024;
 const CHUNK_BYTES_MIN: usize = 16;
 const INDEX_BITS: u32 = 24;
 const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
-/// Sizes of classes are 4 bytes apart up to 256, 8 up to 512, 16 up to 1024, and then an eighth of the last power of two. This
-/// wastes a few per cent of a chunk, and there are not so many classes that their partly filled last pages would weigh on a small
-/// keyspace.
+/// Size classes are 4 bytes apart up to 256, 8 up to 512, 16 up to 1024, and then an eighth of the last power of two.
+/// This wastes a few per cent of a chunk, and keeps the number of classes low enough that their partly filled last
+/// pages do not dominate a small keyspace.
 const FINE: usize = (256 - CHUNK_BYTES_MIN) / 4 + 1;
 const MEDIUM: usize = FINE + 256 / 8;
 const COARSE: usize = MEDIUM + 512 / 16;
@@ -78,10 +78,10 @@ fn page_bytes(chunk_bytes: usize) -> usize {
 
 /// Tails are multiples of this, and shorter than a frame.
 const TAIL_STEP: usize = 512;
-/// If the last page needs no more bytes than this, they move back into a tail. Less than the longest tail, so that chunks do not
-/// move back and forth.
+/// A last page that needs at most this many bytes is converted back into a tail. Smaller than the longest tail, for
+/// hysteresis.
 const TAIL_BYTES_AGAIN: usize = 3 * TAIL_STEP;
-/// A class with this many pages has no tail: a partly used frame is little beside them.
+/// A class with this many pages has no tail, because one partly used frame is negligible by comparison.
 const TAIL_PAGES_MAX: usize = 16;
 
 struct Class {
@@ -89,18 +89,18 @@ struct Class {
     page_shift: u32,
     per_page: u32,
     count: u32,
-    /// How many chunks fit into the memory held.
+    /// The capacity of the allocated memory, in chunks.
     room: u32,
-    /// Below this number of chunks, some memory can be given back.
+    /// The low-water mark: with fewer chunks, some memory can be released.
     low: u32,
     /// Each is a run of [`Class::page_frames`] frames.
     pages: Vec<Frame>,
     /// How many frames of the last page are touched. Those of the other pages all are.
     touched: u32,
-    /// The beginning of one more page, while that is shorter than a frame.
+    /// The start of one more page, while it is shorter than a frame.
     tail: Box<[u8]>,
-    /// The marks of each page, the tail's included, indexed by [`Mark`]. They are not kept beside the pages because every lookup
-    /// reads `pages`, and more of that fits into a cache this way.
+    /// The marks of each page, including the tail, indexed by [`Mark`]. Stored apart from `pages`, which every lookup
+    /// reads, so that more of `pages` fits into the CPU cache.
     marks: Vec<[u64; 2]>,
 }
 
@@ -123,8 +123,8 @@ impl Class {
         }
     }
 
-    /// The index of the nth chunk. The number of chunks in a page need not be a power of two, so indices skip some values; in
-    /// return, locating a chunk by its index takes only a shift and a mask.
+    /// The index of the nth chunk. The number of chunks in a page need not be a power of two, so indices skip some
+    /// values; in return, locating a chunk by its index takes only a shift and a mask.
     fn index(&self, nth: u32) -> u32 {
         ((nth / self.per_page) << self.page_shift) | (nth % self.per_page)
     }
@@ -143,7 +143,7 @@ impl Class {
         (self.per_page as usize * self.chunk_bytes).div_ceil(FRAME_BYTES) as u32
     }
 
-    /// Makes room for at least one more chunk.
+    /// Grows the capacity by at least one chunk.
     fn grow(&mut self, frames: &mut Frames) {
         let begun = self.count % self.per_page;
         let needed = (begun + 1) as usize * self.chunk_bytes;
@@ -171,7 +171,7 @@ impl Class {
         self.set_bounds();
     }
 
-    /// Gives back memory that is no longer needed.
+    /// Releases memory that is no longer needed.
     fn shrink(&mut self, frames: &mut Frames) {
         let (whole, begun) = ((self.count / self.per_page) as usize, self.count % self.per_page);
         let needed = begun as usize * self.chunk_bytes;
@@ -210,7 +210,7 @@ impl Class {
         }
     }
 
-    /// How many chunks the full pages have. Without a tail, the last page counts as not full.
+    /// The number of chunks in full pages. Without a tail, the last page counts as not full.
     fn in_whole_pages(&self) -> u32 {
         let whole = if self.tail.is_empty() { self.pages.len().saturating_sub(1) } else { self.pages.len() };
         whole as u32 * self.per_page
@@ -224,7 +224,7 @@ impl Class {
         };
         let chunks = |bytes: usize| ((bytes / self.chunk_bytes) as u32).min(self.per_page);
         self.room = self.in_whole_pages() + chunks(bytes);
-        // At this number of chunks or below, a step can be given back, or the page replaced by a tail.
+        // At this number of chunks or below, a step can be released, or the page replaced by a tail.
         let mut few = bytes.saturating_sub(step);
         if self.tail.is_empty() && self.touched == 1 && self.pages.len() <= TAIL_PAGES_MAX {
             few = TAIL_BYTES_AGAIN;
@@ -269,7 +269,7 @@ impl Class {
     }
 }
 
-/// Changes the length of a tail. Always copies, since an allocator that shrinks in place would not give anything back.
+/// Resizes a tail. Always copies, because an allocator that shrinks in place would not release anything.
 fn resize(tail: &mut Box<[u8]>, bytes: usize) {
     let mut content = Vec::with_capacity(bytes);
     content.extend_from_slice(&tail[..tail.len().min(bytes)]);
@@ -280,7 +280,7 @@ fn resize(tail: &mut Box<[u8]>, bytes: usize) {
 pub(super) struct Arena {
     classes: Box<[Class]>,
     frames: Frames,
-    /// Bytes of all classes, idle frames aside.
+    /// Bytes of all classes, excluding idle frames.
     bytes: usize,
 }
 
@@ -294,7 +294,7 @@ impl Arena {
         self.bytes + self.frames.idle_bytes()
     }
 
-    /// The frames, where other things are stored, too.
+    /// The frame allocator, which also stores overflow strings.
     #[inline]
     pub(super) fn frames(&self) -> &Frames {
         &self.frames
@@ -316,7 +316,7 @@ impl Arena {
         class.slice(&self.frames, page, start, class.chunk_bytes)
     }
 
-    /// Prefetches the record in which [`Arena::chunk`] looks up where the chunk's page is.
+    /// Prefetches the page table entry that [`Arena::chunk`] reads.
     #[inline]
     pub(super) fn prefetch_page(&self, at: Ref) {
         let class = &self.classes[(at >> INDEX_BITS) as usize];
@@ -331,8 +331,8 @@ impl Arena {
         class.slice_mut(&mut self.frames, page, start, chunk_bytes)
     }
 
-    /// Takes a chunk of at least `bytes`, with unspecified content. It is of the class for that size, or of a larger one if that
-    /// class already has as many chunks as references can distinguish.
+    /// Allocates a chunk of at least `bytes`, with unspecified content. It is of the class for that size, or of a
+    /// larger one if that class already has as many chunks as references can distinguish.
     ///
     /// # Panics
     /// If every class that fits is full, which takes at least 8 million items in each of them.
@@ -350,8 +350,8 @@ impl Arena {
         (number as u32) << INDEX_BITS | index
     }
 
-    /// Frees a chunk. If another chunk was moved into its place, returns that one's old reference: its new one is `at`, and the
-    /// caller must fix whatever refers to it.
+    /// Frees a chunk. If another chunk was moved into its place, returns that one's old reference: its new one is `at`,
+    /// and the caller must fix whatever refers to it.
     pub(super) fn free(&mut self, at: Ref) -> Option<Ref> {
         let number = at >> INDEX_BITS;
         let class = &mut self.classes[number as usize];
@@ -446,8 +446,8 @@ impl Arena {
         class.marks[((at & INDEX_MASK) >> class.page_shift) as usize][mark as usize] = new;
     }
 
-    /// Recomputes the memory account, and checks that no more memory is held than the chunks in use and the other users of frames
-    /// need.
+    /// Recomputes the memory accounting, and checks that no more memory is held than the chunks in use and the other
+    /// users of frames need.
     #[cfg(any(test, fuzzing, feature = "recount"))]
     pub(super) fn recount(&self, other_frames: usize) -> (usize, usize) {
         let (mut touched, mut taken) = (other_frames, other_frames);

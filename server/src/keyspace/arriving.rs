@@ -1,4 +1,4 @@
-//! Builds a keyspace from the pieces that another one's view has written.
+//! The snapshot loader: builds a keyspace from the snapshot parts that a snapshot reader has written.
 
 use super::arena::CHUNK_BYTES_MAX;
 use super::collections::Stored;
@@ -11,20 +11,21 @@ use crate::ids::{DatabaseNo, PartitionId};
 use larder_protocol::slot_of;
 use std::collections::HashMap;
 
-/// A piece of a view that cannot be decoded, or does not fit those before it.
+/// A snapshot part cannot be decoded, or is inconsistent with the preceding parts.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("malformed snapshot piece")]
 pub struct MalformedPiece;
 
-/// The part of a keyspace that has arrived: complete items, and the beginnings of values that come in parts.
+/// A keyspace being loaded from a snapshot: the complete items, and the values of which only some fragments have
+/// arrived.
 pub struct Arriving {
     keyspace: Keyspace,
-    /// Only the keys of this partition are stored, where there are so many partitions.
+    /// If set, only the keys of this partition are stored. The second element is the number of partitions.
     only: Option<(PartitionId, u16)>,
     begun: HashMap<(DatabaseNo, Vec<u8>), Begun>,
 }
 
-/// An item of whose value only some parts have arrived.
+/// An item whose value is still missing fragments.
 struct Begun {
     value: Value,
     deadline: Option<UnixMs>,
@@ -41,7 +42,7 @@ impl Value {
         if item.collection { Self::Collection(Box::new(Decoder::new(seed))) } else { Self::String(Vec::new()) }
     }
 
-    /// Takes the next part.
+    /// Appends the next fragment.
     fn feed(&mut self, item: &PieceItem<'_>) -> Result<(), MalformedPiece> {
         match self {
             Self::String(bytes) if !item.collection => bytes.extend_from_slice(item.value),
@@ -53,17 +54,17 @@ impl Value {
 }
 
 impl Arriving {
-    /// `seed` must be that of the keyspace from which the view comes.
+    /// Creates a loader. `seed` must be the hash seed of the source keyspace.
     pub fn new(seed: HashSeed) -> Self {
         Self::into(Keyspace::new(seed))
     }
 
-    /// The same for an empty keyspace of another extent than a partition's own keys.
+    /// Creates a loader that fills an empty `keyspace`, which may have any extent.
     pub fn into(keyspace: Keyspace) -> Self {
         Self { keyspace, only: None, begun: HashMap::new() }
     }
 
-    /// The same for pieces that have the keys of all `partitions`, of which only those of `partition` are wanted.
+    /// Creates a loader that keeps only the keys of `partition`, from a snapshot with the keys of all `partitions`.
     pub fn only(keyspace: Keyspace, partition: PartitionId, partitions: u16) -> Self {
         Self { only: Some((partition, partitions)), ..Self::into(keyspace) }
     }
@@ -73,11 +74,12 @@ impl Arriving {
         self.keyspace.memory_bytes()
     }
 
-    /// Stores the items of the next piece, with their last access, but none later than `tick`.
+    /// Stores the items of the next snapshot part. Their last access times are capped at `tick`.
     ///
     /// # Errors
-    /// If the bytes are no such piece; what has arrived so far is useless then. Never panics, whatever the bytes are, and never
-    /// takes more memory than a small multiple of their length (and, for each database, a page for every size of item).
+    /// If the bytes are not a valid snapshot part; the loader must then be discarded. Never panics on any input, and
+    /// never uses more memory than a small multiple of the input's length (plus, for each database, one page per size
+    /// class).
     pub fn load(&mut self, piece: &[u8], tick: Tick) -> Result<(), MalformedPiece> {
         let reader = PieceReader::new(piece)?;
         let database = reader.database;
@@ -136,19 +138,19 @@ impl Arriving {
         Ok(())
     }
 
-    /// Returns the keyspace, once all pieces were loaded.
+    /// Returns the keyspace after all snapshot parts have been loaded.
     ///
     /// # Errors
-    /// If parts of a value are missing.
+    /// If fragments of a value are missing.
     pub fn finish(self) -> Result<Keyspace, MalformedPiece> {
         if self.begun.is_empty() { Ok(self.keyspace) } else { Err(MalformedPiece) }
     }
 }
 
 impl Region {
-    /// Stores a string that was assembled from parts, without copying a long one again.
+    /// Stores a string that was assembled from fragments, without copying a long one again.
     fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, deadline: Deadline) {
-        // A value of this length certainly lies outside of the chunk, so `value` can take that place.
+        // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
         let Some(beginning) = value.get(..=CHUNK_BYTES_MAX) else {
             return self.set_string(key, &value, deadline, None);
         };
@@ -223,7 +225,7 @@ mod tests {
     #[test]
     fn long_values_arrive_in_parts_and_no_piece_is_long() {
         const PIECE_BYTES: usize = 2000;
-        // 0: nothing changes meanwhile; 1: large values change while they are read out; 2: everything is deleted.
+        // 0: no concurrent changes; 1: large values change while they are being read; 2: everything is deleted.
         for changes in 0..3 {
             let mut keyspace = filled();
             let (digest, len) = (keyspace.digest(), keyspace.len());
@@ -264,7 +266,7 @@ mod tests {
         }
     }
 
-    /// The parts of a value, each as an item of a piece.
+    /// The fragments of a value, each encoded as an item of a snapshot part.
     fn parts_of(keyspace: &Keyspace, key: &[u8], name: &[u8]) -> Vec<Vec<u8>> {
         let (mut parts, mut position, mut more) = (Vec::new(), Position::default(), true);
         while more {
@@ -295,7 +297,7 @@ mod tests {
             let facts =
                 [whole.peek(b"key", 0), keyspace.peek(key, 0)].map(|item| item.map(|item| (item.value, item.deadline)));
             assert!(facts[0] == facts[1], "{}", key.escape_ascii());
-            // All parts in one piece, and with other items between them.
+            // All fragments in one snapshot part, then interleaved with other items.
             assert_eq!(load(&[&all.concat()]).map(|one| one.digest()), Ok(whole.digest()));
             let other = parts_of(&keyspace, b"string", b"other");
             let mixed: Vec<&[u8]> = (0..all.len().max(other.len()))

@@ -9,14 +9,15 @@ const TAGS_MASK: u128 = (1 << (8 * SLOTS)) - 1;
 const LOW_BITS: u128 = u128::from_ne_bytes([0x01; 16]);
 const HIGH_BITS: u128 = u128::from_ne_bytes([0x80; 16]);
 
-/// The part of a hash that is kept beside the reference, so that items with other keys are hardly ever read. Never 0, which marks
-/// an empty slot. Taken from the lowest bits, since the upper ones have chosen the bucket.
+/// The part of a hash that is kept beside the reference, so that items with other keys are hardly ever read. Never 0,
+/// which marks an empty slot. Taken from the lowest bits, since the upper ones have chosen the bucket.
 #[inline]
 pub(super) fn tag(hash: u64) -> u8 {
     (hash as u8).max(1)
 }
 
-/// `control` is a tag for each slot, and then the number of items that were put into a later bucket because this one was full.
+/// `control` is a tag for each slot, and then the number of items that were put into a later bucket because this one
+/// was full.
 #[derive(Clone)]
 #[repr(align(64))]
 pub(super) struct Bucket {

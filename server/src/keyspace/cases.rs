@@ -1,4 +1,4 @@
-//! Single cases of what the keyspace does; `tests` compares it with its model.
+//! Example-based tests of the keyspace. `tests` compares it with a model.
 
 use super::recency::COARSE;
 use super::tests::{SEED, key_of};
@@ -6,7 +6,8 @@ use super::*;
 use crate::clock::Tick;
 use std::collections::HashMap;
 
-/// Copies hold the same items in the same hash order, however they came to them, so a seed picks the same key on each.
+/// Replicas hold the same items in the same hash order regardless of their history, so a seed picks the same key on
+/// each.
 #[test]
 fn copies_pick_the_same_key() {
     let mut grown = Keyspace::new(SEED);
@@ -96,7 +97,8 @@ fn what_clear_returns_outlives_the_lock() {
     std::thread::spawn(move || drop(old)).join().unwrap();
 }
 
-/// If there are few items, the sample is all of them, so the eviction order must equal that of a simulator that knows every use.
+/// If there are few items, the sample is all of them, so the eviction order must equal that of a simulator that knows
+/// every use.
 #[test]
 fn victims_by_use_are_what_a_simulator_evicts() {
     for policy in [

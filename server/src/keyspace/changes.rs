@@ -1,28 +1,28 @@
-//! Notes what a command does to the keys, for those who are told of it (`commands::events`).
+//! Records the key changes of a command, for keyspace notifications and client-side caching (`commands::events`).
 //!
-//! A command runs on one thread, under the lock of its partition, so its notes are the thread's. Without [`record`] a change costs a
-//! look at one flag.
+//! A command runs on one thread under its partition's lock, so the record is thread-local. Unless [`record`] is active,
+//! a change costs one flag check.
 
 use crate::ids::DatabaseNo;
 use std::cell::{Cell, RefCell};
 
-/// What has happened to a key.
+/// The kind of a key change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum How {
-    /// It was not there before.
+    /// The key was created.
     Added,
-    /// Its value or its deadline has changed. It is gone if its collection is empty now.
+    /// The value or the deadline changed. If a collection became empty, the key was removed.
     Changed,
     Removed,
-    /// It was removed because it was due.
+    /// The key expired.
     Expired,
-    /// It was a hash, and was removed because all its fields were due.
+    /// The key was a hash, and was removed because all its fields expired.
     FieldsExpired,
-    /// A read has looked for it in vain.
+    /// A read did not find the key.
     Missed,
-    /// All keys of the database are gone, or others.
+    /// The database was flushed or swapped.
     Cleared,
-    /// Something that its command has a name for.
+    /// An event that the command names itself.
     Named(&'static str),
 }
 
@@ -45,17 +45,17 @@ thread_local! {
     static CHANGES: RefCell<Vec<Change>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes are taken on this thread until it is dropped.
+/// A guard: changes on this thread are recorded until it is dropped.
 pub struct Recording(());
 
-/// Begins to take notes on this thread.
+/// Starts recording changes on this thread.
 pub fn record() -> Recording {
     RECORDING.set(true);
     Recording(())
 }
 
 impl Recording {
-    /// What was noted, in the order in which it happened.
+    /// Stops recording and returns the changes in the order in which they happened.
     pub fn end(self) -> Vec<Change> {
         CHANGES.take()
     }
@@ -68,7 +68,7 @@ impl Drop for Recording {
     }
 }
 
-/// Notes what has happened to a key of a database.
+/// Records a change of a key.
 #[inline]
 pub fn note(database: DatabaseNo, key: &[u8], how: How) {
     if RECORDING.get() {
@@ -76,7 +76,7 @@ pub fn note(database: DatabaseNo, key: &[u8], how: How) {
     }
 }
 
-/// [`note`] for a change of an item that may just have been made for it: that counts as one change.
+/// Like [`note`], for an in-place edit. Creating an item and then editing it counts as one change.
 #[inline]
 pub fn note_edit(database: DatabaseNo, key: &[u8]) {
     if RECORDING.get() && !CHANGES.with_borrow(|all| all.last().is_some_and(|last| last.is_of(database, key))) {
@@ -84,12 +84,12 @@ pub fn note_edit(database: DatabaseNo, key: &[u8]) {
     }
 }
 
-/// How many notes there are.
+/// The number of changes recorded so far.
 pub fn count() -> usize {
     CHANGES.with_borrow(Vec::len)
 }
 
-/// [`note`] for something that belongs before the notes that were taken since [`count`] was `place`.
+/// Like [`note`], but inserts the change at index `place`, an earlier result of [`count`].
 pub fn insert(place: usize, database: DatabaseNo, key: &[u8], how: How) {
     if RECORDING.get() {
         CHANGES.with_borrow_mut(|changes| changes.insert(place, Change { database, key: key.to_vec(), how }));

@@ -5,12 +5,13 @@
 //! use   flags   key length      deadline      outside   key   value    slack
 //! 6 B   u8      u8, long: u16   0, 4, 6, 8 B  0 or 4 B                 0.. B
 //! ```
-//! `use` is the time of the last use, or that time less exactly and a count of uses (see [`Use`]). A four-byte deadline is the
-//! lower half of a deadline in the heap's [`Window`]: seven weeks that move on with time. The value's length is not stored; the
-//! value takes what remains of the chunk, less the slack. The flags give the slack: 0 to 2 bytes, or 3 if the last two bytes of
-//! the chunk hold its length. A key and value of 16 and 10 bytes take 34 bytes in all. What does not fit into the largest chunk
-//! lies outside (see `outside`): the value, or key and value. A flag marks values that are collections: a small one is stored
-//! like a string, a large one is always outside.
+//! `use` is the time of the last use, or that time less exactly and a count of uses (see [`Use`]). A four-byte deadline
+//! is the lower half of a deadline in the heap's [`Window`]: seven weeks that move on with time. The value's length is
+//! not stored; the value takes what remains of the chunk, less the slack. The flags give the slack: 0 to 2 bytes, or 3
+//! if the last two bytes of the chunk hold its length. A key and value of 16 and 10 bytes take 34 bytes in all. If the
+//! item does not fit into the largest chunk, the value, or key and value, are stored outside of it as an overflow value
+//! (see `outside`). A flag marks values that are collections: a small one is stored like a string, a large one is
+//! always outside.
 
 use super::arena::CHUNK_BYTES_MAX;
 use crate::clock::UnixMs;
@@ -40,7 +41,7 @@ pub(super) struct Shape {
     /// Bytes of the deadline: 0, 4, 6 or 8.
     deadline: usize,
     pub(super) outside: bool,
-    /// Whether the key lies outside, too.
+    /// Whether the key is in the overflow value, too.
     pub(super) key_outside: bool,
     collection: bool,
 }
@@ -118,8 +119,8 @@ impl Shape {
         self.deadline_at() + self.deadline + if self.outside { 4 } else { 0 } + self.key + self.value
     }
 
-    /// Whether an item of this shape can replace one of the shape `old` in the same chunk, with key, deadline and outside
-    /// reference in the same places.
+    /// Whether an item of this shape can replace one of the shape `old` in the same chunk, with key, deadline and
+    /// outside reference in the same places.
     pub(super) fn same_but_value(&self, old: &Self) -> bool {
         Self { value: 0, ..*self } == Self { value: 0, ..*old }
     }
@@ -220,7 +221,8 @@ impl Parts {
         self.flags & (OUTSIDE | COLLECTION) == 0
     }
 
-    /// The shape for which the chunk was written. The chunk alone does not say whether the key is outside, so the caller does.
+    /// The shape for which the chunk was written. The chunk alone does not say whether the key is outside, so the
+    /// caller does.
     pub(super) fn shape(&self, chunk: &[u8], key_outside: bool) -> Shape {
         let outside = self.is_outside();
         Shape {
@@ -233,7 +235,7 @@ impl Parts {
         }
     }
 
-    /// The number under which `OverflowValues` has the outside parts.
+    /// The index of the item's overflow value in `OverflowValues`.
     pub(super) fn outside(&self, chunk: &[u8]) -> u32 {
         u32_at(chunk, self.outside_at)
     }
@@ -304,7 +306,7 @@ fn u32_at(chunk: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([chunk[at], chunk[at + 1], chunk[at + 2], chunk[at + 3]])
 }
 
-/// A chunk's record of how its item was used: 48 bits, whose meaning depends on [`Kept`](super::recency::Kept).
+/// A chunk's access record: 48 bits whose meaning depends on [`Kept`](super::recency::Kept).
 pub(super) type Use = u64;
 
 pub(super) const USE_BITS: u32 = 48;

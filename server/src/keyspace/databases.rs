@@ -1,8 +1,9 @@
 //! The databases that SELECT chooses among.
 //!
-//! Each database has its own items, watches and perhaps a view. Those of the selected one are in the keyspace itself; those of
-//! the others are boxed. So an item of database 0 costs no extra byte, and a command on it only a check that nothing needs to be
-//! selected. Swapping, emptying and counting a database take O(1). A database with no items, watches or view takes no memory.
+//! Each database has its own items, watches and, during a snapshot, snapshot reader. Those of the selected database are
+//! stored inline in the region; those of the others are boxed. So an item of database 0 costs no extra byte, and a
+//! command on it costs only a check of the selection. Swapping, flushing and counting a database take O(1). A database
+//! with no items, watches or snapshot reader takes no memory.
 
 use super::arena::{Mark, Ref};
 use super::changes::{self, How};
@@ -28,7 +29,7 @@ impl Database {
         size_of::<Self>() + self.items.bytes() + self.view.as_ref().map_or(0, |view| size_of::<View>() + view.bytes())
     }
 
-    /// Whether it can be forgotten: no items, watches or view.
+    /// Whether the database can be dropped: it has no items, watches or snapshot reader.
     fn is_idle(&self) -> bool {
         self.items.table.len() == 0 && self.watches.is_empty() && self.view.is_none()
     }
@@ -85,13 +86,13 @@ impl Others {
 /// Statistics of a database, in one partition or in several.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatabaseFigures {
-    /// Items, including those whose deadline has passed but that are not reaped yet.
+    /// Items, including expired ones that have not been removed yet.
     pub keys: u64,
     /// Items with a deadline.
     pub expires: u64,
     /// Hashes with a deadline on at least one field.
     pub subexpiry: u64,
-    /// Sum of the remaining times to live.
+    /// Sum of the remaining TTLs.
     pub ttl_sum_ms: u128,
 }
 
@@ -106,7 +107,7 @@ impl DatabaseFigures {
         }
     }
 
-    /// Adds the figures of another partition.
+    /// Adds the stats of another partition.
     pub fn add(&mut self, other: &Self) {
         self.keys += other.keys;
         self.expires += other.expires;
@@ -170,8 +171,8 @@ impl Region {
         std::iter::once((self.database, &self.items)).chain(others)
     }
 
-    /// Calls `visit` with the items of every database. Looking at an order refines it, so the memory that they hold may change a
-    /// little.
+    /// Calls `visit` with the items of every database. Reading an order refines it, so its memory usage may change
+    /// slightly.
     fn refine<T>(&mut self, visit: impl FnOnce(&mut dyn Iterator<Item = (DatabaseNo, &mut Items)>) -> T) -> T {
         let others = self.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
         let result = visit(&mut std::iter::once((self.database, &mut self.items)).chain(others));
@@ -179,7 +180,7 @@ impl Region {
         result
     }
 
-    /// Corrects the memory account after orders were looked at.
+    /// Updates the memory accounting after orders were read.
     pub(super) fn account_again(&mut self) {
         self.others.bytes = self.others.list.iter().map(|(_, database)| Others::bytes_of(database)).sum();
     }
@@ -189,7 +190,7 @@ impl Region {
         self.items.dice_below(end)
     }
 
-    /// Whether the open view has more to be read out.
+    /// Whether the open snapshot reader has more data.
     pub(super) fn has_unread(&self) -> bool {
         !self.unread_views().is_empty()
     }
@@ -212,7 +213,7 @@ impl Region {
         some.map(move |(database, items)| (database, DatabaseFigures::of(items, now)))
     }
 
-    /// How many items, and hashes with fields, have an expiry time that a migration holds.
+    /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
     pub fn held_expiries(&self) -> usize {
         let held = crate::limits::HELD_EXPIRY_MS;
         let hashes =
@@ -227,8 +228,8 @@ impl Region {
         })
     }
 
-    /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of them. An
-    /// open view goes with its items.
+    /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of
+    /// them. An open snapshot reader moves with its items.
     pub fn swap_databases(&mut self, one: DatabaseNo, other: DatabaseNo) {
         if one == other {
             return;
@@ -245,7 +246,7 @@ impl Region {
         std::mem::swap(&mut self.items, &mut taken.items);
         std::mem::swap(&mut self.view, &mut taken.view);
         self.others.put(other, taken);
-        // The policies stay with the numbers of the databases.
+        // Eviction policies belong to database numbers, so they are not swapped.
         if self.policies.of(one) != self.policies.of(other) {
             self.keep_uses();
             self.select(other);
@@ -261,8 +262,8 @@ impl Region {
         held
     }
 
-    /// Keys of all databases with something due at `now`, at most `limit`: first items, soonest deadline first, then hashes with
-    /// due fields. For [`Region::reap`].
+    /// Returns up to `limit` keys, from all databases, that [`Region::reap`] has work for at `now`: first expired
+    /// items, earliest deadline first, then hashes with expired fields.
     pub fn due(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let several = !self.others.is_empty();
         let mut found: Vec<(UnixMs, DatabaseNo, Vec<u8>)> = Vec::new();
@@ -378,7 +379,7 @@ impl Region {
         std::iter::once(&self.view).chain(others).filter_map(|view| view.as_deref())
     }
 
-    /// The databases whose views have more to be read out, each with the size of the saved items among it.
+    /// The databases whose snapshot readers have more data, each with the size of its backlog.
     pub(super) fn unread_views(&self) -> SmallVec<[(DatabaseNo, usize); 16]> {
         let others = self.others.list.iter().map(|(number, database)| (*number, &database.view));
         let all = std::iter::once((self.database, &self.view)).chain(others);
@@ -386,8 +387,8 @@ impl Region {
         views.filter(|(_, view)| view.has_more()).map(|(number, view)| (number, view.backlog_bytes())).collect()
     }
 
-    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on copies that
-    /// applied the same entries.
+    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
+    /// replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
         self.all_items().fold(0, |sum, (database, items)| {
             let of_item = |at: Ref| match (database, item_digest(items.heap.key(at), items.heap.item(at))) {
@@ -399,8 +400,8 @@ impl Region {
     }
 }
 
-/// Offers the items of several regions, with all databases of a lot, in the order of eviction until `take` returns false. To be
-/// followed by [`Region::account_again`].
+/// Offers the items of several regions, from all databases of an eviction group, in eviction order until `take` returns
+/// false. The caller must call [`Region::account_again`] afterwards.
 pub(super) fn victims_in_order<'a>(
     regions: impl Iterator<Item = &'a mut Region>,
     lot: Lot,
@@ -448,7 +449,7 @@ mod tests;
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl Others {
-    /// Bytes of the boxes and the list, without the contents of the databases; to recompute the memory account.
+    /// Bytes of the boxes and the list, without the contents of the databases; to recompute the memory accounting.
     pub(super) fn own_bytes(&self) -> usize {
         self.list.len() * (size_of::<(DatabaseNo, Box<Database>)>() + size_of::<Database>())
     }

@@ -1,15 +1,15 @@
-//! An exactly ordered index of field deadlines, for one large hash or for all hashes of a database: sorted runs of 12-byte
-//! entries.
+//! An exactly ordered index of field deadlines, for one large hash or for all hashes of a database: sorted runs of
+//! 12-byte entries.
 //!
-//! A run holds at most [`RUN`] entries. A full one is split in two, except at the end, where a new one is begun: deadlines that
-//! come in order (the same TTL again and again) leave full runs behind.
+//! A run holds at most [`RUN`] entries. A full one is split in two, except at the end, where a new one is started:
+//! deadlines that come in order (the same TTL again and again) leave full runs behind.
 
 use super::arena::Ref;
 use crate::clock::UnixMs;
 
 const RUN: usize = 256;
 
-/// A deadline, upper half first, and a reference to what it belongs to: 12 bytes that sort in the order of deadlines.
+/// A deadline, upper half first, and a reference to its owner: 12 bytes that sort by deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Entry([u32; 3]);
 

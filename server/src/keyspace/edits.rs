@@ -18,7 +18,7 @@ pub struct WrongKind;
 /// What [`Region::reap`] removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reaped {
-    /// Nothing was due.
+    /// Nothing had expired.
     Nothing,
     /// The whole item.
     Item,
@@ -26,7 +26,7 @@ pub enum Reaped {
     Fields(usize),
 }
 
-/// A collection that is not in the keyspace: not yet, or no longer.
+/// A collection that is detached from the keyspace.
 pub struct Built(pub(super) Stored);
 
 impl Built {
@@ -43,8 +43,9 @@ impl Built {
 }
 
 impl Region {
-    /// Lets `edit` change the collection at `key`, and removes it if it is empty afterwards. An item that is due at `now` is
-    /// removed first. If there is no item, `edit` gets an empty collection if `create` is set; otherwise the result is `None`.
+    /// Calls `edit` to change the collection at `key`, and removes it if it is empty afterwards. An item that has
+    /// expired at `now` is removed first. If there is no item, `edit` gets an empty collection if `create` is set;
+    /// otherwise the result is `None`.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -114,7 +115,7 @@ impl Region {
                 large.drop_lazily();
             }
         } else if was_large && matches!(stored, Stored::Large(_)) {
-            // The collection stays in its place outside of the chunk, so the item itself does not change.
+            // The collection remains an overflow value, so the chunk does not change.
             self.items.give_back(at, stored);
             self.items.end_edit(at, touch);
         } else if self.items.heap.outside(at).is_some() {
@@ -136,14 +137,14 @@ impl Region {
         Ok(Some(result))
     }
 
-    /// Looks `key` up without changing anything, so several items may be looked at together. An item that is due at `now` is not
-    /// found.
+    /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
+    /// `now` is not found.
     pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<ItemRef<'_>> {
         let (_, at) = self.items.find(self.hash(key), key)?;
         (!self.items.heap.is_due(at, now)).then(|| self.items.heap.item_at(at, now))
     }
 
-    /// Removes what is due at `now` at `key`: the item, or, if only fields of a hash are due, up to
+    /// Removes the item at `key` if it has expired at `now`. If only fields of a hash have expired, removes up to
     /// [`Region::REAPED_FIELDS_MAX`] of them.
     pub fn reap(&mut self, key: &[u8], now: UnixMs) -> Reaped {
         let Some((_, at)) = self.items.find(self.hash(key), key) else { return Reaped::Nothing };
@@ -160,18 +161,19 @@ impl Region {
         Reaped::Fields(dropped.ok().flatten().unwrap_or(0))
     }
 
-    /// The most fields of one large hash that [`Region::reap`] removes at once. A small hash loses all that are due.
+    /// The maximum number of fields that [`Region::reap`] removes from a large hash in one call. A small hash loses all
+    /// expired fields.
     pub const REAPED_FIELDS_MAX: usize = 256;
 
-    /// Makes a collection outside of the keyspace, and lets `edit` fill it.
+    /// Creates a detached collection and calls `edit` to fill it.
     pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> Built {
         let mut stored = Stored::empty(kind);
         edit(&mut Edit { stored: &mut stored, seed: self.seed(), limits: &self.limits, now: 0, changed: false });
         Built(stored)
     }
 
-    /// Stores a collection in place of whatever was there; if it is empty, only removes that. Deadline and `touch` are as in
-    /// [`Region::set_string`].
+    /// Stores a collection, replacing any existing item. An empty collection only removes the item. `deadline` and
+    /// `touch` are as in [`Region::set_string`].
     pub fn store_collection(&mut self, key: &[u8], built: Built, deadline: Deadline, touch: Option<Tick>) {
         if built.is_empty() {
             self.remove(key);
@@ -263,8 +265,8 @@ impl Items {
         })
     }
 
-    /// Takes the collection out of an item so that it can be changed: moves it if it is outside of the chunk, copies it
-    /// otherwise. Until it is put back, the item's outside part is empty.
+    /// Takes the collection out of an item for editing: moves an overflow value, and copies an inline one. The overflow
+    /// value is empty until the collection is put back.
     fn take(&mut self, at: Ref) -> Stored {
         self.unindex_fields(at);
         let (chunk, parts) = self.heap.parts(at);
@@ -281,7 +283,7 @@ impl Items {
         Stored::Compact(bytes)
     }
 
-    /// Puts a collection or string back into the item's outside part.
+    /// Puts a collection or string back into the item's overflow value.
     pub(super) fn give_back(&mut self, at: Ref, stored: Stored) {
         let (chunk, parts) = self.heap.parts(at);
         let name = parts.outside(chunk);

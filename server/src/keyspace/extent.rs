@@ -1,11 +1,11 @@
-//! Which keys a partition holds, and how they move between partitions: as whole regions, which takes as long for ten million items
-//! as for none.
+//! Which keys a partition holds, and how merges and splits move them. Keys move as whole regions, so the time does not
+//! depend on the number of items.
 //!
 //! ```text
 //! first partition:  Own ---------------- gather ---> All ---- part ----> Own
 //! each other one:   Own --close--> Closed --gather--> Nothing --part--> Returned --open--> Own
 //! ```
-//! The present [`Layout`] says how often this has happened. A step that belongs to an earlier one has no effect.
+//! The partition map epoch ([`Layout`]) counts merges and splits. A step from an earlier epoch has no effect.
 
 use super::reclaim;
 use super::sizes::Sizes;
@@ -17,16 +17,16 @@ use crate::layout::Layout;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(u8)]
 pub enum Extent {
-    /// Its own.
+    /// The keys of its own slots.
     #[default]
     Own = 0,
-    /// Those of all partitions.
+    /// The keys of all partitions.
     All = 1,
-    /// None: the first partition holds them.
+    /// No keys: they are merged into the first partition.
     Nothing = 2,
-    /// Its own, as they were when it was closed: the first partition is about to take them over.
+    /// Its own keys, frozen: the first partition is about to take them over.
     Closed = 3,
-    /// Its own, which the first partition has given back. It is about to be opened.
+    /// Its own keys, returned by the first partition. The partition is about to be reopened.
     Returned = 4,
 }
 
@@ -38,33 +38,34 @@ impl Extent {
             .find(|extent| *extent as u8 == number)
     }
 
-    /// Whether commands can do nothing here: their keys are in the first partition, or between the two.
+    /// Whether the partition cannot serve commands, because its keys are in the first partition or in transit.
     #[inline]
     pub fn is_elsewhere(self) -> bool {
         matches!(self, Self::Nothing | Self::Closed | Self::Returned)
     }
 
-    /// Whether keys are on their way, so that somebody has to go on with it.
+    /// Whether the keys are in transit: a merge or split has started and must be completed.
     pub fn is_between(self) -> bool {
         matches!(self, Self::Closed | Self::Returned)
     }
 }
 
-/// What an empty keyspace needs to take the items of another one.
+/// The parameters for creating an empty keyspace that can load the items of another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     pub extent: Extent,
-    /// The layout that the partition was brought to last.
+    /// The partition map epoch that the partition applied last.
     pub layout: Layout,
-    /// The number of partitions whose keys it has room for.
+    /// The number of regions: one for each partition whose keys the keyspace can hold.
     pub regions: u16,
 }
 
 impl Shape {
-    /// That of a partition whose keys were never joined with others.
+    /// The shape of a partition whose keys have never been merged.
     pub const FIRST: Self = Self { extent: Extent::Own, layout: Layout(0), regions: 1 };
 
-    /// That of an empty partition in a cluster of so many, when this layout is complete.
+    /// The shape of an empty partition, in a cluster of `partitions` partitions, once the epoch `layout` is fully
+    /// applied.
     pub fn of(layout: Layout, is_first: bool, partitions: u16) -> Self {
         match (layout.is_together(), is_first) {
             (false, _) => Self { layout, ..Self::FIRST },
@@ -78,14 +79,14 @@ impl Shape {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[repr(u8)]
 pub enum Scope {
-    /// Those of the partition's own slots, whatever else there is.
+    /// The keys of the partition's own slots. It may hold others, too.
     #[default]
     Own = 0,
-    /// Perhaps those of other partitions: only the first one will do, while keys are together.
+    /// Possibly keys of other partitions. Only the first partition qualifies, and only while partitions are merged.
     All = 1,
-    /// Exactly the partition's own: the command is sent to every partition.
+    /// Exactly the partition's own keys, because the command is sent to every partition.
     OwnOnly = 2,
-    /// None: the command is for the partition itself.
+    /// No keys: the command addresses the partition itself.
     Nothing = 3,
 }
 
@@ -117,12 +118,12 @@ impl Keyspace {
         self.extent
     }
 
-    /// The layout that the partition was brought to last.
+    /// The partition map epoch that the partition applied last.
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// Whether the keys that a command needs are here, those that do not exist included.
+    /// Whether this keyspace is responsible for all keys in `scope`, whether or not they exist.
     #[inline]
     pub fn serves(&self, scope: Scope) -> bool {
         match self.extent {
@@ -132,7 +133,7 @@ impl Keyspace {
         }
     }
 
-    /// Leaves the items as they are until [`Keyspace::gather`] takes them.
+    /// Freezes the items until [`Keyspace::gather`] takes them.
     pub fn close(&mut self, layout: Layout) {
         if layout > self.layout {
             self.layout = layout;
@@ -142,7 +143,8 @@ impl Keyspace {
         }
     }
 
-    /// Lets go of the items of a closed partition, which the first one has from elsewhere. Watched keys count as changed.
+    /// Detaches and returns the items of a closed partition, which the first partition has received from another
+    /// source. Watched keys count as changed.
     pub fn give_up(&mut self) -> Self {
         self.abandon_watches();
         let shape = Shape { extent: Extent::Nothing, layout: self.layout, regions: 1 };
@@ -152,7 +154,8 @@ impl Keyspace {
         std::mem::replace(self, empty)
     }
 
-    /// Lets commands use the items again that [`Keyspace::part`] has given back. Returns false if there are none.
+    /// Reopens the items that [`Keyspace::part`] has returned to this partition. Returns false if they have not been
+    /// returned.
     pub fn open(&mut self, layout: Layout) -> bool {
         if layout > self.layout {
             if !matches!(self.extent, Extent::Own | Extent::Returned) {
@@ -163,15 +166,15 @@ impl Keyspace {
         true
     }
 
-    /// Takes over the keys of all other partitions, whose keyspaces these are, in order. Theirs hold nothing afterwards. Watched
-    /// and awaited keys go with them.
+    /// Merges the keyspaces of all other partitions, given in order, into this one, and leaves them empty. Watched and
+    /// awaited keys move with the items.
     pub fn gather(&mut self, others: &mut [&mut Self], layout: Layout) {
         let seed = self.seed();
         self.others = others
             .iter_mut()
             .map(|other| {
                 other.select(self.database());
-                // Whoever reads a view of it begins again with what is left there: nothing.
+                // A snapshot in progress restarts from the keyspace that is left, which is empty.
                 reclaim::later(other.close_view());
                 let mut empty = Self::of_shape(seed, Shape { extent: Extent::Nothing, layout, regions: 1 });
                 empty.succeed(other);
@@ -183,8 +186,9 @@ impl Keyspace {
         self.latest = latest.filter(|(_, region)| region.tick > self.own.tick).map_or(0, |(at, _)| at + 1);
     }
 
-    /// Gives the keys of all other partitions back to their keyspaces, in order; `None` stands for one that needs none. They get
-    /// this extent and layout. Watched keys count as changed.
+    /// Splits a merged keyspace: returns the keys of all other partitions to their keyspaces, given in order. The
+    /// region for a `None` is dropped. The keyspaces get the extent and epoch in `given`. Watched keys count as
+    /// changed.
     pub fn part(&mut self, others: Vec<Option<&mut Self>>, layout: Layout, given: (Extent, Layout)) {
         self.abandon_watches();
         reclaim::later(self.close_view());

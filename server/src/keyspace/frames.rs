@@ -1,59 +1,60 @@
-//! Memory in frames of 4 KiB, which go back to the system soon after they are no longer needed.
+//! An allocator of 4 KiB frames, which are returned to the OS soon after they are no longer needed.
 //!
-//! An allocator puts blocks of one size on pages of their own (larger pages for larger blocks), and a page stays resident while
-//! one block on it is in use. A cache whose values change sizes within a memory limit would pay for the gaps between them
-//! (decision 21). Frames all have the same size. A *run* of frames is a range of an [`Area`], that is, of addresses; there are
-//! plenty of those, so gaps between runs do not matter. A frame takes memory from when its owner touches it until the owner
-//! leaves it.
+//! An allocator puts blocks of one size on pages of their own (larger pages for larger blocks), and a page stays
+//! resident while one block on it is in use. A cache whose values change sizes within a memory limit would suffer from
+//! that fragmentation (decision 21). Frames all have the same size. A *run* of frames is a range of an [`Area`], that
+//! is, of address space, which is plentiful, so gaps between runs do not matter. A frame takes memory from when its
+//! owner touches it until the owner leaves it.
 //!
 //! ```text
 //! area:  [ run of 4: touched touched - - ][ free: idle ][ run of 1: touched ][ free ... ]
 //! ```
-//! A frame that was left is *idle*: it is still resident, so touching it again costs nothing. Only a few are kept idle; the
-//! others are given back.
+//! A frame that was left is *idle*: it is still resident, so touching it again costs nothing. Only a few frames are
+//! kept idle; the others are returned to the OS.
 
 use super::memory::{Area, HUGE_BYTES};
 use super::spare_areas;
 
-/// The size of a frame: one page of the system.
+/// The size of a frame: one OS page.
 pub(super) const FRAME_BYTES: usize = 4096;
 
-/// Refers to a frame: the number of its area, and its number there.
+/// A reference to a frame: the index of its area, and its index within the area.
 pub(super) type Frame = u32;
 
 /// How many frames an area has: those of one huge page. This is also the length of the longest run.
 pub(super) const AREA_FRAMES: u32 = (HUGE_BYTES / FRAME_BYTES) as u32;
 const AREA_SHIFT: u32 = AREA_FRAMES.ilog2();
 const WORDS: usize = AREA_FRAMES as usize / 64;
-/// How many idle frames are kept while `touched` frames are in use, and runs of `count` frames come and go. A frame that was
-/// given back costs a page fault when it is touched again, so a few are worth keeping.
+/// The maximum number of idle frames while `touched` frames are in use and runs of `count` frames are being allocated
+/// and freed. A frame that was returned to the OS costs a page fault when it is touched again, so a few are worth
+/// keeping.
 fn idle_max(touched: usize, count: u32) -> usize {
     let runs = (4 * count as usize).min(touched / 16);
     (touched / 16 + 1).min(8).max(touched / 64).max(runs)
 }
 
-/// How many places are remembered at which runs were given back.
+/// The number of recently freed runs whose positions are remembered.
 const RECENT: usize = 8;
 
-/// The first areas use small pages; further ones prefer huge pages, if the node may have any. With a huge page, the part of an
-/// area that was never touched (half of it, say) takes memory, too.
+/// The number of areas that use small pages; further ones prefer huge pages, if the node may use them. With a huge
+/// page, the untouched part of an area takes memory, too.
 const AREAS_OF_SMALL_PAGES: usize = 8;
 
-/// From this many frames without memory on, one system call gets it for all of them before they are written.
+/// If at least this many frames are not resident, one system call prefaults them all before they are written.
 const POPULATE_FRAMES_MIN: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Frames {
     areas: Vec<Area>,
-    /// The notes on each area. They are kept apart because lookups read only `areas`.
+    /// The bookkeeping of each area. Stored separately because lookups read only `areas`.
     notes: Vec<Notes>,
     /// No area before this one has a free frame.
     first: usize,
-    /// Where runs were given back, the latest last. Idle frames there are used first.
+    /// The positions of recently freed runs, latest last. Idle frames there are reused first.
     recent: [Frame; RECENT],
     /// How many frames are idle.
     idle: usize,
-    /// The place from which idle frames are given back next.
+    /// The clock hand: the position from which idle frames are next returned to the OS.
     hand: Frame,
     /// How many frames are touched.
     touched: usize,
@@ -86,8 +87,8 @@ impl Frames {
         self.areas[area].bytes_mut(at, length)
     }
 
-    /// Copies `length` bytes from one place to another. A place is a frame and an offset, which may lead into further frames of
-    /// the run.
+    /// Copies `length` bytes. `from` and `to` are each a frame and an offset, which may reach into later frames of the
+    /// run.
     pub(super) fn copy(&mut self, from: (Frame, usize), to: (Frame, usize), length: usize) {
         let ((from_area, from), (to_area, to)) = (place(from.0, from.1), place(to.0, to.1));
         match self.areas.get_disjoint_mut([from_area, to_area]) {
@@ -96,7 +97,8 @@ impl Frames {
         }
     }
 
-    /// Takes a run of frames, at most [`AREA_FRAMES`]. This reserves addresses; memory comes with [`Frames::touch`].
+    /// Allocates a run of at most [`AREA_FRAMES`] frames. This only reserves address space; [`Frames::touch`] commits
+    /// memory.
     pub(super) fn take(&mut self, count: u32) -> Frame {
         if let Some(run) = self.take_idle(count) {
             return run;
@@ -116,7 +118,7 @@ impl Frames {
         (area as u32) << AREA_SHIFT | at
     }
 
-    /// Takes a run of idle frames from a place where a run was given back recently.
+    /// Allocates a run of idle frames at the position of a recently freed run.
     fn take_idle(&mut self, count: u32) -> Option<Frame> {
         let Self { recent, notes, .. } = self;
         let mut places = (0..RECENT).rev();
@@ -130,7 +132,7 @@ impl Frames {
         Some(run)
     }
 
-    /// Gives a run back. All of its frames must have been left.
+    /// Frees a run. All of its frames must have been left.
     pub(super) fn give(&mut self, run: Frame, count: u32) {
         let area = (run >> AREA_SHIFT) as usize;
         let notes = &mut self.notes[area];
@@ -172,7 +174,7 @@ impl Frames {
     pub(super) fn leave(&mut self, frame: Frame, count: u32) {
         self.touched -= count as usize;
         let kept = idle_max(self.touched, count);
-        // Other frames are given back first, since these may soon be wanted again.
+        // Older idle frames are released first, because these are more likely to be reused.
         self.give_back((self.idle + count as usize).saturating_sub(kept));
         let notes = &mut self.notes[(frame >> AREA_SHIFT) as usize];
         notes.idle.set(frame & (AREA_FRAMES - 1), count, true);
@@ -181,7 +183,7 @@ impl Frames {
         self.give_back(self.idle.saturating_sub(kept));
     }
 
-    /// Gives `count` idle frames back to the system, or all if there are fewer, in the order of their places.
+    /// Returns up to `count` idle frames to the OS, in address order.
     fn give_back(&mut self, count: usize) {
         let mut left = count.min(self.idle) as u32;
         self.idle -= left as usize;
@@ -205,7 +207,7 @@ impl Frames {
         }
     }
 
-    /// Checks the notes; returns how many frames are touched, and how many belong to runs.
+    /// Checks the bookkeeping; returns how many frames are touched, and how many belong to runs.
     #[cfg(any(test, fuzzing, feature = "recount"))]
     pub(super) fn recount(&self) -> (usize, usize) {
         let (mut taken, mut idle) = (0, 0);
@@ -281,7 +283,7 @@ impl Bits {
         at + count <= AREA_FRAMES && self.next(at, false).is_none_or(|end| end - at >= count)
     }
 
-    /// Gives bits this value; returns how many of them had the other one.
+    /// Sets `count` bits from `at` on to `value`; returns how many changed.
     fn set(&mut self, at: u32, count: u32, value: bool) -> u32 {
         let mut changed = 0;
         for bit in at..at + count {
@@ -309,7 +311,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
-        /// Runs of any length are taken, grow, shrink and are given back; each keeps what was written to it.
+        /// Runs of any length are allocated, grown, shrunk and freed; each keeps its content.
         #[test]
         fn runs_keep_to_themselves(seed in any::<u64>(), steps in 50..600u32) {
             let mut frames = Frames::default();
@@ -384,7 +386,7 @@ mod tests {
         let runs: Vec<Frame> = (0..80).map(|_| frames.take(RUN)).collect();
         runs.iter().for_each(|run| frames.touch(*run, RUN));
         let kept = idle_max(runs.len() * RUN as usize, RUN) as u32 / RUN;
-        // One more than is kept: the one that was left first is given back.
+        // One run over the limit: the run that was left first is released.
         for run in &runs[..=kept as usize] {
             frames.leave(*run, RUN);
             frames.give(*run, RUN);
@@ -395,7 +397,7 @@ mod tests {
             frames.touch(*run, RUN);
         }
         assert_eq!((frames.idle, frames.take(RUN)), (0, runs[0]));
-        // Frames that are left and touched again and again stay idle, while idle frames elsewhere are given back.
+        // Frames that are left and touched again and again stay idle, while idle frames elsewhere are released.
         let (coming_and_going, others) = (runs[10], &runs[60..]);
         for other in others {
             frames.leave(*other, RUN);

@@ -1,14 +1,16 @@
-//! Counting how often items were used, for the policies that evict by frequency of use.
+//! Access counting for the frequency-based eviction policies.
 //!
-//! There is no order of items under these policies: a chunk holds the last access in fewer bits, and a count beside it. The
-//! victim is the worst of a few randomly chosen items; a heap would cost more memory than an exact order is worth.
+//! These policies keep no order of items: a chunk holds a coarser last access time and a count. The victim is the worst
+//! of a small random sample; a heap would cost more memory than an exact order is worth.
 //!
-//! - LFU is that of Redis (<https://redis.io/docs/latest/develop/reference/eviction/#the-new-lfu-mode>): an 8-bit counter that
-//!   grows logarithmically and decays with time. If counters are equal, the item that was idle for longer is evicted.
-//! - GDSF weighs size against use, after Greedy-Dual-Size-Frequency (Cherkasova, HP Labs 1998): the fewer hits per byte, the
-//!   sooner an item is evicted. The original ages items by a clock that runs with evictions; here, the idle time does that, as in
-//!   Hyperbolic caching (Blankstein et al., USENIX ATC 2017), so no item's priority has to be stored. The item with the highest
-//!   idle time x size / hits is evicted. Of items of one size, those read only once, as by a scan, go first.
+//! - LFU is that of Redis (<https://redis.io/docs/latest/develop/reference/eviction/#the-new-lfu-mode>): an 8-bit
+//!   counter that grows logarithmically and decays with time. If counters are equal, the item that was idle for longer
+//!   is evicted.
+//! - GDSF weighs size against use, after Greedy-Dual-Size-Frequency (Cherkasova, HP Labs 1998): the fewer hits per
+//!   byte, the sooner an item is evicted. The original ages items by a clock that runs with evictions; here, the idle
+//!   time does that, as in Hyperbolic caching (Blankstein et al., USENIX ATC 2017), so no item's priority has to be
+//!   stored. The item with the highest idle time x size / hits is evicted. Of items of one size, those read only once,
+//!   as by a scan, go first.
 
 use super::recency::{COARSE, Kept};
 use crate::clock::{TICKS_PER_MS, Tick};
@@ -41,7 +43,7 @@ impl LfuParameters {
         (count as u8).saturating_sub(periods.unwrap_or(0).min(255) as u8)
     }
 
-    /// The item with the highest value is evicted first.
+    /// The LFU eviction score. The item with the highest score is evicted first.
     pub(super) fn badness(self, count: u16, idle: Tick) -> f64 {
         // The idle time only decides between equal counters: its term is less than one step.
         f64::from(u8::MAX - self.counter(count, idle)) + idle as f64 / (1u64 << 52) as f64
@@ -75,7 +77,7 @@ pub(super) fn used(kept: Kept, count: u16, idle: Tick, lfu: LfuParameters, dice:
     }
 }
 
-/// The item with the highest value is evicted first under GDSF.
+/// The GDSF eviction score. The item with the highest score is evicted first.
 pub(super) fn gdsf(hits: u16, idle: Tick, bytes: usize) -> f64 {
     (idle as f64 / COARSE as f64 + 1.0) * bytes as f64 / f64::from(hits.max(1))
 }

@@ -1,4 +1,4 @@
-//! The memory of items: their chunks, and what lies outside of them. Enough to read items.
+//! Item storage: chunks and overflow values. Sufficient for reading items.
 
 use super::arena::{Arena, Ref};
 use super::chunk::{self, Parts, Shape, Window};
@@ -20,7 +20,7 @@ pub(super) struct Heap {
     pub(super) outsides: OverflowValues,
     /// The deadlines that can be stored in four bytes.
     pub(super) window: Window,
-    /// How chunks record uses.
+    /// The format of the access records in chunks.
     pub(super) uses: Uses,
     hasher: SipHasher13,
 }
@@ -112,14 +112,14 @@ impl Heap {
             || (parts.is_collection() && self.all_fields_due(chunk, parts, now))
     }
 
-    /// Whether an item is a hash all of whose fields are due at `now`.
+    /// Whether an item is a hash all of whose fields have expired at `now`.
     #[inline(never)]
     fn all_fields_due(&self, chunk: &[u8], parts: Parts, now: UnixMs) -> bool {
         is_due(self.collection_field_deadline(chunk, parts), now)
             && matches!(self.uncommon(chunk, parts), ValueRef::Hash(hash) if hash.at_instant(now).is_empty())
     }
 
-    /// The item without the hash fields that are due at `now`.
+    /// The item without the hash fields that have expired at `now`.
     #[inline]
     pub(super) fn item_at(&self, at: Ref, now: UnixMs) -> ItemRef<'_> {
         let item = self.item(at);
@@ -146,7 +146,7 @@ impl Heap {
         ItemRef { value, deadline: parts.deadline(chunk, self.window), last_access: self.uses.last_access(chunk) }
     }
 
-    /// A value that is outside of the chunk, or a collection.
+    /// Reads a value on the slow path: an overflow value or a collection.
     #[inline(never)]
     fn uncommon<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> ValueRef<'a> {
         let bytes = if parts.is_outside() {
@@ -171,7 +171,7 @@ impl Heap {
         }
     }
 
-    /// Whether the key of the item in this chunk lies outside of it.
+    /// Whether the key of this chunk's item is stored in its overflow value.
     #[inline]
     pub(super) fn is_key_outside(&self, chunk: &[u8], parts: Parts) -> bool {
         parts.is_outside() && self.outsides.get(parts.outside(chunk)).key.is_some()
@@ -190,7 +190,7 @@ impl Heap {
         Shape::new(key, value, deadline).collection(parts.is_collection())
     }
 
-    /// The size of an item's chunk and of its outside part.
+    /// The size of an item's chunk and overflow value.
     pub(super) fn item_bytes(&self, at: Ref) -> usize {
         let outside = self.outside(at).map_or(0, |outside| size_of::<OverflowValue>() + outside.bytes());
         self.arena.chunk(at).len() + outside
@@ -217,7 +217,7 @@ impl Heap {
         at
     }
 
-    /// Removes an item's outside part, before its chunk is freed.
+    /// Removes an item's overflow value, before its chunk is freed.
     pub(super) fn take_outside(&mut self, at: Ref) -> Option<OverflowValue> {
         let (chunk, parts) = self.parts(at);
         if !parts.is_outside() {

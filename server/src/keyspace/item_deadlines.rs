@@ -6,12 +6,12 @@ use super::order::{Order, Rank, Ranked, Walk};
 use crate::clock::UnixMs;
 use crate::limits::HELD_EXPIRY_MS;
 
-/// The order, and figures on all deadlines.
+/// The order, and stats on all deadlines.
 pub(super) struct ItemDeadlines {
     order: Order,
     len: usize,
     sum: u128,
-    /// How many are within [`HELD_EXPIRY_MS`].
+    /// The number of deadlines within [`HELD_EXPIRY_MS`].
     held: usize,
 }
 
@@ -36,7 +36,7 @@ impl ItemDeadlines {
         self.order.bytes()
     }
 
-    /// Updates the figures after an item's deadline has changed from `old` to `new`.
+    /// Updates the stats after an item's deadline has changed from `old` to `new`.
     pub(super) fn change(&mut self, old: Option<UnixMs>, new: Option<UnixMs>) {
         if let Some(old) = old {
             self.len -= 1;
@@ -58,7 +58,7 @@ impl ItemDeadlines {
         move |chunk| Parts::of(chunk).deadline(chunk, window).map(Self::rank)
     }
 
-    /// To be called when an item has moved to `at`, or has this new deadline.
+    /// Must be called when an item has moved to `at`, or has this new deadline.
     #[inline]
     pub(super) fn note(&mut self, arena: &mut Arena, at: Ref, deadline: UnixMs) {
         self.order.note(arena, at, Self::rank(deadline));
@@ -68,7 +68,7 @@ impl ItemDeadlines {
         self.order.first(arena, Self::rank_of(window)).map(|(_, at)| at)
     }
 
-    /// To be called after items were removed.
+    /// Must be called after items were removed.
     #[inline]
     pub(super) fn tidy(&mut self, arena: &Arena) {
         self.order.tidy(arena);
@@ -94,7 +94,7 @@ impl ItemDeadlines {
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl ItemDeadlines {
-    /// Checks that no item is missing in the order, and recomputes the figures.
+    /// Checks that no item is missing in the order, and recomputes the stats.
     pub(super) fn check(&self, arena: &Arena, window: Window) {
         self.order.check(arena, Self::rank_of(window));
         let deadlines = arena.pages().flat_map(|page| arena.page(page));

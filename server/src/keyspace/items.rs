@@ -1,7 +1,7 @@
-//! Combines the structures: every change of an item keeps chunk, table, recency and deadlines consistent.
+//! The items of one database. Every change keeps chunk, hash table, recency order and deadline order consistent.
 //!
-//! An item is referred to by its chunk. It moves when its size changes, and when another chunk of the same size is freed, so a
-//! reference is only valid until the next change.
+//! An item is referred to by its chunk. It moves when its size changes, and when another chunk of the same size is
+//! freed, so a reference is only valid until the next change.
 
 use super::HashSeed;
 use super::arena::{Arena, Mark, Ref};
@@ -114,8 +114,8 @@ impl Items {
         }
     }
 
-    /// Moves the window of short deadlines on, if that makes it include `deadline`, but not beyond the soonest existing deadline:
-    /// those that were written under an earlier window must keep their meaning.
+    /// Advances the window of four-byte deadlines to include `deadline`, if possible. It never advances past the
+    /// earliest stored deadline, because deadlines written under an earlier window must decode to the same value.
     fn move_window(&mut self, deadline: Option<UnixMs>) {
         /// How far the window begins before the first deadline, to leave room for sooner ones.
         const BEFORE_MS: u64 = 1 << 30;
@@ -135,7 +135,7 @@ impl Items {
         }
     }
 
-    /// Removes it from the index, before the item's content changes. Does nothing if it was removed already.
+    /// Removes the item's earliest field deadline from the index, before its content changes. Idempotent.
     #[inline]
     pub(super) fn unindex_fields(&mut self, at: Ref) {
         if self.field_deadlines.len() > 0
@@ -193,8 +193,8 @@ impl Items {
         self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
     }
 
-    /// A random number, which may differ between copies: it only affects the choice of victims, and only the leader chooses
-    /// those.
+    /// A random number. It may differ between replicas, because it only affects the choice of eviction victims, which
+    /// only the leader makes.
     pub(super) fn roll(&mut self) -> u64 {
         self.dice = self.dice.wrapping_add(1);
         mix(self.dice)
@@ -205,14 +205,15 @@ impl Items {
         ((u128::from(self.roll()) * end as u128) >> 64) as usize
     }
 
-    /// Selects what is kept of uses: the order of recency (of all items, or only of those with a deadline), counts, or neither. A
-    /// change visits every item.
+    /// Selects the access tracking: the LRU order (of all items, or only of those with a deadline), counts, or neither.
+    /// A change visits every item.
     pub(super) fn keep(&mut self, kept: Kept, volatile: bool) {
         let count = frequency::new_count(kept);
         self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, kept, volatile, count);
     }
 
-    /// Changes value and deadline of an item, lets `edit` change the value's bytes, and then records a use if `touch` is given.
+    /// Changes value and deadline of an item, lets `edit` change the value's bytes, and then records a use if `touch`
+    /// is given.
     pub(super) fn write(
         &mut self,
         (place, at): (Place, Ref),
@@ -309,7 +310,7 @@ impl Items {
         }
     }
 
-    /// Moves an item to a new chunk of another shape, and returns its new place.
+    /// Moves an item to a new chunk of another shape, and returns its new reference.
     fn write_to_new_chunk(
         &mut self,
         (place, at): (Place, Ref),
@@ -370,12 +371,12 @@ impl Items {
         chunk::write_use(self.heap.arena.chunk_mut(new), used);
         self.note(new, deadline);
         self.table.replace(place, new);
-        // Freeing a chunk may move the very one that was just filled.
+        // Freeing a chunk may move the chunk that was just filled.
         if self.free_chunk(at) == Some(new) { at } else { new }
     }
 
-    /// Frees a chunk to which nothing refers any more, and updates all references to the chunk that is moved into its place.
-    /// Returns that one's old reference.
+    /// Frees a chunk to which nothing refers any more, and updates all references to the chunk that is moved into its
+    /// place. Returns that one's old reference.
     fn free_chunk(&mut self, at: Ref) -> Option<Ref> {
         let moved = self.heap.arena.free(at)?;
         let (chunk, parts) = self.heap.parts(at);
@@ -413,7 +414,7 @@ impl Items {
         }
     }
 
-    /// Visits the items that are due at `now`, soonest first, until `visit` returns false or none is left.
+    /// Visits the items that have expired at `now`, soonest first, until `visit` returns false or none is left.
     pub(super) fn walk_due(&mut self, now: UnixMs, mut visit: impl FnMut(&Heap, Ranked) -> bool) {
         let mut walk = Walk::default();
         loop {
@@ -466,9 +467,9 @@ impl Items {
         self.deadlines.tidy(&self.heap.arena);
     }
 
-    /// Appends the items of a range of hashes that begins at `from`, in the order of hashes (and of keys, if those are equal).
-    /// This order is the same on every copy that holds the same items. Returns where the range ends; that depends on the layout
-    /// of the table.
+    /// Appends the items of a range of hashes that begins at `from`, in the order of hashes (and of keys, if those are
+    /// equal). This order is the same on every replica that holds the same items. Returns where the range ends; that
+    /// depends on the layout of the table.
     pub(super) fn collect(&self, from: u64, out: &mut Vec<(u64, Ref)>) -> Option<u64> {
         let begin = out.len();
         let end = self.table.collect(from, &self.heap, out);

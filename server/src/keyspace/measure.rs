@@ -1,4 +1,4 @@
-//! Measurements, not checks: `cargo test --release -p larder keyspace::measure -- --ignored --nocapture`.
+//! Micro-benchmarks without assertions: `cargo test --release -p larder keyspace::measure -- --ignored --nocapture`.
 
 use super::collections::CollectionKind;
 use super::collections::hash::HashMut;
@@ -23,7 +23,7 @@ fn key(number: u64) -> [u8; 16] {
     key
 }
 
-/// What does an operation on a random key cost if nothing of it is in the CPU's caches, and how many bytes does an item take?
+/// Measures the time of an operation on a random key with cold CPU caches, and the memory per item.
 #[test]
 #[ignore = "measures"]
 fn measure() {
@@ -83,8 +83,8 @@ fn measure() {
     std::io::Write::write_all(&mut std::io::stderr(), report.as_bytes()).unwrap();
 }
 
-/// For how long is the lock held while a snapshot reads out a large collection, and for how long by a change that has to write
-/// the rest of the collection to the backlog?
+/// Measures how long the lock is held while a snapshot reads a large collection, and by a change that has to save the
+/// rest of the collection to the backlog.
 #[test]
 #[ignore = "measures"]
 fn views() {

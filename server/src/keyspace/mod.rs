@@ -1,18 +1,18 @@
-//! One partition's items: table, recency, deadlines, memory account, eviction, views.
+//! The items of one partition: hash table, LRU order, deadlines, memory accounting, eviction and snapshots.
 //!
-//! This module knows nothing of the server. The caller passes in clock and tick, holds the lock, and decides what is evicted or
-//! reaped (removed because its deadline has passed). Nothing happens here by itself, so copies that apply the same changes hold
-//! the same items.
+//! This module does not depend on the server. The caller passes in the time and tick, holds the lock, and decides which
+//! items are evicted or expired. Nothing here runs on its own, so replicas that apply the same changes hold the same
+//! items.
 //!
 //! ```text
-//! hash of the key --table--> chunk: last access, deadline, key, value    --> outside: what is too big for it,
+//! hash of the key --table--> chunk: last access, deadline, key, value    --> overflow values: long strings,
 //!                                                                            large collections
-//!                            ^ recency, deadlines: orders of the pages that chunks lie on
+//!                            ^ recency, deadlines: orders of the pages that hold the chunks
 //! ```
-//! Each database has its own set of these structures (`databases`); commands work on the selected one. While keys are together, one
-//! keyspace has the regions of all partitions (`regions`, which is the interface; `extent` moves them). `store` is one region; `items` keeps its
-//! structures consistent; each other module is one structure that does not know the others. `model` is a naive keyspace with the
-//! same contract, which the tests compare with.
+//! Each database has its own set of these structures (`databases`); commands work on the selected one. While partitions
+//! are merged, one keyspace holds the regions of all partitions (`regions` is the public interface; `extent` moves
+//! regions). `store` is one region, and `items` keeps its structures consistent. Each other module is one structure
+//! that does not depend on the others. `model` is a naive keyspace with the same contract, for tests.
 
 use crate::clock::{Tick, UnixMs};
 use crate::ids::DatabaseNo;
@@ -25,12 +25,12 @@ use siphasher::sip::SipHasher13;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// The cluster's secret seed of the key hash. It is the same on every copy, and so SCAN's order is, too.
+/// The cluster's secret seed for the key hash. It is the same on every replica, and therefore so is SCAN's order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HashSeed(pub [u8; 16]);
 
 impl HashSeed {
-    /// The hash of `key`: SipHash-1-3, so that nobody can construct colliding keys without knowing the seed.
+    /// The hash of `key`: SipHash-1-3, so that an attacker cannot construct colliding keys without the seed.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         SipHasher13::new_with_key(&self.0).hash(key)
@@ -79,7 +79,7 @@ impl std::fmt::Debug for ValueRef<'_> {
     }
 }
 
-/// What [`Keyspace::get`] finds.
+/// An item returned by [`Keyspace::get`].
 #[derive(Debug, Clone, Copy)]
 pub struct ItemRef<'a> {
     pub value: ValueRef<'a>,
@@ -117,13 +117,13 @@ pub enum EvictionPolicy {
     AllKeysLfu,
     /// Items with a deadline: the least frequently used of a sample.
     VolatileLfu,
-    /// Any item: of a sample, the one whose bytes were used least (GDSF, see `frequency`).
+    /// Any item: the one with the fewest uses per byte in a sample (GDSF, see `frequency`).
     AllKeysGdsf,
-    /// Items with a deadline: of a sample, the one whose bytes were used least (GDSF).
+    /// Items with a deadline: the one with the fewest uses per byte in a sample (GDSF).
     VolatileGdsf,
 }
 
-/// What determines the order in which a policy evicts.
+/// The criterion by which a policy orders its victims.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvictionOrder {
     /// The last access, exactly.
@@ -155,7 +155,7 @@ impl EvictionPolicy {
         matches!(self.order(), Some(EvictionOrder::Frequency | EvictionOrder::SizeAndFrequency))
     }
 
-    /// Which facts about uses must be kept for this policy.
+    /// The access tracking that this policy needs.
     fn kept(self) -> Kept {
         match self.order() {
             Some(EvictionOrder::Recency) => Kept::Order,

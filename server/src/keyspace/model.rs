@@ -32,7 +32,7 @@ pub(super) struct Model {
     pub(super) tick: Tick,
     policy: EvictionPolicy,
     watches: HashMap<Vec<u8>, Vec<WatchToken>>,
-    /// The items when the view was opened.
+    /// The items when the snapshot reader was opened.
     pub(super) view: Option<Contents>,
 }
 

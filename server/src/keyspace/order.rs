@@ -1,13 +1,13 @@
 //! Orders items by last use or by deadline, without an index entry for each item.
 //!
-//! An item's *rank*, by which it is ordered, is in its chunk. In addition, there is only a *mark* for each page of chunks, which
-//! is a lower bound of the ranks on the page, and a heap of the pages by their marks. To find the first items, the page with the
-//! lowest mark is read: its first few items become *found* items, and its mark rises to the rank of the next one. So an item
-//! takes no memory but its rank. Raising a rank, as each use does, costs one comparison. Taking the first items costs reading one
-//! page for every [`TAKEN`] of them.
+//! An item's *rank*, by which it is ordered, is in its chunk. In addition, there is only a *mark* for each page of
+//! chunks, which is a lower bound of the ranks on the page, and a heap of the pages by their marks. To find the first
+//! items, the page with the lowest mark is read: its first few items become *found* items, and its mark rises to the
+//! rank of the next one. So an item takes no memory but its rank. Raising a rank, as each use does, costs one
+//! comparison. Taking the first items costs reading one page for every [`TAKEN`] of them.
 //!
-//! Marks and found items may be out of date, but never wrong: a mark that is too low costs a page read in vain, and a found item
-//! only counts while its chunk still has the rank under which it was found.
+//! Marks and found items may be stale, but never give a wrong order: a mark that is too low costs one needless page
+//! read, and a found item only counts while its chunk still has the rank under which it was found.
 
 use super::arena::{Arena, Mark, NO_MARK, Ref};
 use smallvec::SmallVec;
@@ -20,19 +20,20 @@ pub(super) type Rank = u64;
 /// A rank, and the item that has it; or a mark, and the page's first chunk.
 pub(super) type Ranked = (Rank, Ref);
 
-/// How many items are found by reading a page. Each takes 16 bytes until it is asked for; fewer would mean more reads.
+/// The number of items found by reading a page. Each takes 16 bytes until it is consumed; fewer would mean more page
+/// reads.
 const TAKEN: usize = 8;
 
-/// One order. Methods that look at items get `rank_of`, which reads the rank from a chunk; it returns `None` if the item does not
-/// belong to this order.
+/// One order. Methods that look at items get `rank_of`, which reads the rank from a chunk; it returns `None` if the
+/// item does not belong to this order.
 pub(super) struct Order {
     mark: Mark,
     /// Pages by their marks. Entries whose mark has changed since are outdated.
     pages: BinaryHeap<Reverse<Ranked>>,
     /// Found items, which the marks no longer cover.
     found: BinaryHeap<Reverse<Ranked>>,
-    /// More found items: those that an earlier walk visited, the first of the order last. Whoever looks at the first items
-    /// usually takes them soon after.
+    /// Found items that an earlier walk visited, as a stack with the lowest rank on top. A caller that reads the first
+    /// items usually removes them soon after.
     seen: Vec<Ranked>,
 }
 
@@ -95,7 +96,7 @@ impl Order {
         }
     }
 
-    /// To be called when an item has moved to `at`, or has this new rank. Items that leave need not be reported.
+    /// Must be called when an item has moved to `at`, or has this new rank. Items that leave need not be reported.
     #[inline]
     pub(super) fn note(&mut self, arena: &mut Arena, at: Ref, rank: Rank) {
         if rank < arena.mark(self.mark, at) {
@@ -110,7 +111,7 @@ impl Order {
         self.pages.push(Reverse((rank, arena.page_of(at))));
     }
 
-    /// Removes outdated entries once there are many. To be called when pages may have gone.
+    /// Removes stale entries once there are many. Must be called when pages may have been freed.
     #[inline]
     pub(super) fn tidy(&mut self, arena: &Arena) {
         if arena.page_count() == 0 {
@@ -157,7 +158,8 @@ impl Order {
         first
     }
 
-    /// The next item of a walk, if its rank is at most `last`. A walk ends with [`Order::end`]; no item may change before that.
+    /// The next item of a walk, if its rank is at most `last`. A walk ends with [`Order::end`]; no item may change
+    /// before that.
     pub(super) fn next(
         &mut self,
         walk: &mut Walk,
@@ -273,8 +275,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Items are added, removed and change their ranks. Walks of any length, with or without a removal afterwards, must visit
-        /// items in the order that sorting gives.
+        /// Items are added, removed and change their ranks. Walks of any length, with or without a removal afterwards,
+        /// must visit items in the order that sorting gives.
         #[test]
         fn it_is_what_sorting_gives(seed in any::<u64>(), range in 10..5_000u64, steps in 50..1_500u32) {
             let mut arena = Arena::new();

@@ -1,7 +1,9 @@
-//! What is too big for a chunk: long values, large collections, and long keys with their values. A string that is stored whole
-//! lies in frames; once its length changes, it moves to the allocator's memory, with room to grow.
+//! Overflow values, which are too big for a chunk: long strings, large collections, and long keys with their values. A
+//! string that is written whole is stored in frames; once its length changes, it moves to the heap, with spare
+//! capacity.
 //!
-//! The list of them is dense like the arena: removing one moves the last one into the hole. So each knows the chunk that owns it.
+//! The list of overflow values is dense like the arena: removing one moves the last one into the hole. So each records
+//! the chunk that owns it.
 
 use super::arena::{CHUNK_BYTES_MAX, Ref};
 use super::collections::{Large, allocated_bytes};
@@ -10,9 +12,9 @@ use super::frames::{FRAME_BYTES, Frame, Frames};
 /// Entries in a page of the list. Pages do not move when the list grows.
 const PAGE: usize = 64;
 
-/// The longest string that lies in frames. For longer ones, the allocator gets memory directly from the system anyway.
+/// The longest string stored in frames. The allocator maps longer ones directly from the OS anyway.
 const RUN_BYTES_MAX: usize = 1 << 20;
-/// The shortest string that lies in frames. For shorter ones, the unused end of the last frame would be too much.
+/// The shortest string stored in frames. Shorter ones would waste too much of their last frame.
 const RUN_BYTES_MIN: usize = CHUNK_BYTES_MAX / 2;
 
 /// A value outside of its chunk.
@@ -82,7 +84,7 @@ impl Body {
         }
     }
 
-    /// Frees the memory. What takes long is freed later, on another thread.
+    /// Frees the memory. Large collections are freed later, on another thread.
     pub(super) fn free(self, frames: &mut Frames) {
         match self {
             Self::Run(run) => {
@@ -104,7 +106,7 @@ impl Body {
     }
 }
 
-/// The outside part of an item.
+/// The part of an item that is stored outside of its chunk.
 pub(super) struct OverflowValue {
     /// The chunk of the item.
     pub(super) owner: Ref,
@@ -119,7 +121,7 @@ impl OverflowValue {
     }
 }
 
-/// The outside parts of all items.
+/// The overflow values of all items.
 #[derive(Default)]
 pub(super) struct OverflowValues {
     pages: Vec<Vec<OverflowValue>>,
@@ -149,7 +151,7 @@ impl OverflowValues {
         }
     }
 
-    /// Lets `change` change or replace the value, and updates the memory account.
+    /// Calls `change` to change or replace the value, and updates the memory accounting.
     pub(super) fn change<R>(&mut self, name: u32, change: impl FnOnce(&mut Body) -> R) -> R {
         let outside = &mut self.pages[name as usize / PAGE][name as usize % PAGE];
         self.content_bytes -= outside.bytes();
@@ -168,8 +170,8 @@ impl OverflowValues {
         (page * PAGE + self.pages[page].len() - 1) as u32
     }
 
-    /// Removes an entry. If another one was moved into its place, also returns that one's owner, which must be given the new
-    /// number, `name`.
+    /// Removes an entry. If another one was moved into its place, also returns that one's owner, which must be given
+    /// the new number, `name`.
     pub(super) fn remove(&mut self, name: u32) -> (OverflowValue, Option<Ref>) {
         let last_page = self.pages.last_mut().expect("it is there");
         let last = last_page.pop().expect("pages are not empty");
@@ -191,8 +193,8 @@ impl OverflowValues {
         (removed, moved)
     }
 
-    /// Changes the length of `value`. One that outgrows its memory gets room to grow as in Redis: its length again, at most 1
-    /// MiB.
+    /// Changes the length of `value`. One that outgrows its memory gets room to grow as in Redis: its length again, at
+    /// most 1 MiB.
     pub(super) fn resize(value: &mut Vec<u8>, length: usize) {
         const ROOM_BYTES_MAX: usize = 1 << 20;
         if length > value.capacity() {
@@ -204,7 +206,7 @@ impl OverflowValues {
         }
     }
 
-    /// Recomputes the memory account; also returns the owner of each entry, and the number of frames.
+    /// Recomputes the memory accounting; also returns the owner of each entry, and the number of frames.
     #[cfg(any(test, fuzzing, feature = "recount"))]
     pub(super) fn recount(&self) -> (usize, Vec<Ref>, usize) {
         let content: usize = self.pages.iter().flatten().map(OverflowValue::bytes).sum();

@@ -1,16 +1,16 @@
-//! The format of items in the pieces of a view.
+//! The format of a snapshot part.
 //!
 //! ```text
-//! piece:  version (1 byte), [database (varint)], items: all of one database
+//! part:   version (1 byte), [database (varint)], items: all of one database
 //! item:   kind (1 byte: type, whether a deadline follows, whether this is all of the value), last access (u64),
-//!         [deadline (varint)], key length (varint), value length (varint), key, value: a string, or a collection as
-//!         `encoding` has it
-//! part:   kind, key length, value length, key, the next bytes of the value
+//!         [deadline (varint)], key length (varint), value length (varint), key, value: a string, or a collection in
+//!         the format of `encoding`
+//! rest:   kind, key length, value length, key, the next fragment of the value
 //! ```
-//! Integers are little-endian; varints are LEB128. Version 1 means database 0, version 2 says which.
+//! Integers are little-endian; varints are LEB128. Version 1 implies database 0; version 2 names the database.
 //!
-//! A long value comes in parts: an item with the beginning of the value, and then one or more parts in order, the last of which
-//! is marked as such. Other items, and ends of pieces, may come between them.
+//! A long value is split into fragments: an item with the start of the value, then one or more continuations in order,
+//! the last of which is marked as such. Other items, and boundaries between snapshot parts, may come between them.
 
 use super::collections::encoding::{self, Position};
 use super::{ItemRef, MalformedPiece, ValueRef};
@@ -18,9 +18,9 @@ use crate::clock::{Tick, UnixMs};
 use crate::ids::DatabaseNo;
 use bytes::BufMut;
 
-/// The first byte of a piece that belongs to database 0.
+/// The first byte of a snapshot part that belongs to database 0.
 pub(super) const VERSION: u8 = 1;
-/// The first byte of a piece that says to which database it belongs.
+/// The first byte of a snapshot part that names its database.
 const VERSION_DATABASE: u8 = 2;
 
 const KIND_STRING: u8 = 0;
@@ -28,7 +28,7 @@ const KIND_COLLECTION: u8 = 1;
 const WITH_DEADLINE: u8 = 1 << 7;
 /// More of the value follows.
 const UNFINISHED: u8 = 1 << 6;
-/// This part continues a value whose beginning came before.
+/// This fragment continues a value that started earlier.
 const CONTINUED: u8 = 1 << 5;
 
 fn write_varint(out: &mut impl BufMut, mut number: u64) {
@@ -39,7 +39,7 @@ fn write_varint(out: &mut impl BufMut, mut number: u64) {
     out.put_u8(number as u8);
 }
 
-/// Begins a piece; all of its items belong to this database.
+/// Writes the header of a snapshot part. All of its items belong to `database`.
 pub(super) fn write_header(out: &mut impl BufMut, database: DatabaseNo) {
     if database == DatabaseNo::FIRST {
         out.put_u8(VERSION);
@@ -49,8 +49,8 @@ pub(super) fn write_header(out: &mut impl BufMut, database: DatabaseNo) {
     }
 }
 
-/// Appends as much of an item, from `position` on, as fits into about `room` bytes, and advances `position` to the rest. Returns
-/// whether there is a rest.
+/// Appends as much of an item, from `position` on, as fits into about `room` bytes, and advances `position` to the
+/// rest. Returns whether there is a rest.
 pub(super) fn write_item(
     out: &mut impl BufMut,
     key: &[u8],
@@ -81,21 +81,21 @@ pub(super) fn write_item(
     more
 }
 
-/// An item read from a piece, or a part of one.
+/// An item, or a fragment of one, read from a snapshot part.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PieceItem<'a> {
     pub(super) key: &'a [u8],
     pub(super) value: &'a [u8],
     pub(super) collection: bool,
-    /// Whether earlier parts came before. Then deadline and last access are not set.
+    /// Whether earlier fragments came before. If so, deadline and last access are not set.
     pub(super) continued: bool,
-    /// Whether more parts follow.
+    /// Whether more fragments follow.
     pub(super) unfinished: bool,
     pub(super) deadline: Option<UnixMs>,
     pub(super) last_access: Tick,
 }
 
-/// Reads the items of a piece; ends after the first that is malformed.
+/// Reads the items of a snapshot part; ends after the first that is malformed.
 pub(super) struct PieceReader<'a> {
     items: &'a [u8],
     pub(super) database: DatabaseNo,

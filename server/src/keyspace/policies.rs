@@ -1,4 +1,4 @@
-//! Which policy holds for which database, and which databases are evicted from together.
+//! The eviction policy of each database, and the groups of databases that share one eviction order.
 
 use super::{EvictionOrder, EvictionPolicy};
 use crate::ids::DatabaseNo;
@@ -7,21 +7,21 @@ use std::sync::Arc;
 /// The policy of each database.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Policies {
-    /// That of the databases that have none of their own.
+    /// The policy of databases that do not have their own.
     pub common: EvictionPolicy,
     pub own: Arc<[(DatabaseNo, EvictionPolicy)]>,
 }
 
-/// Databases that are evicted from together, in one order.
+/// An eviction group: databases that share one eviction order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lot {
-    /// Those that have this policy.
+    /// All databases with this policy.
     Under(EvictionPolicy),
     One(DatabaseNo),
 }
 
 impl Policies {
-    /// The same for all databases.
+    /// One policy for all databases.
     pub fn common(policy: EvictionPolicy) -> Self {
         Self { common: policy, own: Arc::default() }
     }
@@ -31,7 +31,8 @@ impl Policies {
         own.map_or(self.common, |(_, policy)| *policy)
     }
 
-    /// The policy by which a lot is evicted from. Where all databases have the same one, that counts, whichever the caller knows.
+    /// The policy of an eviction group. If no database has its own policy, the common one applies even if the caller
+    /// names another.
     pub(super) fn of_lot(&self, lot: Lot) -> EvictionPolicy {
         match lot {
             Lot::Under(_) if self.own.is_empty() => self.common,
@@ -40,7 +41,7 @@ impl Policies {
         }
     }
 
-    /// Whether a lot contains a database.
+    /// Whether an eviction group contains a database.
     pub(super) fn has(&self, lot: Lot, database: DatabaseNo) -> bool {
         match lot {
             Lot::Under(policy) => self.own.is_empty() || self.of(database) == policy,
@@ -53,7 +54,7 @@ impl Policies {
         std::iter::once(self.common).chain(self.own.iter().map(|(_, policy)| *policy))
     }
 
-    /// Whether items of any database go in the order of their last use.
+    /// Whether any database uses an LRU policy.
     pub fn need_recency(&self) -> bool {
         self.all().any(|policy| policy.order() == Some(EvictionOrder::Recency))
     }

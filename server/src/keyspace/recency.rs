@@ -1,14 +1,14 @@
-//! Records when or how often items were used: the format in the chunks, and the order by last use.
+//! Access tracking: the format of the access record in chunks, and the LRU order.
 
 use super::arena::{Arena, Mark, NO_MARK, Ref};
 use super::chunk::{self, Parts, USE_BITS};
 use super::order::{Order, Rank, Ranked, Walk};
 use crate::clock::{TICKS_PER_MS, Tick};
 
-/// What is recorded of uses; determines the format of a chunk's [`Use`](chunk::Use).
+/// The access tracking mode, which determines the format of a chunk's [`Use`](chunk::Use).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kept {
-    /// The tick of the last access. Items are also kept in its order.
+    /// The tick of the last access. Items are also ordered by it.
     Order,
     /// The last access to 10 ms (32 bits), and the LFU counter.
     Counter,
@@ -29,11 +29,11 @@ impl Kept {
 pub(super) const COARSE: Tick = 10 * TICKS_PER_MS;
 const USE_MASK: u64 = (1 << USE_BITS) - 1;
 
-/// Reads and writes the records of use in chunks.
+/// Reads and writes the access records in chunks.
 pub(super) struct Uses {
     kept: Kept,
-    /// Upper bound of all access times. Chunks hold only the low bits of a time; it is read as the latest time up to this one
-    /// that has them.
+    /// Upper bound of all access times. Chunks hold only the low bits of a time; it is read as the latest time up to
+    /// this one that has them.
     newest: Tick,
 }
 
@@ -47,8 +47,8 @@ impl Uses {
         self.kept
     }
 
-    /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer, only the
-    /// remainder of its idle time is seen.
+    /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer,
+    /// only the remainder of its idle time is seen.
     #[inline]
     pub(super) fn last_access(&self, chunk: &[u8]) -> Tick {
         let said = chunk::use_of(chunk);
@@ -83,7 +83,7 @@ impl Uses {
     }
 }
 
-/// The order of items by last access, if the policy needs it, and the reads that followers must still be told of.
+/// The LRU order of items, if the policy needs it, and the reads that have not been reported to followers yet.
 pub(super) struct Recency {
     order: Order,
     /// Whether the order contains only items with a deadline.
@@ -91,10 +91,10 @@ pub(super) struct Recency {
     told: Option<UnreportedReads>,
 }
 
-/// Tracks what the followers know of the order. They see writes, but not reads.
+/// Reads that must be reported to followers, which only see writes.
 struct UnreportedReads {
-    /// A read is reported if the item's previous use was before this. Otherwise that use was a write or a reported read, and the
-    /// followers know the item as about as recent.
+    /// A read is reported if the item's previous use was before this tick. Otherwise that use was a write or a reported
+    /// read, and the followers' access time is recent enough.
     since: Tick,
     /// The hashes of the keys read since then, in the order of their first reads.
     read: Vec<u64>,
@@ -119,7 +119,7 @@ impl Recency {
         move |chunk| (!volatile || Parts::of(chunk).has_deadline()).then(|| uses.last_access(chunk))
     }
 
-    /// To be called when the item at `at` has moved there, was used, or has a new deadline.
+    /// Must be called when the item at `at` has moved there, was used, or has a new deadline.
     #[inline]
     pub(super) fn note(&mut self, arena: &mut Arena, uses: &Uses, at: Ref) {
         let rank = Self::rank_of(uses, self.volatile)(arena.chunk(at));
@@ -130,8 +130,8 @@ impl Recency {
         }
     }
 
-    /// Switches to what a policy needs. Times of last use are kept. If something else is counted than before, all counts become
-    /// `count`.
+    /// Switches the access tracking mode. Last access times are kept. If the kind of count changes, all counts are
+    /// reset to `count`.
     pub(super) fn keep(&mut self, arena: &mut Arena, uses: &mut Uses, kept: Kept, volatile: bool, count: u16) {
         if uses.kept == kept && self.volatile == volatile {
             return;
@@ -151,7 +151,7 @@ impl Recency {
         }
     }
 
-    /// To be called after items were removed.
+    /// Must be called after items were removed.
     #[inline]
     pub(super) fn tidy(&mut self, arena: &Arena) {
         self.order.tidy(arena);
@@ -182,8 +182,8 @@ impl Recency {
         self.told = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), telling: Vec::new() });
     }
 
-    /// Passes the hashes of items that were read and not reported yet to `take`, until that returns false (which leaves that item
-    /// for the next call) or none is left.
+    /// Passes the hashes of items that were read and not reported yet to `take`, until that returns false (which leaves
+    /// that item for the next call) or none is left.
     pub(super) fn tell(&mut self, uses: &Uses, mut take: impl FnMut(u64) -> bool) {
         let Some(told) = &mut self.told else { return self.assume_followers_current(uses) };
         if told.telling.is_empty() {

@@ -1,8 +1,8 @@
 //! Frees large detached data (a flushed keyspace, a large collection) outside of the partition's lock.
 //!
-//! The process has one thread for this, started on first use. Dropping millions of items, and giving their memory back to the
-//! system, would take so long that heartbeats are missed. Nothing waits for this thread, so state remains a function of the log
-//! entries.
+//! The process has one thread for this, started on first use. Dropping millions of items, and returning their memory to
+//! the OS, on a serving thread would delay heartbeats. Nothing waits for this thread, so state remains a function of
+//! the log entries.
 
 use super::memory::{give_back_freed, release_unused};
 use crate::telemetry::LAZYFREED_OBJECTS;
@@ -11,7 +11,8 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 
-/// What to drop first, and what to drop once the system has the memory back; the second one's `Drop` can report that.
+/// The data to drop, and a guard to drop once the memory has been returned to the OS. The guard's `Drop` can signal
+/// completion.
 type Garbage = (Box<dyn Any + Send>, Box<dyn Any + Send>);
 
 /// The thread's queue; `None` if the thread could not be started.
@@ -56,7 +57,7 @@ pub fn later(garbage: impl Send + 'static) {
     later_telling(garbage, ());
 }
 
-/// Like [`later`], and drops `told` when the system has the memory back.
+/// Like [`later`], and drops `told` once the memory has been returned to the OS.
 pub fn later_telling(garbage: impl Send + 'static, told: impl Send + 'static) {
     if let Some(queue) = &*QUEUE {
         // If sending fails, the error contains the garbage, which is then dropped here.
@@ -64,8 +65,8 @@ pub fn later_telling(garbage: impl Send + 'static, told: impl Send + 'static) {
     }
 }
 
-/// Soon gives freed memory back to the system, on the other thread. What the allocator keeps for this thread is included; that of
-/// others is not.
+/// Schedules the return of freed memory to the OS, on the reclaim thread. Includes the allocator's cache for the
+/// calling thread, but not those for other threads.
 pub fn give_back() {
     release_unused();
     later(());

@@ -1,7 +1,7 @@
-//! The keyspace as commands see it: the items of one partition or, while keys are together, of all partitions.
+//! The keyspace as commands see it: the items of one partition or, while partitions are merged, of all partitions.
 //!
-//! The items that belong to the slots of one partition are a *region*; `extent` moves regions. A key's slot says in which region it
-//! is; with a single region nobody asks.
+//! A *region* holds the items of one partition's slots; `extent` moves regions. A key's slot determines its region.
+//! With a single region, the slot is not computed.
 
 use super::collections::limits::Limits;
 use super::collections::{CollectionKind, Edit};
@@ -19,7 +19,8 @@ use crate::layout::Layout;
 use larder_protocol::{Slot, slot_of};
 use std::sync::Arc;
 
-/// The items that a partition holds, in several databases. Methods work on the selected database unless they say otherwise.
+/// The items that a partition holds, in several databases. Methods work on the selected database unless they say
+/// otherwise.
 pub struct Keyspace {
     /// The partition's own region; empty if its keys are elsewhere.
     pub(super) own: Region,
@@ -27,13 +28,13 @@ pub struct Keyspace {
     pub(super) others: Vec<Region>,
     pub(super) extent: Extent,
     pub(super) layout: Layout,
-    /// The region that was changed last, as an index of `others` plus 1. It knows the latest tick.
+    /// The region that was changed last, as an index into `others` plus 1. It has the latest tick.
     pub(super) latest: usize,
     pub(super) sizes: Sizes,
 }
 
 impl Keyspace {
-    /// The number of partitions whose keys it has room for.
+    /// The number of regions: one for each partition whose keys the keyspace can hold.
     pub fn regions(&self) -> u16 {
         self.others.len() as u16 + 1
     }
@@ -46,7 +47,7 @@ impl Keyspace {
         PartitionId::of_slot(slot, self.regions()).index()
     }
 
-    /// The region of a slot. A single region is the common case, so that check is all that callers contain of this.
+    /// The region of a slot. Only the check for the common case, a single region, is inlined into callers.
     #[inline]
     fn of_slot(&self, slot: impl FnOnce() -> Slot) -> &Region {
         if self.others.is_empty() { &self.own } else { self.among_several(slot()) }
@@ -67,7 +68,7 @@ impl Keyspace {
         if place == 0 { &mut self.own } else { &mut self.others[place - 1] }
     }
 
-    /// The region of `key`, to be changed. Ticks grow over all regions.
+    /// The region of `key`, for a change. Ticks increase monotonically across all regions.
     #[inline]
     pub(super) fn of_mut(&mut self, key: &[u8]) -> &mut Region {
         if self.others.is_empty() { &mut self.own } else { self.change(key) }
@@ -82,7 +83,7 @@ impl Keyspace {
         region
     }
 
-    /// Later uses get later ticks than this one.
+    /// Advances the tick of all regions to at least `tick`, so that later uses get later ticks.
     pub(super) fn reach(&mut self, tick: Tick) {
         self.all_mut().for_each(|region| region.tick = region.tick.max(tick));
     }
@@ -101,7 +102,7 @@ impl Keyspace {
         self.own.hash(key)
     }
 
-    /// Slot and hash of `key`, for the methods that prefetch. The slot is 0 if there is one region, since nobody asks for it then.
+    /// Slot and hash of `key`, for the prefetch methods. With a single region the slot is not needed, and is 0.
     #[inline]
     pub fn locate(&self, key: &[u8]) -> (Slot, u64) {
         (if self.others.is_empty() { 0 } else { slot_of(key) }, self.hash(key))
@@ -111,7 +112,7 @@ impl Keyspace {
         self.own.seed()
     }
 
-    /// The number of items in the database, including those whose deadline has passed but that are not reaped yet.
+    /// The number of items in the database, including expired ones that have not been removed yet.
     pub fn len(&self) -> usize {
         self.all().map(Region::len).sum()
     }
@@ -120,8 +121,8 @@ impl Keyspace {
         self.all().all(Region::is_empty)
     }
 
-    /// The memory that this keyspace holds, for all databases: pages, table, orders, views. Exact but for the rounding to size
-    /// classes.
+    /// The memory usage of all databases: pages, hash table, orders and snapshot readers. Exact except for rounding to
+    /// size classes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
         let own = self.own.memory_bytes();
@@ -146,13 +147,14 @@ impl Keyspace {
         self.all().map(|region| region.bytes_of(database)).sum()
     }
 
-    /// The memory of one item, including its share of the table (MEMORY USAGE); `None` if there is no such item.
+    /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
+    /// item.
     pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {
         self.of(key).item_bytes(key)
     }
 
-    /// Looks `key` up. An item that is due at `now` is not found, and neither are hash fields that are. `touch` makes it the most
-    /// recently used item.
+    /// Looks `key` up. Items and hash fields that have expired at `now` are not found. `touch` makes the item the most
+    /// recently used one.
     #[inline]
     pub fn get(&mut self, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         self.get_hashed(self.hash(key), key, now, touch)
@@ -164,25 +166,25 @@ impl Keyspace {
         self.of_mut(key).get_hashed(hash, key, now, touch)
     }
 
-    /// Looks `key` up without changing anything, so several items may be looked at together. An item that is due at `now` is not
-    /// found.
+    /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
+    /// `now` is not found.
     pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<ItemRef<'_>> {
         self.of(key).peek(key, now)
     }
 
-    /// Whether `key` holds an item that is due at `now`, and so is hidden.
+    /// Whether `key` holds an item that has expired at `now`, and so is hidden.
     pub fn is_due(&self, key: &[u8], now: UnixMs) -> bool {
         self.of(key).is_due(key, now)
     }
 
-    /// The same for any database.
+    /// [`Keyspace::is_due`] for any database.
     pub fn is_due_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
         self.of(key).is_due_in(database, key, now)
     }
 
-    /// Stores a string in place of whatever was there. The caller must have removed an item that was due: [`Deadline::Keep`]
-    /// keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an existing item; a new item becomes
-    /// the most recent one.
+    /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
+    /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
+    /// existing item; a new item becomes the most recent one.
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
         self.set_string_hashed(self.hash(key), key, value, deadline, touch);
     }
@@ -192,8 +194,8 @@ impl Keyspace {
         self.of_mut(key).set_string_hashed(hash, key, value, deadline, touch);
     }
 
-    /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it to `edit`.
-    /// The deadline stays. The key must exist and hold a string.
+    /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
+    /// to `edit`. The deadline stays. The key must exist and hold a string.
     ///
     /// # Panics
     /// If the key is absent: callers look it up first.
@@ -201,8 +203,9 @@ impl Keyspace {
         self.of_mut(key).edit_string(key, length, touch, edit);
     }
 
-    /// Lets `edit` change the collection at `key`, and removes it if it is empty afterwards. An item that is due at `now` is
-    /// removed first. If there is no item, `edit` gets an empty collection if `create` is set; otherwise the result is `None`.
+    /// Calls `edit` to change the collection at `key`, and removes it if it is empty afterwards. An item that has
+    /// expired at `now` is removed first. If there is no item, `edit` gets an empty collection if `create` is set;
+    /// otherwise the result is `None`.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -239,7 +242,7 @@ impl Keyspace {
         self.own.build(kind, edit)
     }
 
-    /// Stores a collection in place of whatever was there; an empty one removes the item.
+    /// Stores a collection, replacing any existing item. An empty collection removes the item.
     pub fn store_collection(&mut self, key: &[u8], built: Built, deadline: Deadline, touch: Option<Tick>) {
         self.of_mut(key).store_collection(key, built, deadline, touch);
     }
@@ -274,17 +277,17 @@ impl Keyspace {
         self.of(key).frequency(key, now)
     }
 
-    /// Removes an item, due or not; returns false if there is none.
+    /// Removes an item, expired or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         self.of_mut(key).remove(key)
     }
 
-    /// [`Keyspace::remove`] for an item that is due.
+    /// [`Keyspace::remove`] for an item that has expired.
     pub fn expire(&mut self, key: &[u8], now: UnixMs) {
         self.of_mut(key).expire(key, now);
     }
 
-    /// Removes what is due at `now`: the item, or fields of a hash, at most [`Keyspace::REAPED_FIELDS_MAX`].
+    /// Removes the item if it has expired at `now`, or else up to [`Keyspace::REAPED_FIELDS_MAX`] expired hash fields.
     pub fn reap(&mut self, key: &[u8], now: UnixMs) -> Reaped {
         self.of_mut(key).reap(key, now)
     }
@@ -292,8 +295,8 @@ impl Keyspace {
     /// See [`Keyspace::reap`].
     pub const REAPED_FIELDS_MAX: usize = Region::REAPED_FIELDS_MAX;
 
-    /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock. Every
-    /// watched key that existed counts as changed.
+    /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
+    /// Every watched key that existed counts as changed.
     pub fn clear(&mut self) -> impl Send + use<> {
         self.all_mut().map(Region::clear).collect::<Vec<_>>()
     }
@@ -303,14 +306,15 @@ impl Keyspace {
         self.all_mut().map(Region::clear_all).collect::<Vec<_>>()
     }
 
-    /// Picks a key by `seed` among those not due at `now`; `None` if there is none, or if too many due ones were in the way. The
-    /// choice is among the next few items, in hash order, after a point given by the seed. So it is nearly uniform (exactly so
-    /// among up to [`Keyspace::RANDOM_WINDOW`] keys), and the same on every copy that holds the same items.
+    /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones
+    /// were in the way. The choice is among the next few items, in hash order, after a point given by the seed. So it
+    /// is nearly uniform (exactly so among up to [`Keyspace::RANDOM_WINDOW`] keys), and the same on every replica that
+    /// holds the same items.
     pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
         if self.others.is_empty() {
             return self.own.random_key(seed, now);
         }
-        // Larger regions are chosen more often. One may hold nothing but due items.
+        // Larger regions are chosen more often. One may hold nothing but expired items.
         let mut chosen = seed.checked_rem(self.len() as u64)? as usize;
         let first = self.all().position(|region| {
             let here = chosen < region.len();
@@ -324,12 +328,12 @@ impl Keyspace {
     /// The number of items among which [`Keyspace::random_key`] chooses with equal probability.
     pub const RANDOM_WINDOW: usize = Region::RANDOM_WINDOW;
 
-    /// Visits items, region by region and in the order of their hashes, from scan position `from` on: at least `count` of them, and
-    /// at least one, unless the end comes first. Items with the same position are visited together. Those due at `now` are not
-    /// shown. Returns the position from which to continue, or 0 at the end of the last region.
+    /// Visits items, region by region and in the order of their hashes, from scan position `from` on: at least `count`
+    /// of them, and at least one, unless the end comes first. Items with the same position are visited together. Those
+    /// expired at `now` are not shown. Returns the position from which to continue, or 0 at the end of the last region.
     ///
-    /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the number of the
-    /// region. An item that exists from the first step to the last is visited at least once.
+    /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the
+    /// number of the region. An item that exists from the first step to the last is visited at least once.
     pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], ItemRef<'_>)) -> u64 {
         let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
         let mut seen = 0;
@@ -347,7 +351,7 @@ impl Keyspace {
         0
     }
 
-    /// Visits the keys of all items that are not due at `now`.
+    /// Visits the keys of all items that have not expired at `now`.
     pub fn each_key(&self, now: UnixMs, visit: &mut dyn FnMut(&[u8])) {
         for region in self.all() {
             region.scan(0, usize::MAX, now, &mut |key, _| visit(key));
@@ -357,8 +361,9 @@ impl Keyspace {
     /// The bits of a scan position within a region.
     pub const SCAN_BITS: u32 = Region::SCAN_BITS;
 
-    /// Sets the policies, which determine what [`Keyspace::victims_of`] offers. May visit every item once: to build the order of
-    /// recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the policy allows.
+    /// Sets the policies, which determine what [`Keyspace::victims_of`] offers. May visit every item once: to build the
+    /// order of recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the
+    /// policy allows.
     pub fn set_policies(&mut self, policies: &Policies) {
         self.all_mut().for_each(|region| region.set_policies(policies));
     }
@@ -378,7 +383,7 @@ impl Keyspace {
         self.own.policy()
     }
 
-    /// Takes over policy and parameters of `other`, which this keyspace is about to replace.
+    /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
     pub fn succeed(&mut self, other: &Self) {
         self.all_mut().for_each(|region| region.succeed(&other.own));
     }
@@ -388,8 +393,8 @@ impl Keyspace {
         self.own.limits()
     }
 
-    /// Sets the sizes up to which collections are small, for those that change from now on. Returns the former limits. All copies
-    /// must apply an entry under the same limits.
+    /// Sets the sizes up to which collections are small, for those that change from now on. Returns the former limits.
+    /// All replicas must apply an entry under the same limits.
     pub fn set_limits(&mut self, limits: Limits) -> Limits {
         for region in &mut self.others {
             region.set_limits(limits);
@@ -411,7 +416,7 @@ impl Keyspace {
         self.of_mut(key).unwatch(key, token);
     }
 
-    /// Marks `key` as awaited (by BLPOP, say): from now on, it is noted when `key` is touched.
+    /// Marks `key` as awaited by a blocking command such as BLPOP. From now on, touches of `key` are recorded.
     pub fn expect(&mut self, key: &Arc<[u8]>) {
         self.of_mut(key).expect(key);
     }
@@ -472,19 +477,19 @@ impl Keyspace {
         all
     }
 
-    /// How many items, and hashes with fields, have an expiry time that a migration holds.
+    /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
     pub fn held_expiries(&self) -> usize {
         self.own.held_expiries() + self.others.iter().map(|region| region.held_expiries()).sum::<usize>()
     }
 
-    /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of them. An
-    /// open view goes with its items.
+    /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of
+    /// them. An open snapshot reader moves with its items.
     pub fn swap_databases(&mut self, one: DatabaseNo, other: DatabaseNo) {
         self.all_mut().for_each(|region| region.swap_databases(one, other));
     }
 
-    /// Keys of all databases with something due at `now`, at most `limit`: first items, soonest deadline first, then hashes with
-    /// due fields. For [`Keyspace::reap`]. If there are several regions, each has its turn to be the first.
+    /// Returns up to `limit` keys, from all databases, that [`Keyspace::reap`] has work for at `now`: first expired
+    /// items, earliest deadline first, then hashes with expired fields. Regions take turns at being searched first.
     pub fn due(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let regions = self.others.len() + 1;
         let mut due = Vec::new();
@@ -498,29 +503,30 @@ impl Keyspace {
         due
     }
 
-    /// Opens a view of the present items, of all databases: they can be read out in pieces while the keyspace goes on changing.
+    /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace
+    /// keeps changing.
     ///
     /// # Panics
-    /// If a view is open already.
+    /// If a snapshot reader is open already.
     pub fn open_view(&mut self) {
         self.all_mut().for_each(Region::open_view);
     }
 
-    /// Whether a view is open. One that was open may have gone with the items.
+    /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
     pub fn is_viewed(&self) -> bool {
         self.own.is_viewed
     }
 
-    /// Appends one piece to `out`: about `bytes` of encoded items and parts of long ones, and at least one if any is left.
-    /// Returns whether more pieces follow. Pieces have no delimiter: each must be passed to
-    /// [`Arriving::load`](super::Arriving::load) by itself, in this order.
+    /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
+    /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
+    /// [`Arriving::load`](super::Arriving::load), in order.
     ///
     /// # Panics
-    /// If no view is open.
+    /// If no snapshot reader is open.
     pub fn read_view(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
         let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
         let count = unread.len();
-        // What was saved goes first, wherever that was: the sender gives up if too much of it waits.
+        // The largest backlog is read first, because the sender aborts if the backlog grows too large.
         let Some(next) = unread.iter_mut().max_by_key(|region| region.view_backlog_bytes()) else {
             piece::write_header(out, DatabaseNo::FIRST);
             return false;
@@ -528,19 +534,19 @@ impl Keyspace {
         next.read_view(bytes, out) || count > 1
     }
 
-    /// The size of saved items that were not read out yet.
+    /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
     pub fn view_backlog_bytes(&self) -> usize {
         self.all().map(Region::view_backlog_bytes).sum()
     }
 
-    /// Closes the view, whether it was read to its end or not. Returns what it held, which the caller should drop after releasing
-    /// the lock: it may be a lot if the keyspace was cleared meanwhile. Does nothing if no view is open.
+    /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
+    /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
     pub fn close_view(&mut self) -> impl Send + use<> {
         self.all_mut().map(Region::close_view).collect::<Vec<_>>()
     }
 
-    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on copies that
-    /// applied the same entries.
+    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
+    /// replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
         self.all().fold(0, |sum, region| sum.wrapping_add(region.digest()))
     }
@@ -551,32 +557,33 @@ impl Keyspace {
         self.of_slot(|| slot).prefetch_bucket(hash);
     }
 
-    /// Step 2: prefetches the record of where the item's page is. Needs the bucket of [`Keyspace::prefetch_bucket`].
+    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Keyspace::prefetch_bucket`].
     #[inline]
     pub fn prefetch_page(&self, slot: Slot, hash: u64) {
         self.of_slot(|| slot).prefetch_page(hash);
     }
 
-    /// Step 3: prefetches the item. Needs the record of [`Keyspace::prefetch_page`].
+    /// Step 3: prefetches the item. Reads the entry of [`Keyspace::prefetch_page`].
     #[inline]
     pub fn prefetch_item(&self, slot: Slot, hash: u64) {
         self.of_slot(|| slot).prefetch_item(hash);
     }
 
-    /// Step 4: for a value outside of its chunk, prefetches the record of where it is. Needs the item of
+    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
     /// [`Keyspace::prefetch_item`].
     #[inline]
     pub fn prefetch_outside(&self, slot: Slot, hash: u64) {
         self.of_slot(|| slot).prefetch_outside(hash);
     }
 
-    /// Step 5: prefetches the beginning of such a value. Needs the record of [`Keyspace::prefetch_outside`].
+    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_outside`].
     #[inline]
     pub fn prefetch_value(&self, slot: Slot, hash: u64) {
         self.of_slot(|| slot).prefetch_value(hash);
     }
 
-    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of [`Keyspace::prefetch_value`].
+    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
+    /// [`Keyspace::prefetch_value`].
     pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
         self.of_slot(|| slot).prefetch_members(hash, members);
     }
@@ -584,7 +591,7 @@ impl Keyspace {
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl Keyspace {
-    /// Checks that all structures agree, and that the memory account equals its recomputed value.
+    /// Checks that all structures agree, and that the memory accounting equals its recomputed value.
     ///
     /// # Panics
     /// If they do not.

@@ -1,4 +1,4 @@
-//! A keyspace of all partitions must behave as one that never heard of partitions, and joining must change nothing.
+//! A merged keyspace must behave like an unpartitioned one, and merging must not change the data.
 
 use super::*;
 use crate::keyspace::tests::SEED;
@@ -64,13 +64,13 @@ fn key_of(number: u16) -> Vec<u8> {
 
 /// Two keyspaces that get the same operations.
 struct Pair {
-    /// Of one region.
+    /// A keyspace with one region.
     one: Keyspace,
-    /// Of several, or several keyspaces that are joined later.
+    /// A keyspace with several regions, or several keyspaces that are merged later.
     several: Vec<Keyspace>,
     tokens: Vec<(WatchToken, WatchToken)>,
     now: UnixMs,
-    /// Whether all uses were noted exactly. By frequency, some get the same time.
+    /// Whether all access times are exact. Under frequency-based policies, some items get the same time.
     exact: bool,
 }
 
@@ -94,7 +94,7 @@ impl Pair {
         assert_eq!(self.several[0].extent(), Extent::All);
     }
 
-    /// Spreads the keys again. Whoever watched one has to look again.
+    /// Splits the keyspace again. All watched keys count as changed.
     fn part(&mut self) {
         self.one.abandon_watches();
         let first = &mut self.several[0];
@@ -167,7 +167,7 @@ impl Pair {
                 self.one.swap_databases(DatabaseNo(one), DatabaseNo(other));
                 self.several.iter_mut().for_each(|each| each.swap_databases(DatabaseNo(one), DatabaseNo(other)));
             }
-            // The others ask for all keys at once.
+            // The remaining operations need all keys in one keyspace.
             _ if self.several.len() == 1 => self.step_for_all(op),
             _ => {}
         }
@@ -202,7 +202,7 @@ impl Pair {
                         victims.push(match order {
                             Some(EvictionOrder::Recency) => victim.last_access,
                             Some(EvictionOrder::Deadline) => victim.deadline.unwrap_or(0),
-                            // By chance.
+                            // Random order.
                             _ => 0,
                         });
                         victims.len() < count
@@ -210,7 +210,7 @@ impl Pair {
                     victims
                 });
                 assert_eq!(victims, same);
-                // No two items were used at the same time, so the same ones go.
+                // All access times differ, so both evict the same items.
                 if order == Some(EvictionOrder::Recency) && self.exact {
                     let [removed, same] = [&mut *one, &mut *all].map(|keyspace| {
                         let mut left = count;
@@ -253,7 +253,7 @@ impl Pair {
         self.several[0].select(database);
     }
 
-    /// Reads all items out as a snapshot does, while some change, and goes on with what has arrived.
+    /// Takes a snapshot while some items change, and continues with the loaded keyspace.
     fn copy(&mut self) {
         let all = &mut self.several[0];
         let digest = all.digest();
@@ -275,7 +275,7 @@ impl Pair {
     }
 
     fn compare(&mut self) {
-        // Times to live are not added up below 0, so what is due counts differently.
+        // The TTL sum saturates at 0 for each region, so expired items would make the sums differ.
         self.step_for_all(&Op::Reap);
         self.one.select(DatabaseNo::FIRST);
         self.several[0].select(DatabaseNo::FIRST);
@@ -352,7 +352,7 @@ proptest! {
     }
 }
 
-/// Items that change while a snapshot is read do not pile up in regions and databases whose turn has not come.
+/// Pre-images do not pile up in regions and databases that the snapshot has not reached yet.
 #[test]
 fn what_was_saved_for_a_view_is_read_out_first() {
     let mut all = Keyspace::of_shape(SEED, Shape::of(Layout(1), true, PARTITIONS));

@@ -1,11 +1,11 @@
-//! The memory of several regions, measured again only where it may have changed.
+//! A cache of each region's memory usage. Only regions that may have changed are measured again.
 
-/// What each region held when it was last measured.
+/// The memory usage of each region when it was last measured.
 #[derive(Default)]
 pub(super) struct Sizes {
     bytes: Vec<usize>,
     sum: usize,
-    /// A bit for each region that may have changed since, at its place modulo 64.
+    /// A dirty bit for each region, at its index modulo 64.
     changed: u64,
 }
 
@@ -19,7 +19,7 @@ impl Sizes {
         self.changed = u64::MAX;
     }
 
-    /// The memory of `regions` regions, of which `measure` returns that of one.
+    /// The total memory usage of `regions` regions. `measure` returns that of one region.
     pub fn sum(&mut self, regions: usize, measure: impl Fn(usize) -> usize) -> usize {
         if self.bytes.len() != regions {
             *self = Self { bytes: vec![0; regions], sum: 0, changed: u64::MAX };

@@ -1,16 +1,17 @@
-//! Areas with a huge page that is there before anybody writes to it.
+//! A pool of areas with prefaulted huge pages.
 //!
-//! The first write to a huge page waits until the kernel has cleared 2 MiB, which takes a millisecond or two, and everybody on that core
-//! waits, too. So while nodes grow, a thread does that for the next areas. Nothing depends on whether it is in time.
+//! The first write to a huge page waits until the kernel has cleared 2 MiB. That takes a millisecond or two and stalls
+//! all connections on the core. So while the data grows, a background thread prefaults the next areas. Correctness does
+//! not depend on it keeping up.
 
 use super::memory::{Area, HUGE_BYTES};
 use parking_lot::{Condvar, Mutex};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-/// So many are kept ready for all partitions together.
+/// The size of the pool, which all partitions share.
 const READY_MAX: usize = 2;
-/// After this time without demand, their memory is given back.
+/// The pool is released after this long without demand.
 const KEPT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -21,11 +22,11 @@ struct Spares {
 
 static SPARES: Spares = Spares { ready: Mutex::new(Vec::new()), taken: Condvar::new() };
 
-/// Whether the thread runs, which is started on first use.
+/// Whether the background thread is running. It is started on first use.
 static IS_STARTED: LazyLock<bool> =
     LazyLock::new(|| std::thread::Builder::new().name("huge-pages".into()).spawn(|| SPARES.provide()).is_ok());
 
-/// An area that prefers huge pages. Its memory is there already if the thread was in time.
+/// Returns an area that prefers huge pages, prefaulted if the pool had one.
 pub(super) fn take() -> Area {
     let ready = if *IS_STARTED { SPARES.take() } else { None };
     ready.unwrap_or_else(new)

@@ -1,4 +1,4 @@
-//! The keyspace: items, watches, a view, and the policy that orders victims.
+//! A region: the items of one partition's slots, with their watches, snapshot reader and eviction policies.
 
 use super::arena::{Mark, Ref};
 use super::changes::{self, How};
@@ -31,7 +31,7 @@ pub struct Region {
     pub(super) view: Option<Box<View>>,
     pub(super) database: DatabaseNo,
     pub(super) others: Others,
-    /// Whether a view is open. There is one for all databases.
+    /// Whether a snapshot reader is open. There is one for all databases.
     pub(super) is_viewed: bool,
     pub(super) policies: Policies,
     /// The tick of the last use.
@@ -65,7 +65,7 @@ impl Region {
         self.seed
     }
 
-    /// The number of items in the database, including those whose deadline has passed but that are not reaped yet.
+    /// The number of items in the database, including expired ones that have not been removed yet.
     pub fn len(&self) -> usize {
         self.items.table.len()
     }
@@ -78,19 +78,20 @@ impl Region {
         self.items.deadlines.len()
     }
 
-    /// The memory that this keyspace holds, for all databases: pages, table, orders, views. Exact but for the rounding to size
-    /// classes.
+    /// The memory usage of all databases: pages, hash table, orders and snapshot readers. Exact except for rounding to
+    /// size classes.
     pub fn memory_bytes(&self) -> usize {
         let view = self.view.as_ref().map_or(0, |view| size_of::<View>() + view.bytes());
         size_of::<Self>() + self.items.bytes() + view + self.others.bytes()
     }
 
-    /// The memory that a database's items hold. Exact but for what databases without any items keep.
+    /// The memory usage of a database's items. Exact, except for the overhead of empty databases.
     pub fn bytes_of(&self, database: DatabaseNo) -> usize {
         self.items_of(database).map_or(0, Items::bytes)
     }
 
-    /// The memory of one item, including its share of the table (MEMORY USAGE); `None` if there is no such item.
+    /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
+    /// item.
     pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {
         let (_, at) = self.items.find(self.hash(key), key)?;
         Some(self.bytes_at(at))
@@ -102,8 +103,8 @@ impl Region {
         heap.item_bytes(at) + Table::ITEM_BYTES + fields
     }
 
-    /// Looks `key` up. An item that is due at `now` is not found, and neither are hash fields that are. `touch` makes it the most
-    /// recently used item.
+    /// Looks `key` up. Items and hash fields that have expired at `now` are not found. `touch` makes the item the most
+    /// recently used one.
     #[cfg(test)]
     pub fn get(&mut self, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         self.get_hashed(self.hash(key), key, now, touch)
@@ -127,22 +128,22 @@ impl Region {
         Some(ItemRef { last_access, ..self.items.heap.item_at(at, now) })
     }
 
-    /// The tick for the next use, `touch` being the clock's. Ticks always increase, so they give the order of uses even if
-    /// several uses share a tick of the clock, or the clock was set back.
+    /// The tick for the next use, `touch` being the clock's. Ticks always increase, so they give the order of uses even
+    /// if several uses share a tick of the clock, or the clock was set back.
     #[inline]
     pub(super) fn use_at(&mut self, touch: Option<Tick>) -> Tick {
         self.tick = (self.tick + 1).max(touch.unwrap_or(0));
         self.tick
     }
 
-    /// Whether `key` holds an item that is due at `now`, and so is hidden.
+    /// Whether `key` holds an item that has expired at `now`, and so is hidden.
     pub fn is_due(&self, key: &[u8], now: UnixMs) -> bool {
         self.items.find(self.hash(key), key).is_some_and(|(_, at)| self.items.heap.is_due(at, now))
     }
 
-    /// Stores a string in place of whatever was there. The caller must have removed an item that was due: [`Deadline::Keep`]
-    /// keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an existing item; a new item becomes
-    /// the most recent one.
+    /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
+    /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
+    /// existing item; a new item becomes the most recent one.
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
         self.set_string_hashed(self.hash(key), key, value, deadline, touch);
     }
@@ -170,8 +171,8 @@ impl Region {
         self.items.write((place, at), key, Content::Value(value), deadline, touch.map(|_| tick), |_| {});
     }
 
-    /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it to `edit`.
-    /// The deadline stays. The key must exist and hold a string.
+    /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
+    /// to `edit`. The deadline stays. The key must exist and hold a string.
     ///
     /// # Panics
     /// If the key is absent: callers look it up first.
@@ -204,12 +205,12 @@ impl Region {
         }
     }
 
-    /// Removes an item, due or not; returns false if there is none.
+    /// Removes an item, expired or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         self.remove_as(key, |_, _| How::Removed)
     }
 
-    /// [`Region::remove`] for an item that is due at `now`.
+    /// [`Region::remove`] for an item that has expired at `now`.
     pub fn expire(&mut self, key: &[u8], now: UnixMs) {
         self.remove_as(key, |heap, at| if is_due(heap.deadline(at), now) { How::Expired } else { How::FieldsExpired });
     }
@@ -224,8 +225,8 @@ impl Region {
         true
     }
 
-    /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock. Every
-    /// watched key that existed counts as changed.
+    /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
+    /// Every watched key that existed counts as changed.
     pub fn clear(&mut self) -> impl Send + use<> {
         changes::note(self.database, b"", How::Cleared);
         let empty = self.empty_items(self.database);
@@ -237,7 +238,8 @@ impl Region {
         }
     }
 
-    /// To be called before an item changes: writes it to the open view, if that still needs it.
+    /// Saves an item's pre-image to the open snapshot reader, if that still needs it. Must be called before the item
+    /// changes.
     #[inline]
     pub(super) fn preserve(&mut self, hash: u64, at: Ref) {
         if let Some(view) = &mut self.view
@@ -247,9 +249,10 @@ impl Region {
         }
     }
 
-    /// Picks a key by `seed` among those not due at `now`; `None` if there is none, or if too many due ones were in the way. The
-    /// choice is among the next few items, in hash order, after a point given by the seed. So it is nearly uniform (exactly so
-    /// among up to [`Region::RANDOM_WINDOW`] keys), and the same on every copy that holds the same items.
+    /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones
+    /// were in the way. The choice is among the next few items, in hash order, after a point given by the seed. So it
+    /// is nearly uniform (exactly so among up to [`Region::RANDOM_WINDOW`] keys), and the same on every replica that
+    /// holds the same items.
     pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
         const LOOKED_AT_MAX: usize = 1024;
         let start = mix(seed);
@@ -273,8 +276,8 @@ impl Region {
     /// The number of items among which [`Region::random_key`] chooses with equal probability.
     pub const RANDOM_WINDOW: usize = 32;
 
-    /// Visits items in the order of their hashes, from the hash `from` on, until `visit` returns false. Returns true if it
-    /// reached the end.
+    /// Visits items in the order of their hashes, from the hash `from` on, until `visit` returns false. Returns true if
+    /// it reached the end.
     fn in_order(&self, from: u64, mut visit: impl FnMut(u64, Ref) -> bool) -> bool {
         let mut range = Vec::with_capacity(32);
         let mut next = Some(from);
@@ -290,12 +293,12 @@ impl Region {
         true
     }
 
-    /// Visits items in the order of their hashes, from scan position `from` on: at least `count` of them, and at least one,
-    /// unless the end comes first. Items with the same position are visited together. Those due at `now` count but are not shown.
-    /// Returns the position from which to continue, or 0 at the end.
+    /// Visits items in the order of their hashes, from scan position `from` on: at least `count` of them, and at least
+    /// one, unless the end comes first. Items with the same position are visited together. Those expired at `now` count
+    /// but are not shown. Returns the position from which to continue, or 0 at the end.
     ///
-    /// A position is the upper [`Region::SCAN_BITS`] bits of a key's hash; larger ones are beyond the end. An item that exists
-    /// from the first step to the last is visited at least once.
+    /// A position is the upper [`Region::SCAN_BITS`] bits of a key's hash; larger ones are beyond the end. An item that
+    /// exists from the first step to the last is visited at least once.
     pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], ItemRef<'_>)) -> u64 {
         const SHIFT: u32 = 64 - Region::SCAN_BITS;
         if from >> Self::SCAN_BITS != 0 {
@@ -322,8 +325,9 @@ impl Region {
 
     pub const SCAN_BITS: u32 = 49;
 
-    /// Sets the policies, which determine what [`Region::victims_of`] offers. May visit every item once: to build the order of
-    /// recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the policy allows.
+    /// Sets the policies, which determine what [`Region::victims_of`] offers. May visit every item once: to build the
+    /// order of recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the
+    /// policy allows.
     pub fn set_policies(&mut self, policies: &Policies) {
         self.policies = policies.clone();
         self.each_database(Self::keep_uses);
@@ -335,7 +339,7 @@ impl Region {
         self.set_policies(&Policies::common(policy));
     }
 
-    /// Has the selected database keep what its policy needs.
+    /// Sets the selected database's access tracking to what its policy needs.
     pub(super) fn keep_uses(&mut self) {
         let policy = self.policies.of(self.database);
         self.items.keep(policy.kept(), policy.is_volatile());
@@ -350,7 +354,7 @@ impl Region {
         items
     }
 
-    /// Takes over policies and parameters of `other`, which this keyspace is about to replace.
+    /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
     pub fn succeed(&mut self, other: &Self) {
         self.set_policies(&other.policies);
         self.set_lfu(other.items.lfu);
@@ -362,8 +366,8 @@ impl Region {
         &self.limits
     }
 
-    /// Sets the sizes up to which collections are small, for those that change from now on. Returns the former limits. All copies
-    /// must apply an entry under the same limits.
+    /// Sets the sizes up to which collections are small, for those that change from now on. Returns the former limits.
+    /// All replicas must apply an entry under the same limits.
     pub fn set_limits(&mut self, limits: Limits) -> Limits {
         std::mem::replace(&mut self.limits, limits)
     }
@@ -406,7 +410,7 @@ impl Region {
         self.watches.remove(key, token);
     }
 
-    /// Marks `key` as awaited (by BLPOP, say): from now on, it is noted when `key` is touched.
+    /// Marks `key` as awaited by a blocking command such as BLPOP. From now on, touches of `key` are recorded.
     pub fn expect(&mut self, key: &Arc<[u8]>) {
         self.watches.expect(key);
     }
@@ -462,13 +466,14 @@ pub(super) fn mix(seed: u64) -> u64 {
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl Region {
-    /// Checks that all structures agree, and that the memory account equals its recomputed value.
+    /// Checks that all structures agree, and that the memory accounting equals its recomputed value.
     ///
     /// # Panics
     /// If they do not.
     pub fn check_invariants(&mut self) {
         let mut bytes = 0;
-        // A selected database without items is made anew when another one was selected, and takes less then.
+        // An empty selected database is recreated, with less memory, once another one has been selected. Trigger that
+        // before measuring.
         self.each_database(|_| {});
         self.each_database(|keyspace| {
             let view = keyspace.view.as_mut().map_or(0, |view| size_of::<View>() + view.check());
@@ -477,8 +482,8 @@ impl Region {
         assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.own_bytes());
     }
 
-    /// Keys of the items that may be evicted, with their last access, least recently used first. Empty if the policy does not use
-    /// recency.
+    /// Keys of the items that may be evicted, with their last access, least recently used first. Empty if the policy
+    /// does not use recency.
     #[cfg(test)]
     pub(super) fn recency_order(&mut self) -> Vec<(Vec<u8>, Tick)> {
         let mut order = Vec::new();

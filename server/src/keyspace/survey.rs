@@ -1,14 +1,14 @@
-//! Visits items as they lie in memory, which costs a fraction of what the order of their hashes does.
+//! Visits items in memory order, which is much cheaper than hash order.
 //!
-//! Items move when others are removed, so one may be missed or come twice while the keyspace changes. That is good enough for
-//! statistics.
+//! Items move when others are removed, so one may be missed or visited twice while the keyspace changes. That is good
+//! enough for statistics.
 
 use super::arena::Ref;
 use super::store::Region;
 use super::{ItemRef, Keyspace};
 use crate::clock::UnixMs;
 
-/// What is called with each key, its item, and the memory that both take.
+/// A callback that receives each key, its item, and their memory usage.
 pub type Visit<'a> = dyn FnMut(&[u8], ItemRef<'_>, usize) + 'a;
 
 impl Region {
@@ -32,8 +32,8 @@ impl Region {
 }
 
 impl Keyspace {
-    /// Visits about `count` items of the database from a position on, 0 being the beginning, without those that are due at `now`.
-    /// Returns the position from which to continue; `None` at the end.
+    /// Visits about `count` items of the database from a position on, 0 being the beginning, without those that have
+    /// expired at `now`. Returns the position from which to continue; `None` at the end.
     pub fn survey(&self, from: u64, count: usize, now: UnixMs, visit: &mut Visit<'_>) -> Option<u64> {
         let (place, at) = ((from >> 32) as usize, from as Ref);
         if place > self.others.len() {

@@ -1,25 +1,25 @@
 //! The hash table from keys to items: extendible hashing by the top bits.
 //!
 //! ```text
-//! directory --(top bits of the hash)--> segment --(the bits after those)--> home bucket, or one of the next
+//! segment index --(top bits of the hash)--> segment --(the bits after those)--> home bucket, or one of the next
 //! ```
-//! A segment covers a range of hashes. It grows through the numbers of buckets in [`SIZES`], and then splits in two. So the pause
-//! of an insertion is bounded by the size of a segment, not of the table. Ranges and home buckets follow the order of the hashes,
-//! so items can be visited in that order ([`Table::collect`]) whatever the layout. The table stores no hashes: rearranging a
-//! segment computes them again from the keys.
+//! A segment covers a range of hashes. It grows through the numbers of buckets in [`SIZES`], and then splits in two. So
+//! the pause of an insertion is bounded by the size of a segment, not of the table. Ranges and home buckets follow the
+//! order of the hashes, so items can be visited in that order ([`Table::collect`]) whatever the layout. The table
+//! stores no hashes: rearranging a segment computes them again from the keys.
 
 use super::arena::{NIL, Ref};
 use super::bucket::{Bucket, SLOTS, tag};
 use super::memory::prefetch::prefetch_line;
 
-/// Numbers of buckets that a segment can have. The last steps are small, to leave fewer slots empty; still more steps would save
-/// memory, but keys would be hashed more often while the table grows.
+/// Numbers of buckets that a segment can have. The last steps are small, to leave fewer slots empty; still more steps
+/// would save memory, but keys would be hashed more often while the table grows.
 const SIZES: [usize; 9] = [1, 2, 4, 8, 16, 24, 32, 48, 64];
 const BUCKETS_MAX: usize = SIZES[SIZES.len() - 1];
 const DEPTH_MAX: u32 = 32;
 
-/// How many items ahead keys are prefetched while a segment's keys are hashed: a growing table hashes each key about four times
-/// in all, and each time would wait for memory.
+/// The prefetch distance, in items, while a segment is rehashed. A growing table hashes each key about four times in
+/// all, and each time would otherwise be a cache miss.
 const ASKED_AHEAD: usize = 16;
 
 /// Computes the hashes of items, which the table does not store.
@@ -158,7 +158,7 @@ pub(super) struct Table {
     directory: Vec<u32>,
     bits: u32,
     segments: Vec<Segment>,
-    /// How many segments have each depth. This shows when the directory is twice as fine as needed, and can be halved.
+    /// The number of segments at each depth. Shows when the segment index is twice as fine as needed and can be halved.
     at_depth: [u32; DEPTH_MAX as usize + 1],
     len: usize,
     buckets: usize,
@@ -182,7 +182,7 @@ impl Table {
             + self.directory.capacity() * size_of::<u32>()
     }
 
-    /// An item's share of a table that is three quarters full.
+    /// The bytes per item of a table that is three quarters full.
     pub(super) const ITEM_BYTES: usize = size_of::<Bucket>() / SLOTS * 4 / 3 + 1;
 
     #[inline]
@@ -286,8 +286,8 @@ impl Table {
     fn grow(&mut self, number: usize, hashes: &impl Hashes) {
         let segment = &self.segments[number];
         let depth = segment.depth + 1;
-        // If the directory is far finer than the number of segments warrants, the hashes are badly distributed. That does not
-        // happen under a secret seed; if it does, memory is better spent on buckets.
+        // If the segment index is far finer than the number of segments warrants, the hashes are badly distributed.
+        // That does not happen under a secret seed; if it does, memory is better spent on buckets.
         let too_fine = depth > self.bits && self.directory.len() >= self.segments.len() * 64;
         if segment.buckets.len() < BUCKETS_MAX || depth > DEPTH_MAX || too_fine {
             self.rebuild(number, hashes);
@@ -332,20 +332,20 @@ impl Table {
         }
     }
 
-    /// Makes the directory's entries for a segment's range refer to it.
+    /// Points the index entries for a segment's range at that segment.
     fn point_at(&mut self, number: usize) {
         let segment = &self.segments[number];
         let first = (segment.start >> 1 >> (63 - self.bits)) as usize;
         self.directory[first..first + (1 << (self.bits - segment.depth))].fill(number as u32);
     }
 
-    /// Appends the items whose hashes are in a range that begins at `from`, unsorted, and returns where the range ends: `None`
-    /// after the last one. A range is that of one home bucket: about a dozen items.
+    /// Appends the items whose hashes are in a range that begins at `from`, unsorted, and returns where the range ends:
+    /// `None` after the last one. A range is that of one home bucket: about a dozen items.
     pub(super) fn collect(&self, from: u64, hashes: &impl Hashes, out: &mut Vec<(u64, Ref)>) -> Option<u64> {
         let segment = &self.segments[self.segment_of(from)];
         let home = segment.home(from);
         segment.probe(home, |_, bucket| {
-            // The items of a bucket lie anywhere: they are all waited for at once.
+            // The items of a bucket are scattered in memory, so prefetch them all to overlap the cache misses.
             bucket.items().for_each(|at| hashes.ask(at));
             out.extend(
                 bucket
@@ -366,7 +366,7 @@ impl Table {
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl Table {
-    /// Checks that every item is where lookups search for it, and recomputes the memory account.
+    /// Checks that every item is where lookups search for it, and recomputes the memory accounting.
     pub(super) fn check(&self, hash_of: impl Fn(Ref) -> u64) -> usize {
         let mut at_depth = [0; DEPTH_MAX as usize + 1];
         for (number, segment) in self.segments.iter().enumerate() {

@@ -86,7 +86,7 @@ enum Op {
         count: u32,
         length: u32,
     },
-    /// And shrink again.
+    /// Removes many items, so that the structures shrink again.
     Drain {
         count: usize,
     },
@@ -473,8 +473,8 @@ proptest! {
         pair.check();
     }
 
-    /// A scan sees every item that exists from its first step to its last, while others come and go and the table grows and
-    /// shrinks.
+    /// A scan sees every item that exists from its first step to its last, while others come and go and the table grows
+    /// and shrinks.
     #[test]
     fn a_scan_sees_all_that_stays(
         staying in 1..800u32, passing in 0..4000u32, count in 1..60usize, changes in 0..400u32, grows in any::<bool>()
@@ -504,7 +504,7 @@ proptest! {
         prop_assert!((0..staying).all(|n| seen.contains(&key_of(n))));
     }
 
-    /// Corrupt pieces are refused or load as something else, without a panic.
+    /// Corrupt snapshot parts are refused or load as something else, without a panic.
     #[test]
     fn a_piece_may_be_anything(
         lengths in prop::collection::vec(0..400u32, 0..40),

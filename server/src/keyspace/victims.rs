@@ -1,4 +1,4 @@
-//! Which items are evicted first, and how copies learn of reads, which decide that.
+//! Selects eviction victims, and reports reads to followers so that their LRU order matches the leader's.
 
 use super::arena::{Mark, Ref};
 use super::databases;
@@ -13,7 +13,8 @@ use crate::ids::DatabaseNo;
 use smallvec::SmallVec;
 
 impl Keyspace {
-    /// Offers victims from all databases of a lot to `take`, in the order of its policy, until `take` returns false or none is left.
+    /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
+    /// returns false or none is left.
     pub fn victims_of(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         if self.others.is_empty() {
             return self.own.victims_of(lot, take);
@@ -28,8 +29,7 @@ impl Keyspace {
         }
     }
 
-    /// Keys are spread over the regions by their slots, so the worst item in a sample of one region is as good a choice as that
-    /// of all.
+    /// Keys are distributed over the regions by slot, so a sample of one region is as good as a sample of all.
     pub(super) fn victims_of_samples(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         let tick = self.region(self.latest).tick;
         let mut go_on = true;
@@ -44,7 +44,8 @@ impl Keyspace {
             let place = place.expect("it is below the sum");
             let region = self.region_mut(place);
             region.tick = region.tick.max(tick);
-            // It goes on here as long as it can, since a region offers nothing twice only within one call.
+            // Stay in this region until it is exhausted, because a region only avoids duplicate victims within one
+            // call.
             region.victims_of(lot, &mut |victim| {
                 go_on = take(victim);
                 go_on
@@ -59,8 +60,8 @@ impl Keyspace {
         self.victims_of(Lot::Under(self.policies().common), take);
     }
 
-    /// Removes the victims that [`Keyspace::victims_of`] offers, until `take` returns false; that one stays. Returns how many were
-    /// removed.
+    /// Removes the victims that [`Keyspace::victims_of`] offers, until `take` returns false; that one stays. Returns
+    /// how many were removed.
     pub fn remove_victims(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
         if self.others.is_empty() {
             return self.own.remove_victims(lot, take);
@@ -85,22 +86,25 @@ impl Keyspace {
         self.of_mut(key).touch(database, key, tick);
     }
 
-    /// Assumes that the followers know the present order of recency; [`Keyspace::unreported_reads`] reports reads from now on.
+    /// Assumes that the followers know the present order of recency; [`Keyspace::unreported_reads`] reports reads from
+    /// now on.
     pub fn assume_followers_current(&mut self) {
         self.all_mut().for_each(Region::assume_followers_current);
     }
 
-    /// Leader: passes the items that were read since they were last reported, with their last access, to `take`; followers apply
-    /// that with [`Keyspace::touch`]. (They learn of writes by applying them, but not of reads soon after a write.) Stops when
-    /// `take` returns false, and begins with that item the next time. Nothing is noted before the first call. If more than some
-    /// ten thousand items are read between two calls, the others are never reported.
+    /// Leader: passes the items that were read since the last report, with their last access, to `take`. Followers
+    /// apply the report with [`Keyspace::touch`]. They learn of writes by applying them; reads soon after a write are
+    /// not reported. Stops when `take` returns false, and resumes with that item on the next call. Reads are only
+    /// tracked after the first call. If more than a few tens of thousands of items are read between two calls, the rest
+    /// are never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
         self.all_mut().for_each(|region| region.unreported_reads(&mut take));
     }
 }
 
 impl Region {
-    /// Offers victims from all databases of a lot to `take`, in the order of its policy, until `take` returns false or none is left.
+    /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
+    /// returns false or none is left.
     pub fn victims_of(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         let policy = self.policies.of_lot(lot);
         let Some(order) = policy.order() else { return };
@@ -126,8 +130,8 @@ impl Region {
         self.items.walk(mark_of(order), |heap, (_, at)| take(victim(database, heap, at)));
     }
 
-    /// Removes the victims that [`Region::victims_of`] offers, until `take` returns false; that one stays. Returns how many were
-    /// removed.
+    /// Removes the victims that [`Region::victims_of`] offers, until `take` returns false; that one stays. Returns how
+    /// many were removed.
     pub fn remove_victims(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
         let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();
         let mut note = |victim: Victim<'_>| {
@@ -159,8 +163,8 @@ impl Region {
         keys.len()
     }
 
-    /// Draws a sample without the items in `offered`, and returns the one to be evicted first. If there are few items, the sample
-    /// is all of them.
+    /// Draws a sample without the items in `offered`, and returns the one to be evicted first. If there are few items,
+    /// the sample is all of them.
     pub(super) fn worst_of_a_sample(&mut self, order: EvictionOrder, volatile: bool, offered: &[Ref]) -> Option<Ref> {
         let wanted = if order == EvictionOrder::Random { 1 } else { SAMPLES };
         let mut sample = SmallVec::<[Ref; SAMPLES]>::new();
@@ -214,15 +218,17 @@ impl Region {
         }
     }
 
-    /// Assumes that the followers know the present order of recency; [`Region::unreported_reads`] reports reads from now on.
+    /// Assumes that the followers know the present order of recency; [`Region::unreported_reads`] reports reads from
+    /// now on.
     pub fn assume_followers_current(&mut self) {
         self.each_database(|keyspace| keyspace.items.recency.assume_followers_current(&keyspace.items.heap.uses));
     }
 
-    /// Leader: passes the items that were read since they were last reported, with their last access, to `take`; followers apply
-    /// that with [`Region::touch`]. (They learn of writes by applying them, but not of reads soon after a write.) Stops when
-    /// `take` returns false, and begins with that item the next time. Nothing is noted before the first call. If more than some
-    /// ten thousand items are read between two calls, the others are never reported.
+    /// Leader: passes the items that were read since the last report, with their last access, to `take`. Followers
+    /// apply the report with [`Region::touch`]. They learn of writes by applying them; reads soon after a write are not
+    /// reported. Stops when `take` returns false, and resumes with that item on the next call. Reads are only tracked
+    /// after the first call. If more than a few tens of thousands of items are read between two calls, the rest are
+    /// never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
         self.each_database(|keyspace| {
             let database = keyspace.database;

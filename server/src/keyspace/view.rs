@@ -1,17 +1,19 @@
-//! A view: the items as they were at one instant, read out while the keyspace goes on changing.
+//! The snapshot reader: a point-in-time image of the items, read while the keyspace keeps changing.
 //!
-//! A cursor reads out items in the order of their hashes. Before an item changes that the cursor has not passed, its old state is
-//! written to the backlog, once, and its key is noted. The keys of new items are noted, too. The cursor skips noted keys. Its
-//! position is a hash, which does not depend on the layout of the table, so it stays valid while the table grows and shrinks.
+//! A cursor reads items in hash order. Before an item ahead of the cursor changes, its pre-image is written to the
+//! backlog, once, and its key is recorded. The keys of new items are recorded, too. The cursor skips recorded keys. Its
+//! position is a hash, which does not depend on the layout of the table, so it stays valid while the table grows and
+//! shrinks.
 //!
-//! A long value is read out in parts, at each step as much as the piece has room for. The view remembers the position in the
-//! value, which is valid until the value changes; before that, the rest of the value is written to the backlog, also in parts.
-//! This happens at once, under the caller's lock, and so does saving a long value of which nothing was read out yet. It is the
-//! only pause that grows with the size of a value, and happens at most once for each value that is written to while a snapshot is
-//! sent.
+//! A long value is read in fragments, each of which fills the rest of a snapshot part. The reader remembers its
+//! position in the value, which is valid until the value changes. Before a change, the rest of the value is written to
+//! the backlog, also in fragments. This happens synchronously under the caller's lock, as does saving a long value that
+//! has not been read at all. It is the only pause that grows with the size of a value, and happens at most once for
+//! each value that is written during a snapshot.
 //!
-//! When the database is cleared, the view keeps the old items and reads the rest from them. When databases are swapped, a view
-//! stays with its items, and writes them under the number that the database had when the view was opened.
+//! When the database is flushed, the reader keeps the old items and reads the rest from them. When databases are
+//! swapped, a reader stays with its items, and writes them under the number that the database had when the reader was
+//! opened.
 
 use super::arena::Ref;
 use super::collections::encoding::Position;
@@ -22,19 +24,19 @@ use crate::ids::DatabaseNo;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
-/// How much is written at once.
+/// The sizes of the units that the reader writes.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
-    /// The approximate size of a block of the backlog. Blocks are read out whole.
+    /// The approximate size of a block of the backlog. Blocks are read whole.
     block_bytes: usize,
-    /// The least room that an item gets in a piece, however full that is: if no more than this is left of a value, it goes out
-    /// whole.
+    /// The minimum space that an item gets in a snapshot part, even a full one. A remainder up to this size is not
+    /// split.
     part_bytes_min: usize,
 }
 
 impl Sizes {
     pub(super) const SERVED: Self = Self { block_bytes: 16 * 1024, part_bytes_min: 32 * 1024 };
-    /// Small enough that the values in tests come in parts, too.
+    /// Small enough that the values in tests are fragmented, too.
     const TESTED: Self = Self { block_bytes: 256, part_bytes_min: 100 };
 }
 
@@ -44,29 +46,30 @@ impl Default for Sizes {
     }
 }
 
-/// An estimate of the memory of a noted key, in addition to its bytes.
+/// The estimated memory overhead of a recorded key.
 const NOTE_BYTES: usize = 64;
 
 #[derive(Default)]
 pub(super) struct View {
     pub(super) sizes: Sizes,
-    /// The number that the database had when the view was opened.
+    /// The number that the database had when the snapshot reader was opened.
     database: DatabaseNo,
-    /// Items with lower hashes were read out; `None`: all items were.
+    /// Items with lower hashes were read; `None`: all items were.
     cursor: Option<u64>,
-    /// The keys that the cursor skips, by hash: those in the backlog, and those added since the view was opened.
+    /// The keys that the cursor skips, by hash: those in the backlog, and those added since the snapshot reader was
+    /// opened.
     noted: BTreeMap<u64, SmallVec<[Box<[u8]>; 1]>>,
     noted_bytes: usize,
     backlog: VecDeque<Vec<u8>>,
     backlog_bytes: usize,
     backlog_capacity: usize,
-    /// The item that was read out in part. Its key is noted, and the cursor is at its hash.
+    /// The partly read item. Its key is recorded, and the cursor is at its hash.
     begun: Option<Begun>,
-    /// The items, if the keyspace was cleared and no longer has them.
+    /// The old items, if the database was flushed.
     old: Option<Items>,
 }
 
-/// An item that was read out in part.
+/// A partly read item.
 struct Begun {
     hash: u64,
     key: Box<[u8]>,
@@ -88,7 +91,7 @@ impl View {
         self.cursor.is_some() || !self.backlog.is_empty()
     }
 
-    /// The size of the saved items that were not read out yet.
+    /// The size of the pre-images that have not been read yet.
     pub(super) fn backlog_bytes(&self) -> usize {
         self.backlog_bytes
     }
@@ -98,7 +101,7 @@ impl View {
         self.backlog_capacity + self.noted_bytes + begun + self.old.as_ref().map_or(0, Items::bytes)
     }
 
-    /// Whether the view must save an item with this hash before it changes.
+    /// Whether the snapshot reader must save an item with this hash before it changes.
     fn is_ahead(&self, hash: u64) -> bool {
         self.old.is_none() && self.cursor.is_some_and(|cursor| hash >= cursor)
     }
@@ -112,7 +115,7 @@ impl View {
         self.noted_bytes += key.len() + NOTE_BYTES;
     }
 
-    /// To be called before an item changes or goes.
+    /// Saves the item's pre-image if necessary. Must be called before an item is changed or removed.
     pub(super) fn before_change(&mut self, hash: u64, items: &Items, at: Ref) {
         if !self.is_ahead(hash) {
             return;
@@ -141,14 +144,14 @@ impl View {
         }
     }
 
-    /// To be called before an item is added.
+    /// Must be called before an item is added.
     pub(super) fn added(&mut self, hash: u64, key: &[u8]) {
         if self.is_ahead(hash) && !self.is_noted(hash, key) {
             self.note(hash, key);
         }
     }
 
-    /// Offers the view the items that the keyspace gives up. Returns them if the view does not need them.
+    /// Offers the reader the items of a flushed database. Returns them if the reader does not need them.
     pub(super) fn keep(&mut self, items: Items) -> Option<Items> {
         if self.cursor.is_some() && self.old.is_none() {
             self.old = Some(items);
@@ -158,7 +161,7 @@ impl View {
         }
     }
 
-    /// Appends a piece of about `bytes`; returns false once everything was read out.
+    /// Appends a snapshot part of about `bytes`; returns false once everything was read.
     pub(super) fn read(&mut self, items: &Items, bytes: usize, out: &mut bytes::BytesMut) -> bool {
         piece::write_header(out, self.database);
         let end = out.len().saturating_add(bytes);
@@ -180,15 +183,16 @@ impl View {
         self.has_more()
     }
 
-    /// How much of an item may be appended to a piece.
+    /// The number of bytes of an item that may be appended to the current snapshot part.
     fn room(&self, end: usize, out: &bytes::BytesMut) -> usize {
         end.saturating_sub(out.len()).max(self.sizes.part_bytes_min)
     }
 
-    /// Reads out the next part of an item.
+    /// Reads the next fragment of an item.
     fn read_on(&mut self, live: &Items, mut begun: Begun, end: usize, out: &mut bytes::BytesMut) {
         let items = self.old.as_ref().unwrap_or(live);
-        // The item still exists: before it is removed, the rest of it is written to the backlog, and `begun` is cleared.
+        // The item still exists: before it is removed, the rest of it is written to the backlog, and `begun` is
+        // cleared.
         let Some((_, at)) = items.find(begun.hash, &begun.key) else { return };
         let item = items.heap.item(at);
         if piece::write_item(out, &begun.key, item, &mut begun.position, self.room(end, out)) {
@@ -211,7 +215,7 @@ impl View {
         let mut last = None;
         let mut begun = None;
         for (number, &(hash, at)) in range.iter().enumerate() {
-            // Items with the same hash are read out together, since the cursor cannot stand between them.
+            // Items with the same hash are read together, since the cursor cannot stand between them.
             if out.len() >= end && last.is_some_and(|last| last != hash) {
                 cursor = Some(hash);
                 break;
@@ -229,7 +233,7 @@ impl View {
             }
         }
         if let Some((number, begun)) = begun {
-            // The cursor stays at this hash, so the items of this hash that were read out must be noted.
+            // The cursor stays at this hash, so the items with this hash that were already read must be recorded.
             let same_hash = range[..=number].iter().rev().take_while(|(hash, _)| *hash == begun.hash);
             let keys: SmallVec<[Box<[u8]>; 1]> = same_hash.map(|(_, at)| items.heap.key(*at).into()).collect();
             for key in &keys {
@@ -240,7 +244,7 @@ impl View {
             self.begun = Some(begun);
         }
         self.cursor = cursor;
-        // Keys behind the cursor need not be noted any more.
+        // Keys that the cursor has passed no longer need to be recorded.
         while let Some(entry) = self.noted.first_entry()
             && cursor.is_none_or(|cursor| *entry.key() < cursor)
         {
@@ -252,7 +256,7 @@ impl View {
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl View {
-    /// Recomputes the memory account.
+    /// Recomputes the memory accounting.
     pub(super) fn check(&mut self) -> usize {
         assert_eq!(self.backlog.iter().map(Vec::len).sum::<usize>(), self.backlog_bytes);
         let backlog: usize = self.backlog.iter().map(Vec::capacity).sum();

@@ -1,35 +1,36 @@
-//! The keyspace's methods for views. `arriving` loads what they write.
+//! The region's snapshot methods. The snapshot loader reads their output.
 
 use super::piece;
 use super::store::Region;
 use super::view::View;
 use crate::ids::DatabaseNo;
 
-/// Views: the items as they were at one instant, read out in pieces while the keyspace goes on changing.
+/// Snapshots: point-in-time images of the items, read in parts while the keyspace keeps changing.
 ///
-/// At most one view is open at a time, for all databases together. An item that changes before it was read out is first saved to
-/// the view, so the pieces together are exactly the items at the instant when the view was opened, in no particular order. A view
-/// only costs memory for what has changed since ([`Region::view_backlog_bytes`]).
+/// At most one snapshot reader is open at a time, for all databases together. An item that changes before it has been
+/// read is first saved to the reader, so the parts together are exactly the items at the time when the reader was
+/// opened, in no particular order. A reader only uses memory for items that have changed since
+/// ([`Region::view_backlog_bytes`]).
 impl Region {
-    /// Opens a view of the present items.
+    /// Opens a snapshot reader on the current items.
     ///
     /// # Panics
-    /// If a view is open already.
+    /// If a snapshot reader is open already.
     pub fn open_view(&mut self) {
         assert!(!self.is_viewed, "one view at a time");
         self.is_viewed = true;
         self.each_database(|keyspace| keyspace.view = Some(Box::new(View::new(keyspace.database()))));
     }
 
-    /// Appends one piece to `out`: about `bytes` of encoded items and parts of long ones, and at least one if any is left.
-    /// Returns whether more pieces follow. Pieces have no delimiter: each must be passed to
-    /// [`Arriving::load`](super::Arriving::load) by itself, in this order.
+    /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
+    /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
+    /// [`Arriving::load`](super::Arriving::load), in order.
     ///
     /// # Panics
-    /// If no view is open.
+    /// If no snapshot reader is open.
     pub fn read_view(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
         assert!(self.is_viewed, "a view is open");
-        // As with regions, what was saved goes first.
+        // As with regions, the largest backlog is read first.
         let unread = self.unread_views();
         let Some((next, _)) = unread.iter().max_by_key(|(_, backlog_bytes)| *backlog_bytes) else {
             piece::write_header(out, DatabaseNo::FIRST);
@@ -42,13 +43,13 @@ impl Region {
         more || unread.len() > 1
     }
 
-    /// The size of saved items that were not read out yet.
+    /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
     pub fn view_backlog_bytes(&self) -> usize {
         self.views().map(View::backlog_bytes).sum()
     }
 
-    /// Closes the view, whether it was read to its end or not. Returns what it held, which the caller should drop after releasing
-    /// the lock: it may be a lot if the keyspace was cleared meanwhile. Does nothing if no view is open.
+    /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
+    /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
     pub fn close_view(&mut self) -> impl Send + use<> {
         self.is_viewed = false;
         let mut held: Vec<Box<View>> = Vec::new();

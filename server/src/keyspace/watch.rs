@@ -1,12 +1,12 @@
-//! Keys whose changes matter to clients: *watched* keys (WATCH), whose tokens are set when they change, and *awaited* keys (BLPOP
-//! and the like), whose changes are listed until [`Watches::take_touched`] returns them.
+//! Keys whose changes matter to clients: *watched* keys (WATCH), whose tokens are set when they change, and *awaited*
+//! keys (BLPOP and the like), whose changes are listed until [`Watches::take_touched`] returns them.
 
 use super::WatchToken;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Numbers touches of awaited keys, so that those of several regions and databases can be put in order.
+/// A sequence number for touches of awaited keys, so that touches in different regions and databases can be ordered.
 static TOUCHES: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl Watches {
 
     /// Undoes [`Watches::expect`].
     pub(super) fn remove_awaited(&mut self, key: &[u8]) {
-        // The key may still be in `touched`; whoever takes it from there finds no client waiting.
+        // The key may still be in `touched`. That is harmless: the caller of `take_touched` finds no waiting client.
         self.awaited.remove(key);
         self.shrink();
     }
@@ -71,7 +71,7 @@ impl Watches {
         touched
     }
 
-    /// To be called when a key changes: sets and removes its tokens, and lists it as touched if it is awaited.
+    /// Must be called when a key changes: sets and removes its tokens, and lists it as touched if it is awaited.
     #[inline]
     pub(super) fn signal(&mut self, key: &[u8]) {
         if self.any {
@@ -113,7 +113,7 @@ impl Watches {
         self.shrink();
     }
 
-    /// Whether there is nothing to keep.
+    /// Whether there are no watched, awaited or touched keys.
     pub(super) fn is_empty(&self) -> bool {
         !self.any && self.touched.is_empty()
     }

@@ -36,7 +36,7 @@ pub(super) fn crc64(bytes: &[u8]) -> u64 {
     continued(0, bytes)
 }
 
-/// The checksum of `bytes` behind others that have this one.
+/// Extends the checksum `crc` with `bytes`.
 pub(super) fn continued(mut crc: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     for word in words {

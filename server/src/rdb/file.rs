@@ -1,4 +1,5 @@
-//! Reads RDB files, item by item. [`file_writer`](super::file_writer) writes them. Values stay as they are: payloads of DUMP and RESTORE.
+//! Reads RDB files, item by item. [`file_writer`](super::file_writer) writes them. Values are not decoded, but returned
+//! as DUMP payloads.
 //!
 //! ```text
 //! file:    magic and version (9 bytes), records, 255, checksum (u64, from version 5 on; 0: none)
@@ -11,12 +12,12 @@ use super::templates::{self, Template, Templates};
 use super::{KEY_METADATA, Malformed, Reader, crc64};
 use std::io::{self, Read};
 
-/// Opcodes: what a record is that is no item. The first one is of Redis Enterprise, and says how a key was used.
+/// Opcodes of the records that are not items. The first is from Redis Enterprise, and carries a key's usage data.
 const ENTERPRISE_USE: u8 = 107;
-/// The next key is protected from eviction (after Redis 8.10). Nothing belongs to it.
+/// The next key is protected from eviction (after Redis 8.10). The opcode has no operands.
 const NO_EVICTION: u8 = 241;
 const HASH_TEMPLATE: u8 = 242;
-/// What Valkey means by the opcode of key metadata: slots were on their way to the server.
+/// In Valkey, the opcode of key metadata marks a slot import in progress.
 const VALKEY_SLOT_IMPORT: u8 = 243;
 pub(super) const FUNCTION: u8 = 245;
 const SLOT_INFO: u8 = 244;
@@ -31,13 +32,13 @@ pub(super) const DATABASE: u8 = 254;
 pub(super) const END: u8 = 255;
 /// The type of a value that only a module can read.
 const MODULE_2: u8 = 7;
-/// The type of an array (Redis 8.8): its number of elements, the place where the next one is inserted if there is one, and then for
-/// each element its place, a mark of its kind, and its value.
+/// The type of an array (Redis 8.8): the number of elements, the optional insert position, and then for each element
+/// its index, a type tag and its value.
 const ARRAY: u8 = 28;
 
-/// How much is read at once.
+/// The size of one read from the file.
 pub(super) const READ_BYTES: usize = 1 << 20;
-/// A longer record is damage: a value takes half of that at most.
+/// A longer record is treated as corruption: a value takes at most half of this.
 const RECORD_BYTES_MAX: usize = 1 << 30;
 
 /// An item of a file.
@@ -46,9 +47,9 @@ pub struct FileItem {
     pub key: Vec<u8>,
     /// When it expires, in Unix milliseconds.
     pub deadline_ms: Option<u64>,
-    /// For how many seconds nobody had used it.
+    /// The key's idle time.
     pub idle_seconds: Option<u64>,
-    /// The counter of a server that evicts by frequency.
+    /// The LFU counter.
     pub frequency: Option<u8>,
     pub value: FileValue,
 }
@@ -56,9 +57,9 @@ pub struct FileItem {
 /// The value of an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileValue {
-    /// As DUMP writes it.
+    /// A DUMP payload.
     Payload(Vec<u8>),
-    /// Of a type that only that server has. Contains its name.
+    /// A value of a type that Larder does not support. Contains the type's name.
     Foreign(String),
 }
 
@@ -68,7 +69,7 @@ impl Default for FileValue {
     }
 }
 
-/// What a file holds.
+/// A record of an RDB file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
     /// The next items are in this database.
@@ -87,15 +88,15 @@ pub enum FileError {
     Foreign,
     #[error("it is damaged, or newer than this program, at byte {0}")]
     Malformed(u64),
-    /// Records have no lengths, so nothing behind this one can be read.
+    /// A record of an unknown type. Records have no lengths, so the rest of the file cannot be read.
     #[error("it is damaged, or newer than this program, at byte {at}: type {type_byte} is unknown")]
     Unknown { type_byte: u8, at: u64 },
     #[error("it was written during a slot migration, and has only a part of some slots")]
     SlotImport,
-    /// It cannot be read, and does not end as files do.
+    /// The file is truncated: a record cannot be read, and there is no end marker.
     #[error("its end is missing after {0} bytes, as if it was not copied completely")]
     Short(u64),
-    /// All records could be read, but some byte is not what it was.
+    /// All records could be read, but the checksum does not match.
     #[error("its checksum is wrong")]
     Checksum,
 }
@@ -104,7 +105,7 @@ pub enum FileError {
 pub struct FileReader<R> {
     input: R,
     buffer: Vec<u8>,
-    /// The bytes of the buffer that were read.
+    /// The number of bytes of the buffer that have been parsed.
     read: usize,
     /// The position of the buffer in the file.
     offset: u64,
@@ -128,7 +129,7 @@ enum Next {
     StreamDatabase(u64),
     Unknown(u8),
     SlotImport,
-    /// Something that nobody needs.
+    /// A record that is skipped.
     Nothing,
     End,
 }
@@ -163,17 +164,17 @@ impl<R: Read> FileReader<R> {
         self.keys_with_metadata
     }
 
-    /// The database that is selected when the replication stream behind this file begins.
+    /// The database that is selected at the start of the replication stream that follows this file.
     pub fn stream_database(&self) -> u64 {
         self.stream_database
     }
 
-    /// The position up to which the file was read. After the last record, that is behind the checksum.
+    /// The number of bytes parsed so far. After the last record, this includes the checksum.
     pub fn bytes_read(&self) -> u64 {
         self.offset + self.read as u64
     }
 
-    /// Reads more, at least as much as there is already.
+    /// Reads more input, at least doubling the unparsed part of the buffer.
     fn fill(&mut self) -> io::Result<()> {
         self.sum = crc64::continued(self.sum, &self.buffer[..self.read]);
         self.offset += self.read as u64;
@@ -235,7 +236,7 @@ impl<R: Read> FileReader<R> {
         let expected = crc64::continued(self.sum, &self.buffer[..self.read]);
         let found = Reader::new(&self.buffer[self.read..]).milliseconds();
         match found {
-            // 0: the server was told to write none.
+            // 0 means that the server had checksums disabled.
             Ok(sum) if sum == 0 || sum == expected => {
                 self.read += 8;
                 Ok(())
@@ -256,7 +257,7 @@ impl<R: Read> Iterator for FileReader<R> {
     }
 }
 
-/// Whether the end of an item of this type can be found. From 22 on, Valkey's types are not those of Redis.
+/// Whether an item of this type can be skipped. From 22 on, Valkey's types differ from Redis's.
 fn is_known(type_byte: u8, version: u16) -> bool {
     let last = if version >= VERSION_OF_VALKEY_9 { super::TYPE_VALKEY_TIMED_HASH } else { templates::TYPE_LAST };
     type_byte <= last && !matches!(type_byte, 6 | 8)

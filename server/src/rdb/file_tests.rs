@@ -17,7 +17,7 @@ fn sample() -> Vec<u8> {
 
 #[test]
 fn streams_of_redis_8_8_are_read() {
-    // An empty stream with a group without consumers, and what it remembers of a producer.
+    // An empty stream with a group without consumers, and the state of one idempotent producer.
     let mut value = b"\0\0\x05\x01\0\0\0\0\x01\x01\x01g\x05\x01\x01\0\0\0".to_vec();
     value.extend_from_slice(b"\x40\x64\x40\x64\x01\x01p\x01\x03iid\x05\x01\x01\x02");
     let mut bytes = b"REDIS0014\xfe\0\x1b\x01s".to_vec();

@@ -32,7 +32,7 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Who is to read a file.
+/// The server that the file is written for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
     /// Redis, and Valkey if no field of a hash expires.
@@ -41,10 +41,11 @@ pub enum Reads {
     Valkey,
 }
 
-/// Writes a file of items that DUMP has told. It is beside its place until it is complete, and is removed if it does not get there.
+/// Writes an RDB file from DUMP payloads. The data goes to a temporary file next to the target, which is renamed when
+/// complete and removed otherwise.
 pub struct FileWriter {
     path: PathBuf,
-    /// Its name until it is complete.
+    /// The path of the temporary file.
     part: PathBuf,
     out: BufWriter<File>,
     reads: Reads,
@@ -67,7 +68,8 @@ impl FileWriter {
         Self::begin(path, File::create(&part)?, part, reads)
     }
 
-    /// Begins a file for Redis that only its owner may read. Its temporary name is unique, so two writers do not mix their data.
+    /// Creates a file for Redis that only its owner may read. Its temporary name is unique, so two writers do not mix
+    /// their data.
     pub fn create_private(path: &Path) -> io::Result<Self> {
         let path = &target_of(path);
         let is_other = fs::metadata(path).is_ok_and(|found| !found.is_file());
@@ -114,7 +116,7 @@ impl FileWriter {
         self.write(FUNCTION, |writer| writer.string(code))
     }
 
-    /// Adds an item with the payload of DUMP.
+    /// Adds an item, given its DUMP payload.
     pub fn item(&mut self, key: &[u8], deadline_ms: Option<u64>, payload: &[u8]) -> io::Result<()> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "DUMP has told no value");
         let (value, _checksum) = payload.split_last_chunk::<8>().ok_or_else(malformed)?;
@@ -138,7 +140,7 @@ impl FileWriter {
         self.reads == Reads::Redis && self.version >= super::VERSION_OF_TIMED_HASHES
     }
 
-    /// Ends the file and gives it its name. Both are on disk when this returns.
+    /// Completes the file and renames it to the target. The data and the rename are synced when this returns.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.write_all(&[END])?;
         self.out.flush()?;

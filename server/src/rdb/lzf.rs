@@ -9,18 +9,18 @@
 use super::Malformed;
 use std::cell::RefCell;
 
-/// Most literal bytes after one header.
+/// The maximum number of literal bytes after one header.
 const LITERALS_MAX: usize = 32;
 /// Greatest distance back.
 const DISTANCE_MAX: usize = 1 << 13;
 /// Longest repetition.
 const REPEATED_MAX: usize = 264;
-/// The table of earlier bytes has 2 to this power places. Redis uses 16, and which repetitions it finds depends on that.
+/// The base-2 logarithm of the hash table's size. Redis uses 16, and the matches that it finds depend on that.
 const TABLE_BITS: u32 = 16;
 /// The most bytes that one compressed byte can become: three encode a repetition of 264.
 pub const RATIO_MAX: usize = REPEATED_MAX / 3;
 
-/// Restores `length` bytes. Fails if `compressed` does not encode exactly so many.
+/// Decompresses to exactly `length` bytes; fails if `compressed` encodes any other number.
 pub fn decompress(compressed: &[u8], length: usize) -> Result<Vec<u8>, Malformed> {
     if length > compressed.len().saturating_mul(RATIO_MAX) {
         return Err(Malformed);
@@ -55,16 +55,17 @@ pub fn decompress(compressed: &[u8], length: usize) -> Result<Vec<u8>, Malformed
     if out.len() == length { Ok(out) } else { Err(Malformed) }
 }
 
-/// The place in the table for the three bytes at `at`, by liblzf's hash function.
+/// The hash table index for the three bytes at `at`, by liblzf's hash function.
 fn place(bytes: &[u8], at: usize) -> usize {
     let three = u32::from_be_bytes([0, bytes[at], bytes[at + 1], bytes[at + 2]]);
     ((three >> (24 - TABLE_BITS)).wrapping_sub(three.wrapping_mul(5)) & ((1 << TABLE_BITS) - 1)) as usize
 }
 
-/// The table of earlier bytes: where each three bytes were last seen.
+/// The match finder's hash table: the last position of each three-byte sequence.
 ///
-/// One table serves all strings of a thread, since clearing its 256 KiB takes longer than compressing a member of a set. The
-/// bytes of successive strings are numbered consecutively, so a number below `start` belongs to an earlier string.
+/// One table serves all strings of a thread, since clearing its 256 KiB takes longer than compressing a member of a
+/// set. The bytes of successive strings are numbered consecutively, so a number below `start` belongs to an earlier
+/// string.
 #[derive(Default)]
 struct Seen {
     numbers: Vec<u32>,
@@ -77,7 +78,7 @@ thread_local! {
 }
 
 impl Seen {
-    /// Begins a string of this length, of which nothing was seen yet.
+    /// Starts a new string of this length, which invalidates all earlier positions.
     fn begin(&mut self, length: u32) {
         self.start = self.end;
         match self.start.checked_add(length) {
@@ -89,7 +90,7 @@ impl Seen {
         }
     }
 
-    /// Records the three bytes at `at`, and returns where bytes with the same place in the table were last seen.
+    /// Records the three bytes at `at`, and returns the last position with the same hash.
     fn replace(&mut self, bytes: &[u8], at: usize) -> Option<usize> {
         let before = std::mem::replace(&mut self.numbers[place(bytes, at)], self.start + at as u32);
         before.checked_sub(self.start).map(|before| before as usize)
@@ -135,8 +136,8 @@ impl Output {
     }
 }
 
-/// Compresses to at most `length_max` bytes; `None` if it takes more. Chooses the same repetitions as liblzf in Redis, so that
-/// payloads are the same.
+/// Compresses to at most `length_max` bytes; `None` if it takes more. Chooses the same repetitions as liblzf in Redis,
+/// so that payloads are the same.
 pub fn compress(bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
     let length = u32::try_from(bytes.len()).ok().filter(|length| *length > 0)?;
     SEEN.with_borrow_mut(|seen| {
@@ -170,7 +171,8 @@ fn compress_with(seen: &mut Seen, bytes: &[u8], length_max: usize) -> Option<Vec
         // Compares no further than one repetition can reach. What still matches after that becomes the next repetition.
         let following = bytes[before..].iter().zip(&bytes[at..]).skip(3).take(REPEATED_MAX);
         let same = following.take_while(|(left, right)| left == right).count();
-        // Where `longest` is above 16, liblzf makes its first sixteen comparisons without regard to it. Otherwise it stops there.
+        // Where `longest` is above 16, liblzf makes its first sixteen comparisons without regard to it. Otherwise it
+        // stops there.
         let length = match same {
             0..16 if longest > 16 => 3 + same,
             16.. if longest > 16 => (3 + same).min(longest).max(19),
@@ -207,7 +209,8 @@ mod tests {
         assert_eq!(decompress(&compressed, text.len()), Ok(text));
     }
 
-    /// A shared table gives the same results as a new one, whatever strings came before, and also where its numbers start again.
+    /// A shared table gives the same results as a new one, whatever strings came before, and also where its numbers
+    /// start again.
     #[test]
     fn strings_know_nothing_of_each_other() {
         let strings: Vec<Vec<u8>> = (0..200usize)
@@ -226,7 +229,7 @@ mod tests {
         }
     }
 
-    /// They took minutes when the time grew with the square of the length.
+    /// Regression test: these inputs took minutes when compression was quadratic.
     #[test]
     fn long_repetitions_take_time_by_their_length() {
         for unit in [&b"\0"[..], b"<tr><td>0.00</td></tr>\n"] {

@@ -4,8 +4,9 @@
 //! type   value ...   version       checksum
 //! u8                 u16, little   u64, little: CRC-64 of all before it
 //! ```
-//! This module works on bytes and does not know the keyspace. It does not trust its input: no length is believed before its bytes
-//! are there, and memory grows with what was read, at most by LZF's greatest ratio (see [`lzf`]).
+//! This module works on bytes and does not depend on the keyspace. It does not trust its input: nothing is allocated
+//! for a length before its bytes are there, and memory is proportional to the bytes read, at most by LZF's greatest
+//! ratio (see [`lzf`]).
 
 mod crc64;
 pub mod file;
@@ -64,30 +65,31 @@ pub const TYPE_STREAM_2: u8 = 19;
 pub const TYPE_SET_LISTPACK: u8 = 20;
 /// Type byte of a stream with the times when consumers were last active (Redis 7.2).
 pub const TYPE_STREAM_3: u8 = 21;
-/// Type byte of a hash whose fields may have deadlines, as release candidates of Redis 7.4 wrote it: a count, then for each field
-/// its deadline (0: none), name and value.
+/// Type byte of a hash whose fields may have deadlines, as release candidates of Redis 7.4 wrote it: a count, then for
+/// each field its deadline (0: none), name and value.
 pub const TYPE_HASH_METADATA_PRE_GA: u8 = 22;
 /// Type byte of a listpack of fields, values and deadlines, as release candidates of Redis 7.4 wrote it.
 pub const TYPE_HASH_LISTPACK_EX_PRE_GA: u8 = 23;
-/// Type byte of a hash whose fields may have deadlines (Redis 7.4): the soonest deadline (u64), a count, then for each field how
-/// much later its own deadline is, plus 1 (0: none), its name and value.
+/// Type byte of a hash whose fields may have deadlines (Redis 7.4): the soonest deadline (u64), a count, then for each
+/// field how much later its own deadline is, plus 1 (0: none), its name and value.
 pub const TYPE_HASH_METADATA: u8 = 24;
-/// Type byte of such a hash as a listpack (Redis 7.4): the soonest deadline (u64), then fields, values and deadlines (0: none).
+/// Type byte of such a hash as a listpack (Redis 7.4): the soonest deadline (u64), then fields, values and deadlines
+/// (0: none).
 pub const TYPE_HASH_LISTPACK_EX: u8 = 25;
-/// Type byte of a hash whose fields may have deadlines, as Valkey 9 writes it: a count, then for each field its name, value and
-/// deadline (i64, -1: none). In Redis, 22 is another type ([`TYPE_HASH_METADATA_PRE_GA`]).
+/// Type byte of a hash whose fields may have deadlines, as Valkey 9 writes it: a count, then for each field its name,
+/// value and deadline (i64, -1: none). In Redis, 22 is another type ([`TYPE_HASH_METADATA_PRE_GA`]).
 pub const TYPE_VALKEY_TIMED_HASH: u8 = 22;
 /// Type byte of a stream that ends with a record of idempotent producers (Redis 8.6).
 pub const TYPE_STREAM_4: u8 = 26;
 /// Type byte of a stream whose groups may have pending entries that belong to no consumer (Redis 8.8).
 pub const TYPE_STREAM_5: u8 = 27;
-/// Type byte of a hash that shares the names of its fields with other hashes, as a listpack (Redis 8.10): the names, then a
-/// listpack of a number that has a meaning only in the server that wrote it, and the values.
+/// Type byte of a hash that shares the names of its fields with other hashes, as a listpack (Redis 8.10): the names,
+/// then a listpack of a number that has a meaning only in the server that wrote it, and the values.
 pub const TYPE_HASH_TEMPLATE_LISTPACK: u8 = 29;
 /// Type byte of such a hash that is too large for a listpack: names, then values.
 pub const TYPE_HASH_TEMPLATE: u8 = 31;
 
-/// Stands before the type byte of a key to which modules have attached metadata (Redis 8.6), in files and in payloads.
+/// Precedes the type byte of a key to which modules have attached metadata (Redis 8.6), in files and in payloads.
 pub const KEY_METADATA: u8 = 243;
 
 /// The bytes are not a value of a known type.
@@ -130,7 +132,8 @@ mod tests {
             prop_assert_eq!(restored(&dumped(&value)), Some(value));
         }
 
-        /// The checksum reveals the changes. A reader that gets the changed body anyway neither panics nor uses unbounded memory.
+        /// The checksum reveals the changes. A reader that gets the changed body anyway neither panics nor uses
+        /// unbounded memory.
         #[test]
         fn changed_payloads_do_no_harm(value in values(), changes in prop::collection::vec((any::<usize>(), any::<u8>()), 1..6), cut: usize) {
             let payload = dumped(&value);

@@ -1,5 +1,5 @@
-//! Redis's packed encodings of small collections, as they appear in payloads: listpacks and intsets. They are decoded here;
-//! [`frame`] only adds header and end mark to entries that are encoded already.
+//! Redis's packed encodings of small collections, as they appear in payloads: listpacks and intsets. They are decoded
+//! here; [`frame`] only adds header and end mark to entries that are encoded already.
 //!
 //! ```text
 //! listpack   bytes (u32)   elements (u16)   element, its length written backwards ...   0xFF

@@ -1,10 +1,10 @@
-//! The end of a payload: RDB version and checksum.
+//! The footer of a DUMP payload: RDB version and checksum.
 
 use super::Writer;
 use super::crc64::crc64;
 
-/// The version that is written by default: that of Redis 7.0, whose servers refuse newer ones. The types that it covers have the
-/// same encodings as in 7.4. A value that needs a newer version is written with [`seal_as`].
+/// The version that is written by default: that of Redis 7.0, whose servers refuse newer ones. The types that it covers
+/// have the same encodings as in 7.4. A value that needs a newer version is written with [`seal_as`].
 pub const VERSION_WRITTEN: u16 = 10;
 
 const FOOTER_BYTES: usize = 10;
@@ -17,7 +17,7 @@ pub fn seal(writer: Writer) -> Vec<u8> {
     seal_as(VERSION_WRITTEN, writer)
 }
 
-/// The same for a value that only servers of this version and later can read.
+/// Like [`seal`], for a value that only servers of this RDB version and later can read.
 pub fn seal_as(version: u16, writer: Writer) -> Vec<u8> {
     footed(version, writer.into_bytes())
 }
@@ -29,13 +29,13 @@ pub(super) fn footed(version: u16, mut value: Vec<u8>) -> Vec<u8> {
     value
 }
 
-/// Which payloads are accepted. All copies of a partition have to agree on it: an item that one copy restores and another refuses
-/// would exist on one of them only.
+/// Which payloads are accepted. All replicas of a partition must agree on this, or one would restore an item that
+/// another refuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accepted {
-    /// Those of Redis up to 7.4, judged by their version. Larder 0.1 accepts no others.
+    /// Payloads of Redis up to 7.4, by their version. Larder 0.1 accepts no others.
     UpToRedis74,
-    /// Those of any version. Their type decides whether they can be read.
+    /// Payloads of any version. Their type decides whether they can be read.
     AnyVersion,
 }
 

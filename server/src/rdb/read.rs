@@ -3,7 +3,7 @@
 use super::{Malformed, lzf};
 use std::borrow::Cow;
 
-/// A position in the bytes of a value. Whatever it reads, it fails if too few bytes are left.
+/// A cursor over the bytes of a value. Every read fails if too few bytes are left.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -43,7 +43,8 @@ impl<'a> Reader<'a> {
         self.array().map(f64::from_le_bytes)
     }
 
-    /// A score as text, after a length of one byte. Three of the lengths stand for "not a number" and the two infinities.
+    /// A score as text, after a length of one byte. Three of the lengths stand for "not a number" and the two
+    /// infinities.
     pub fn double_text(&mut self) -> Result<f64, Malformed> {
         match self.byte()? {
             255 => Ok(f64::NEG_INFINITY),
@@ -79,7 +80,7 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// A length or count. Reserve no memory for it before the elements are there.
+    /// A length or count. It is untrusted: do not reserve memory for it before the elements have been read.
     pub fn length(&mut self) -> Result<u64, Malformed> {
         match self.length_or_special()? {
             Length::Is(length) => Ok(length),
@@ -87,7 +88,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Goes on behind a string.
+    /// Skips a string.
     pub fn skip_string(&mut self) -> Result<(), Malformed> {
         let bytes = match self.length_or_special()? {
             Length::Is(length) => length,

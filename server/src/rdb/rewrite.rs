@@ -8,8 +8,8 @@ use std::borrow::Cow;
 /// A field of a hash, its value, and when it expires.
 type Field<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>, Option<u64>);
 
-/// The payload without key metadata, and with a checksum: Redis 8.10 replicates HIMPORT as a RESTORE that has none. `None` if it
-/// needs neither change, or is damaged, which RESTORE will say.
+/// Strips key metadata from a payload and adds a missing checksum; Redis 8.10 replicates HIMPORT as a RESTORE without
+/// one. Returns `None` if the payload needs neither change, or is corrupt, which RESTORE will report.
 pub fn portable(payload: &[u8]) -> Option<Vec<u8>> {
     let (rest, checksum) = payload.split_last_chunk::<8>()?;
     let (body, version) = rest.split_last_chunk::<2>()?;
@@ -24,9 +24,10 @@ pub fn portable(payload: &[u8]) -> Option<Vec<u8>> {
     Some(footed(u16::from_le_bytes(*version), reader.rest().to_vec()))
 }
 
-/// The payload of a hash with other expiry times for its fields. `None` if it is of a type without such times, or is damaged.
+/// Maps the field expiry times in a hash's payload through `change`. Returns `None` if the type has no such times, or
+/// the payload is corrupt.
 pub fn with_field_expiry(payload: &[u8], change: impl Fn(u64) -> u64) -> Option<Vec<u8>> {
-    // Other values are spared the checksum.
+    // Check the type first, to avoid computing the checksum of other values.
     payload.first().filter(|kind| (super::TYPE_HASH_METADATA_PRE_GA..=super::TYPE_HASH_LISTPACK_EX).contains(kind))?;
     let body = super::open(payload, Accepted::AnyVersion)?.body;
     let version = u16::from_le_bytes(*payload[body.len()..].first_chunk()?);

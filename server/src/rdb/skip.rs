@@ -28,7 +28,7 @@ pub(super) fn skip_array(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Skips what a module has written: each part says what it is.
+/// Skips a module's data, in which each element has a type tag.
 pub(super) fn skip_module(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     loop {
         match reader.length()? {
@@ -42,7 +42,8 @@ pub(super) fn skip_module(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     }
 }
 
-/// Skips what follows [`KEY_METADATA`](super::KEY_METADATA): a count, then for each class four bytes that name it, and its value.
+/// Skips what follows [`KEY_METADATA`](super::KEY_METADATA): a count, then for each class four bytes that name it, and
+/// its value.
 pub(super) fn skip_key_metadata(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     for _ in 0..reader.length()? {
         reader.bytes(4)?;

@@ -2,15 +2,18 @@
 //!
 //! ```text
 //! count   (id, listpack) ...   length   last id   [first id   highest deleted id   entries added]   count   group ...
-//! group:     name   last id   [entries read]   count   (id, delivered, deliveries) ...   count   consumer ...   <count   id ...>
+//! group:     name   last id   [entries read]   count   (id, delivered, deliveries) ...   count   consumer ...
+//!            <count   id ...>
 //! consumer:  name   seen   {active}   count   id ...
-//! producers: seconds   most entries of each   count   (name   count   (name   id) ...) ...   entries added   duplicates
+//! producers: seconds   most entries of each   count   (name   count   (name   id) ...) ...
+//!            entries added   duplicates
 //! ```
-//! An id is written as two lengths; in front of a listpack as a string of 16 bytes, and in lists of pending entries as 16 bytes,
-//! both big-endian. Times are milliseconds in eight bytes, little-endian. The parts in brackets came with Redis 7.0
-//! ([`TYPE_STREAM_2`](super::TYPE_STREAM_2)), those in braces with 7.2 ([`TYPE_STREAM_3`](super::TYPE_STREAM_3)), and those in
-//! angle brackets, the pending entries of no consumer, with 8.8 ([`TYPE_STREAM_5`](super::TYPE_STREAM_5)). Since 8.6
-//! ([`TYPE_STREAM_4`](super::TYPE_STREAM_4)), idempotent producers follow the groups.
+//! An id is written as two lengths; in front of a listpack as a string of 16 bytes, and in lists of pending entries as
+//! 16 bytes, both big-endian. Times are milliseconds in eight bytes, little-endian. The parts in brackets came with
+//! Redis 7.0 ([`TYPE_STREAM_2`](super::TYPE_STREAM_2)), those in braces with 7.2
+//! ([`TYPE_STREAM_3`](super::TYPE_STREAM_3)), and those in angle brackets, the pending entries of no consumer, with 8.8
+//! ([`TYPE_STREAM_5`](super::TYPE_STREAM_5)). Since 8.6 ([`TYPE_STREAM_4`](super::TYPE_STREAM_4)), idempotent producers
+//! follow the groups.
 
 use super::{Malformed, Reader, TYPE_STREAM, TYPE_STREAM_2, TYPE_STREAM_4, TYPE_STREAM_5, Writer};
 use std::borrow::Cow;
@@ -32,16 +35,16 @@ pub struct Stream<'a> {
     pub producers: Option<Producers<'a>>,
 }
 
-/// Idempotent producers, and what they have sent lately.
+/// Idempotent producers and their recent entries.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Producers<'a> {
-    /// For how many seconds entries are remembered, and how many of each producer.
+    /// The retention time of tracked entries in seconds, and their maximum number per producer.
     pub seconds: u64,
     pub size_max: u64,
-    /// How many entries were ever remembered, and how many sent again.
+    /// The number of entries ever tracked, and of duplicates.
     pub added: u64,
     pub duplicates: u64,
-    /// The name of a producer and the name that it has given to an entry, and the entry's id.
+    /// For each tracked entry: the producer's name and the idempotent id, and the stream id.
     pub sent: Vec<([Cow<'a, [u8]>; 2], Id)>,
 }
 
@@ -59,7 +62,7 @@ impl<'a> Producers<'a> {
     }
 }
 
-/// Figures that Redis writes since 7.0.
+/// Counters that Redis writes since 7.0.
 #[derive(Debug, Default, PartialEq, Eq, Clone, Copy)]
 pub struct Counters {
     /// The id of the first entry.
@@ -108,8 +111,8 @@ fn id_of(key: [u8; 16]) -> Id {
 }
 
 impl<'a> Stream<'a> {
-    /// Reads a value whose type byte has been read. The content of its listpacks is not checked. Memory is in proportion to the
-    /// bytes.
+    /// Reads a value whose type byte has been read. The content of its listpacks is not checked. Memory is in
+    /// proportion to the bytes.
     pub fn read(reader: &mut Reader<'a>, type_byte: u8) -> Result<Self, Malformed> {
         let mut stream = Self::default();
         for _ in 0..reader.length()? {
@@ -156,8 +159,8 @@ impl<'a> Stream<'a> {
         Ok(stream)
     }
 
-    /// Writes the value that follows the type byte [`TYPE_STREAM_2`](super::TYPE_STREAM_2): with counters, without the times when
-    /// consumers were last active. `elements` returns the number of elements in a listpack.
+    /// Writes the value that follows the type byte [`TYPE_STREAM_2`](super::TYPE_STREAM_2): with counters, without the
+    /// times when consumers were last active. `elements` returns the number of elements in a listpack.
     pub fn write(&self, writer: &mut Writer, elements: impl Fn(&[u8]) -> usize) {
         writer.length(self.blocks.len() as u64);
         for (id, entries) in &self.blocks {

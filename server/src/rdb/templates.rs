@@ -5,7 +5,7 @@
 //! TYPE_LISTPACK_REFERENCE:   a listpack of the number and the values
 //! TYPE_REFERENCE:            number, values
 //! ```
-//! A payload has to stand alone, so such a hash is given its names, in the types that DUMP writes for it.
+//! A payload must be self-contained, so the names are inlined into such a hash, in the types that DUMP writes for it.
 
 use super::skip::skip_strings;
 use super::{Malformed, Reader, TYPE_HASH_TEMPLATE, TYPE_HASH_TEMPLATE_LISTPACK, packed};
@@ -18,7 +18,7 @@ pub(super) const TYPE_LAST: u8 = TYPE_REFERENCE;
 
 /// In a payload: the names follow as a count and strings, not as a listpack.
 const PLAIN_NAMES: u8 = 1;
-/// The memory that the templates of a file may take. More is taken for damage.
+/// The memory limit for the templates of a file. Exceeding it is treated as corruption.
 const BYTES_MAX: usize = 1 << 30;
 
 pub(super) struct Template {
@@ -62,7 +62,7 @@ impl Templates {
         Ok([&[TYPE_HASH_TEMPLATE_LISTPACK, PLAIN_NAMES][..], &template.names, read_since(start, reader)].concat())
     }
 
-    /// The same for [`TYPE_REFERENCE`].
+    /// Like `inline_listpack`, for [`TYPE_REFERENCE`].
     pub fn inline(&self, reader: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
         let template = self.by_number.get(&reader.length()?).ok_or(Malformed)?;
         let start = reader.rest();

@@ -1,4 +1,4 @@
-//! What Valkey writes otherwise than Redis: hashes whose fields have deadlines.
+//! The encoding in which Valkey differs from Redis: hashes with field deadlines.
 
 use super::{Malformed, Reader, TYPE_HASH_LISTPACK_EX, TYPE_HASH_METADATA, TYPE_VALKEY_TIMED_HASH, Writer, packed};
 
@@ -8,7 +8,7 @@ const NEVER: u64 = u64::MAX;
 /// Rewrites a value that begins with its type byte for Valkey 9. `None` if it is the same there.
 ///
 /// # Errors
-/// If it is no value of its type.
+/// If the value is not valid for its type.
 pub fn translated(value: &[u8]) -> Result<Option<Vec<u8>>, Malformed> {
     let mut reader = Reader::new(value);
     let type_byte = reader.byte()?;

@@ -7,18 +7,18 @@ const INTEGER_TEXT_MAX: usize = 11;
 /// A longer string is compressed if that makes it shorter.
 const PLAIN_BYTES_MAX: usize = 20;
 
-/// The bytes of a value, as far as it is written.
+/// A buffer for an encoded value.
 pub struct Writer {
     bytes: Vec<u8>,
 }
 
 impl Writer {
-    /// Begins with the type byte.
+    /// Creates a writer that starts with the type byte.
     pub fn new(type_byte: u8) -> Self {
         Self { bytes: vec![type_byte] }
     }
 
-    /// Begins with nothing, for what is no single value.
+    /// Creates a writer without a type byte, for data that is not a single value.
     pub fn empty() -> Self {
         Self { bytes: Vec::new() }
     }
@@ -64,7 +64,7 @@ impl Writer {
         }
     }
 
-    /// Bytes as they are.
+    /// Writes raw bytes.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }

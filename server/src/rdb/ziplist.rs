@@ -1,8 +1,9 @@
 //! Packed encodings of small collections from before Redis 7: ziplists and zipmaps. They are only read.
 //!
 //! ```text
-//! ziplist   bytes (u32)   offset of the last element (u32)   elements (u16)   length of the previous element, element ...   0xFF
-//! zipmap    fields (u8)   length, field, length, unused (u8), value, unused bytes ...                       0xFF
+//! ziplist   bytes (u32)   offset of the last element (u32)   elements (u16)
+//!           length of the previous element, element ...   0xFF
+//! zipmap    fields (u8)   length, field, length, unused (u8), value, unused bytes ...   0xFF
 //! ```
 
 use super::packed::{Elements, text};
@@ -18,8 +19,8 @@ const MANY: u16 = u16::MAX;
 const MANY_FIELDS: u8 = 0xFE;
 const HEADER_BYTES: usize = 10;
 
-/// The elements of a ziplist. Fails unless the bytes are exactly one ziplist, with the right length of the previous element
-/// everywhere.
+/// The elements of a ziplist. Fails unless the bytes are exactly one ziplist, with the right length of the previous
+/// element everywhere.
 pub fn ziplist(bytes: &[u8]) -> Result<Elements<'_>, Malformed> {
     let mut reader = Reader::new(bytes);
     let total = u32::from_le_bytes(reader.array()?);

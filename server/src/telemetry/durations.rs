@@ -1,4 +1,4 @@
-//! How long groups of commands took, in the form that Prometheus reads: calls up to each of a few bounds, which never become fewer.
+//! Latency histograms of command groups in Prometheus's form: cumulative buckets whose counts never decrease.
 
 use super::timing::Histogram;
 use parking_lot::Mutex;
@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 /// The first bound is 256 ns, each other one twice the bound before it, and the last one about a second.
 const BOUNDS: usize = 23;
 
-/// How many calls took how long.
+/// A cumulative latency histogram.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Durations([u64; BOUNDS + 1]);
 
 impl Durations {
-    /// Nanoseconds, and the number of calls that took no more.
+    /// Each bucket's upper bound in nanoseconds, and the number of calls that took at most that long.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         (0..BOUNDS).map(|at| (bound_ns(at), self.0[at]))
     }
@@ -34,13 +34,14 @@ fn bound_ns(at: usize) -> u64 {
     256 << at
 }
 
-/// What was reported of each group.
+/// The histogram last reported for each group.
 #[derive(Debug, Default)]
 pub(super) struct Reported(Mutex<BTreeMap<&'static str, Durations>>);
 
 impl Reported {
-    /// Adds up the histograms of a group. [`Histogram::correct`] moves calls to longer times, so there may be fewer short ones than
-    /// were reported. Prometheus would take that for a restart, so the number that was reported stays until there are more.
+    /// Sums the histograms of a group. [`Histogram::correct`] moves calls to slower buckets, so a bucket may fall below
+    /// its last reported count. Prometheus would treat that as a counter reset, so the reported count is held until the
+    /// bucket exceeds it.
     pub fn next<'a>(&self, group: &'static str, histograms: impl Iterator<Item = &'a Histogram>) -> Durations {
         let mut all = self.0.lock();
         let mut now = Durations::default();
@@ -50,7 +51,7 @@ impl Reported {
         *reported
     }
 
-    /// To be called after the histograms have been reset.
+    /// Must be called after the histograms have been reset.
     pub fn forget(&self) {
         self.0.lock().clear();
     }

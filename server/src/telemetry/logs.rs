@@ -10,13 +10,13 @@ use tracing_subscriber::{Registry, layer::SubscriberExt, reload, util::Subscribe
 
 static LEVEL: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Modules in which openraft logs, at every request to a group that has stopped, that it has. The caller gets the same as an
-/// error, and the group's core has already logged the cause. Here it would appear at every clean stop, and at every retry after a
-/// full disk.
+/// The openraft modules that log an error for every request to a stopped group. They are muted, because the caller gets
+/// the same error and the group's core has already logged the cause. Otherwise the message would appear at every clean
+/// shutdown, and at every retry after a full disk.
 const ECHOES: [&str; 3] = ["openraft::raft", "openraft::core::heartbeat", "openraft::core::sm::handle"];
 
-/// What each of Redis's log levels lets through. Libraries are logged two levels lower: what openraft considers information
-/// (every vote, every state of a core) is a detail to an operator.
+/// The filter for each of Redis's log levels. Libraries are logged two levels lower, because openraft's info messages
+/// (every vote, every state of a core) are debug detail to an operator.
 fn filter_of(name: &str) -> Targets {
     let (ours, libraries) = match name {
         "debug" => (LevelFilter::TRACE, LevelFilter::INFO),
@@ -50,8 +50,8 @@ pub fn init_logs(json: bool, level: &str) {
         return set_level(level);
     }
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
-    // Otherwise the layer would report its own errors to standard error, and panic where that is what failed: a closed terminal,
-    // a reader that ended.
+    // Otherwise the layer would report its own errors to standard error, and panic where that is what failed: a closed
+    // terminal, a reader that ended.
     let lines = lines.log_internal_errors(false);
     let registry = tracing_subscriber::registry().with(filter);
     let started = if json {

@@ -1,4 +1,4 @@
-//! How an operator observes a node: logs, counters, and the HTTP port.
+//! Observability of a node: logs, counters, and the HTTP port.
 
 mod durations;
 mod http;

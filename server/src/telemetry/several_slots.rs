@@ -1,5 +1,5 @@
-//! How many commands of the last day needed keys of several slots, with an example. It tells an operator what would end if keys were
-//! spread.
+//! Counts the cross-slot commands of the last day, with an example. This shows an operator which commands would fail if
+//! the partitions were split again.
 
 use super::keys::KeyName;
 use parking_lot::Mutex;
@@ -10,21 +10,21 @@ const HOUR_NS: u64 = 3_600_000_000_000;
 const HOURS: u64 = 24;
 /// The lower bits of an hour's counter are the count, the others the number of the hour.
 const COUNT_BITS: u32 = 40;
-/// How often the example is renewed at most.
+/// The minimum interval between updates of the example.
 const EXAMPLE_PERIOD_NS: u64 = 1_000_000_000;
-/// Of a longer key only the beginning is shown.
+/// Longer keys are truncated.
 const KEY_BYTES_MAX: usize = 40;
 
 /// A node's count, over the last 24 hours of its clock. The present hour counts as one.
 #[derive(Debug, Default)]
 pub struct SeveralSlots {
     hours: [AtomicU64; HOURS as usize],
-    /// When the example may be renewed.
+    /// The earliest time at which the example may be replaced.
     renewed_from_ns: AtomicU64,
     example: Mutex<Option<(u64, Example)>>,
 }
 
-/// A command that needed keys of several slots.
+/// A cross-slot command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Example {
     pub command: String,
@@ -32,7 +32,7 @@ pub struct Example {
     pub keys: Vec<KeyName>,
 }
 
-/// What one node counted, or several together.
+/// The count of one node, or the sum of several.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeveralSlotsReport {
     pub commands: u64,
@@ -71,7 +71,7 @@ impl SeveralSlots {
 }
 
 impl SeveralSlotsReport {
-    /// Adds what another node reports.
+    /// Merges another node's report into this one.
     pub fn add(&mut self, other: Self) {
         self.commands += other.commands;
         let examples = [self.example.take(), other.example];

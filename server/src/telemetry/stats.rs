@@ -1,6 +1,6 @@
 //! Counters since the start, or since CONFIG RESETSTAT.
 //!
-//! All connections share them, so a connection adds up what a batch of commands did and updates them once.
+//! All connections share them, so a connection accumulates the counts of a batch and updates them once.
 
 use super::durations::{Durations, Reported};
 use super::keys::KeyUse;
@@ -19,26 +19,26 @@ macro_rules! counters {
         #[derive(Debug)]
         pub struct Stats {
             $($(#[$doc])* pub $name: AtomicU64,)*
-            /// Changes of this node's replicas. RESETSTAT leaves them alone, since the save points go by them.
+            /// Changes of this node's replicas. RESETSTAT does not reset this, because save points depend on it.
             pub changes: AtomicU64,
-            /// Rates over the last sample. RESETSTAT leaves them alone, since they do not count up.
+            /// Rates over the last sample. RESETSTAT does not reset them, because they are gauges.
             rates: Mutex<Rates>,
             /// Commands per second at the latest samples, oldest first.
             recent: Mutex<VecDeque<u64>>,
             sampled: Mutex<Sample>,
             commands: Vec<CommandCounters>,
             reported: Reported,
-            /// What took long.
+            /// Slow command thresholds and latency spikes.
             pub timing: Timing,
-            /// Which keys are used much.
+            /// Hot key, big key and prefix statistics.
             pub key_use: KeyUse,
-            /// Commands that needed keys of several slots. RESETSTAT leaves them alone, since they are those of the last day.
+            /// Cross-slot commands. RESETSTAT does not reset them, because they always cover the last day.
             pub several_slots: SeveralSlots,
             errors: Mutex<BTreeMap<String, u64>>,
         }
 
         impl Stats {
-            /// Counters for so many commands, numbered as `commands::table::named` does.
+            /// Creates counters for `commands` commands, numbered as in `commands::table::named`.
             pub fn new(commands: usize) -> Self {
                 Self {
                     $($name: AtomicU64::new(0),)*
@@ -74,13 +74,13 @@ counters! {
     connections_received,
     /// Connections refused by maxclients.
     connections_rejected,
-    /// Handshakes of TLS with clients that succeeded.
+    /// Successful TLS handshakes with clients.
     tls_handshakes,
     /// Clients refused because of their certificate, or because they had none.
     tls_refused_certificates,
     /// Handshakes that failed for another reason.
     tls_failed_handshakes,
-    /// Commands carried out.
+    /// Commands executed.
     commands_processed,
     /// Bytes read from clients.
     input_bytes,
@@ -90,19 +90,19 @@ counters! {
     keyspace_hits,
     /// Lookups of read commands that found none.
     keyspace_misses,
-    /// Items removed because they were due.
+    /// Items removed because they expired.
     expired_keys,
-    /// Fields of hashes removed because they were due, while others of the hash were not.
+    /// Expired hash fields that were removed while their hash remained.
     expired_fields,
-    /// Items removed because memory was short.
+    /// Items evicted because of the memory limit.
     evicted_keys,
-    /// Copies that took their items from another one, since theirs did not fit the log.
+    /// Replicas that were resynced from another replica, because their items did not match the log.
     copies_refilled,
     /// Clients closed because they read too slowly.
     output_limit_disconnections,
-    /// Clients closed because too many replies waited for all clients together.
+    /// Clients closed because the pending replies of all clients together exceeded the limit.
     evicted_clients,
-    /// Commands sent on to another node.
+    /// Commands forwarded to another node.
     forwarded_commands,
     /// Error replies.
     error_replies,
@@ -120,7 +120,7 @@ struct Sample {
 /// Rates per second.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Rates {
-    /// Commands carried out.
+    /// Commands executed.
     pub commands: u64,
     /// Bytes read from clients.
     pub input_bytes: u64,
@@ -131,11 +131,11 @@ pub struct Rates {
 /// Counters of one command.
 #[derive(Debug, Default)]
 pub struct CommandCounters {
-    /// Commands carried out, failures included.
+    /// Commands executed, failures included.
     pub calls: AtomicU64,
     /// Time spent, where it is measured.
     pub microseconds: AtomicU64,
-    /// The same for each call.
+    /// The latency histogram of the calls.
     pub times: Histogram,
     /// Commands refused before they ran (arity, NOAUTH, OOM and the like).
     pub rejected_calls: AtomicU64,
@@ -152,9 +152,10 @@ impl CommandCounters {
     }
 }
 
-/// So many samples are remembered: five minutes.
+/// The number of samples kept: five minutes' worth.
 const RECENT_MAX: usize = 300;
-/// So many kinds of error are counted separately. Redis has the same bound, against scripts that invent prefixes.
+/// The maximum number of error prefixes that are counted separately. Redis has the same bound, against scripts that
+/// invent prefixes.
 const ERROR_PREFIXES_MAX: usize = 128;
 
 impl Stats {
@@ -216,7 +217,7 @@ impl Stats {
         self.recent.lock().iter().copied().collect()
     }
 
-    /// How long the commands at these ordinals took. `group` is their name.
+    /// The latency histogram of the command group `group`, whose commands have these ordinals.
     pub fn durations(&self, group: &'static str, ordinals: &[usize]) -> Durations {
         self.reported.next(group, ordinals.iter().map(|ordinal| &self.commands[*ordinal].times))
     }

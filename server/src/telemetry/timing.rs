@@ -1,4 +1,4 @@
-//! How long commands take: a histogram for each, and the spikes that LATENCY shows.
+//! Command latency: a histogram for each command, and the spikes that LATENCY shows.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -6,9 +6,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// A command is timed by itself from this threshold on only if it may take long. Others take less, and the clock costs them too much.
+/// If the slow log threshold is at least this, only potentially expensive commands are timed individually. The others
+/// finish sooner, and reading the clock would cost them too much.
 const FINE_US: i64 = 1000;
-/// Shorter times are counted by who runs the command, and need not be told to others.
+/// Shorter durations are counted by the task that runs the command, and are not reported to its caller.
 const REPORTED_US: u64 = 1000;
 /// Spikes that are remembered of each kind, as in Redis.
 const SPIKES_MAX: usize = 160;
@@ -19,7 +20,7 @@ const BUCKETS: usize = 40 * STEPS;
 const LONG: u8 = 0;
 const ALL: u8 = 1;
 
-/// Which commands are timed by themselves, and what was noticed.
+/// The thresholds that decide which commands are timed individually, and the recorded latency spikes.
 #[derive(Debug, Default)]
 pub struct Timing {
     which: AtomicU8,
@@ -31,21 +32,22 @@ pub struct Timing {
 /// The latest spikes of one kind.
 #[derive(Debug, Default, Clone)]
 pub struct Spikes {
-    /// Unix time in seconds and milliseconds taken, oldest first. Of those in one second the longest counts.
+    /// Pairs of Unix time in seconds and duration in milliseconds, oldest first. Only the longest spike of a second is
+    /// kept.
     pub latest: VecDeque<(u64, u64)>,
     /// The longest ever, in milliseconds.
     pub longest_ms: u64,
 }
 
 impl Timing {
-    /// Sets from how many microseconds on a command is slow (-1: never), and from how many milliseconds on it is a spike (0: never).
+    /// Sets the slow log threshold in microseconds (-1: off) and the latency spike threshold in milliseconds (0: off).
     pub fn set(&self, slow_us: i64, spike_ms: u64) {
         self.slow_us.store(slow_us, Relaxed);
         self.spike_ms.store(spike_ms, Relaxed);
         self.which.store(if (0..FINE_US).contains(&slow_us) { ALL } else { LONG }, Relaxed);
     }
 
-    /// To be called before a command, which `may_take_long`. The result is for [`Timing::end`].
+    /// Starts timing a command, if it needs to be timed. Pass the result to [`Timing::end`].
     #[inline]
     pub fn begin(&self, may_take_long: bool) -> Option<Instant> {
         match self.which.load(Relaxed) {
@@ -65,7 +67,7 @@ impl Timing {
         (took_us >= REPORTED_US || slow_us >= 0 && took_us >= slow_us as u64).then_some(took_us)
     }
 
-    /// Whether a command that took so many microseconds belongs into the slow log.
+    /// Whether a command that took `us` microseconds belongs in the slow log.
     pub fn is_slow(&self, us: u64) -> bool {
         u64::try_from(self.slow_us.load(Relaxed)).is_ok_and(|slow_us| us >= slow_us)
     }
@@ -98,12 +100,12 @@ impl Timing {
     }
 }
 
-/// How often a command took how long. It has no memory before the first call.
+/// The latency histogram of a command. Allocated on the first call.
 #[derive(Debug, Default)]
 pub struct Histogram(OnceLock<Box<[AtomicU64; BUCKETS]>>);
 
 impl Histogram {
-    /// Adds calls that took so many nanoseconds each.
+    /// Adds `calls` calls that took `ns` nanoseconds each.
     pub fn add(&self, ns: u64, calls: u64) {
         let ns = ns.max(STEPS as u64);
         let doublings = ns.ilog2() as usize;
@@ -113,7 +115,8 @@ impl Histogram {
         buckets[at].fetch_add(calls, Relaxed);
     }
 
-    /// One of the calls that seemed the quickest took so many nanoseconds: its own task only waited for it.
+    /// Moves one call from the fastest non-empty bucket to that of `ns`. Used for a call that seemed fast because its
+    /// own task only waited for it.
     pub fn correct(&self, ns: u64) {
         let seemed = self.0.get().into_iter().flat_map(|buckets| buckets.iter()).find(|count| count.load(Relaxed) > 0);
         if let Some(count) = seemed {
@@ -127,13 +130,14 @@ impl Histogram {
         self.0.get().into_iter().flat_map(|buckets| buckets.iter()).for_each(|bucket| bucket.store(0, Relaxed));
     }
 
-    /// Time in nanoseconds below which the calls of a bucket were, and their number, for each bucket that has any.
+    /// The exclusive upper bound in nanoseconds and the count of each non-empty bucket.
     pub fn filled(&self) -> impl Iterator<Item = (u64, u64)> {
         let counts = self.0.get().into_iter().flat_map(|buckets| buckets.iter().enumerate());
         counts.map(|(at, count)| (end_of(at), count.load(Relaxed))).filter(|(_, count)| *count > 0)
     }
 
-    /// Microseconds and how many calls took no more, for each doubling of the time that adds some.
+    /// The cumulative histogram over power-of-two buckets: the upper bound in microseconds and the number of calls up
+    /// to it. Empty buckets are omitted.
     pub fn doublings(&self) -> Vec<(u64, u64)> {
         let (mut all, mut sum) = (Vec::<(u64, u64)>::new(), 0);
         for (ns, count) in self.filled() {
@@ -149,7 +153,7 @@ impl Histogram {
         all
     }
 
-    /// The time in nanoseconds that this share of the calls did not exceed, rounded up by a quarter at most.
+    /// The latency percentile in nanoseconds, rounded up by at most a quarter.
     pub fn percentile(&self, percent: f64) -> u64 {
         let wanted = self.filled().map(|(_, count)| count).sum::<u64>() as f64 * percent / 100.0;
         let mut sum = 0;

@@ -1,14 +1,15 @@
-//! A rate limit for repeated warnings: the first is logged, the next ones are only counted, so that nobody can fill a node's log.
+//! A rate limit for repeated warnings: the first is logged and the next ones are only counted, so that a client cannot
+//! flood a node's log.
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// The same warning is logged at most once in this time.
 const PERIOD: Duration = Duration::from_secs(60);
-/// At most so many different warnings are logged in that time.
+/// The maximum number of different warnings logged per period.
 const TEXTS_MAX: usize = 8;
 
-/// Decides which warnings are logged. As a rule, each place in the code that warns has its own.
+/// Decides which warnings are logged. Usually each call site has its own limiter.
 #[derive(Debug, Default)]
 pub struct WarningLimiter {
     state: Mutex<State>,
@@ -27,8 +28,8 @@ impl WarningLimiter {
         Self { state: Mutex::new(State { warned: Vec::new(), since: None, silent: 0 }) }
     }
 
-    /// Whether to log a warning of `what` now. If so, returns how many warnings were left out since the last one. A new text is
-    /// logged at once, but only `TEXTS_MAX` in a period: whoever connects may be able to choose the text.
+    /// Whether to log a warning of `what` now. If so, returns how many warnings were suppressed since the last one. A
+    /// new text is logged at once, but only `TEXTS_MAX` in a period: a remote client may be able to choose the text.
     pub fn may_warn(&self, what: &str, now: Instant) -> Option<u64> {
         let mut state = self.state.lock();
         if state.since.is_none_or(|since| now.duration_since(since) >= PERIOD) {
@@ -43,7 +44,7 @@ impl WarningLimiter {
         Some(std::mem::take(&mut state.silent))
     }
 
-    /// The same for a place that has only one thing to warn of.
+    /// Like `may_warn`, for a call site with only one warning.
     pub fn may_repeat(&self) -> Option<u64> {
         self.may_warn("", Instant::now())
     }

@@ -133,7 +133,7 @@ fn answer(reply: &mut ReplyBuffer, answer: Option<i64>) {
     }
 }
 
-/// Carries out operations that only read.
+/// Executes operations that only read.
 fn answer_gets(
     context: &mut Context<'_>,
     key: &[u8],
@@ -161,8 +161,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         context.changes = Some(0);
         return answer_gets(context, key, &operations, reply);
     };
-    // Operations before the first one that changes something are answered from the stored string. If none changes anything
-    // and the string need not grow, the key is not written, so that WATCH sees no change.
+    // Operations before the first one that changes something are answered from the stored string. If none changes
+    // anything and the string need not grow, the key is not written, so that WATCH sees no change.
     let mut unchanged = 0;
     let length = context.string_for_write(key, |bytes| {
         reply.array_header(operations.len());

@@ -31,13 +31,13 @@ enum Operation {
     Or,
     Xor,
     Not,
-    /// What is set in the first string, but in none of the others.
+    /// The bits set in the first string, but in none of the others.
     Diff,
-    /// What is set in any of the others, but not in the first string.
+    /// The bits set in any of the others, but not in the first string.
     Diff1,
-    /// What is set in the first string and in any of the others.
+    /// The bits set in the first string and in any of the others.
     AndOr,
-    /// What is set in exactly one string.
+    /// The bits set in exactly one string.
     One,
 }
 
@@ -58,7 +58,7 @@ impl Operation {
         found.map(|(_, operation)| *operation).ok_or(CommandError::Syntax)
     }
 
-    /// Fails unless it takes so many strings.
+    /// Checks that the operation accepts this number of source keys.
     fn check(self, sources: usize) -> Result<(), CommandError> {
         let refused = match self {
             Self::Not if sources != 1 => "ERR BITOP NOT must be called with a single source key.",
@@ -71,7 +71,7 @@ impl Operation {
     }
 }
 
-/// What is done to two strings at a time.
+/// The bitwise operation applied to two strings at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     And,
@@ -101,7 +101,7 @@ fn combine(step: Step, result: &mut Vec<u8>, source: &[u8]) {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (operation, destination, sources) = (Operation::parse(&args[1], context.level)?, &args[2], args.from(3));
     operation.check(sources.len())?;
-    // `aside` is applied at the end: the first string, or what is set in several.
+    // `aside` is applied at the end. It holds the first string, or the bits set in more than one.
     let (mut result, mut aside) = (Vec::new(), Vec::new());
     for (at, key) in sources.iter().enumerate() {
         let source = context.read_string(key)?.unwrap_or_default();

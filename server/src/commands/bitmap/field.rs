@@ -12,7 +12,7 @@ pub(super) struct FieldType {
     pub(super) width: u32,
 }
 
-/// What happens to a number that does not fit.
+/// The overflow behaviour, for a number that does not fit its field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overflow {
     /// Its lower bits are kept.
@@ -61,9 +61,9 @@ impl FieldType {
         (1 << bits) - 1
     }
 
-    /// The value of a number that a client passes to SET. For an unsigned type a negative number counts as the huge unsigned
-    /// one with the same bits. So it does for a signed type if `max - number` overflows 64 bits: the difference wraps in Redis,
-    /// and OVERFLOW SAT then stores the greatest number, not the smallest.
+    /// The value of a number that a client passes to SET. For an unsigned type a negative number counts as the huge
+    /// unsigned one with the same bits. So it does for a signed type if `max - number` overflows 64 bits: the
+    /// difference wraps in Redis, and OVERFLOW SAT then stores the greatest number, not the smallest.
     pub(super) fn given(self, number: i64) -> i128 {
         let (number, bits) = (i128::from(number), i128::from(number.cast_unsigned()));
         let wraps = self.width < 64 && self.max() - number > i128::from(i64::MAX);
@@ -117,7 +117,7 @@ impl FieldType {
     }
 }
 
-/// Most bytes that a field touches: 64 bits may begin in the middle of a byte.
+/// The maximum number of bytes that a field touches: 64 bits may begin in the middle of a byte.
 const WINDOW_BYTES: usize = 9;
 
 #[cfg(test)]

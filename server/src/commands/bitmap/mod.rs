@@ -12,7 +12,7 @@ pub mod getbit;
 mod offset;
 pub mod setbit;
 
-/// The family's commands. Ids 40 to 47 are theirs.
+/// The family's commands. Ids 40 to 47 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &bitcount::BITCOUNT,
     &bitfield::BITFIELD,

@@ -15,7 +15,7 @@ pub static DBSIZE: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// Items that are due and not yet reaped count, as in Redis.
+/// Expired items that have not been removed yet are counted, as in Redis.
 fn read(context: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.integer(context.keyspace.len() as i64);
     Ok(())

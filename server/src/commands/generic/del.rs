@@ -40,7 +40,7 @@ pub static UNLINK: CommandSpec = CommandSpec {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let mut removed = 0;
     for key in args.iter().skip(1) {
-        // An item that is due is removed, too, but does not count as deleted.
+        // An item that has expired is removed, too, but does not count as deleted.
         let alive = !context.keyspace.is_due(key, context.now);
         removed += i64::from(context.keyspace.remove(key) && alive);
     }

@@ -28,8 +28,8 @@ pub static DUMP: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// Encodes a value for RESTORE. Collections are written element by element, whatever their form in memory, since every version of
-/// Redis reads that encoding. Streams are written as by Redis 7.0, which later versions read, too.
+/// Encodes a value for RESTORE. Collections are written element by element, whatever their form in memory, since every
+/// version of Redis reads that encoding. Streams are written as by Redis 7.0, which later versions read, too.
 pub fn payload(value: ValueRef<'_>) -> Vec<u8> {
     let mut text = Text::default();
     rdb::seal(match value {
@@ -66,7 +66,7 @@ pub fn payload(value: ValueRef<'_>) -> Vec<u8> {
         }
         ValueRef::SortedSet(set) => {
             let mut writer = begin(rdb::TYPE_SORTED_SET, set.len());
-            // The highest score first, as in Redis: whoever reads them inserts each member at the front.
+            // Highest score first, as in Redis, whose loader inserts each member at the front.
             set.visit(set.len() - 1, set.len(), true, &mut |member, score| {
                 writer.string(member.bytes(&mut text));
                 writer.double(score);
@@ -76,7 +76,7 @@ pub fn payload(value: ValueRef<'_>) -> Vec<u8> {
     })
 }
 
-/// Identifies a payload. Nobody who does not know the cluster's seed can make two payloads with the same fingerprint.
+/// A keyed hash of a payload. Collisions cannot be constructed without the cluster's seed.
 pub fn fingerprint(seed: HashSeed, payload: &[u8]) -> [u8; 16] {
     SipHasher13::new_with_key(&seed.0).hash(payload).as_bytes()
 }

@@ -4,7 +4,7 @@ use crate::commands::events::Event;
 use crate::commands::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, number};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// What the rows below have in common.
+/// The fields common to the specs below.
 const ROW: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(3),
     flags: Flags::WRITE.union(Flags::FAST),
@@ -61,7 +61,7 @@ pub static PEXPIREAT: CommandSpec = CommandSpec {
 const SECONDS: i64 = 1000;
 const MILLISECONDS: i64 = 1;
 
-/// What the argument is added to.
+/// The origin that the time argument is relative to.
 #[derive(Debug, Clone, Copy)]
 enum Base {
     Now,

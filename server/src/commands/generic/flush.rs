@@ -7,16 +7,17 @@ use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// Counts how often FLUSHALL has emptied a replica in this process, whether for a client, a transaction, a script or a leader.
+/// Counts how often FLUSHALL has emptied a replica in this process, whether for a client, a transaction, a script or a
+/// leader.
 static FLUSHES: AtomicU64 = AtomicU64::new(0);
 static FLUSHED: Notify = Notify::const_new();
 
-/// A checkpoint that begins after this has returned a number includes so many flushes.
+/// The number of flushes so far. A checkpoint that starts after this call includes all of them.
 pub fn flushes() -> u64 {
     FLUSHES.load(Ordering::Acquire)
 }
 
-/// Resolves when [`flushes`] has grown. For one task: the one that writes checkpoints.
+/// Resolves when [`flushes`] has grown. Only the checkpoint task may wait on this.
 pub async fn until_flushed() {
     FLUSHED.notified().await;
 }
@@ -57,8 +58,8 @@ pub static FLUSHDB: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// Checks the mode, which makes no difference: the keys are gone at once, and their memory is always freed in the background,
-/// without holding a lock.
+/// Checks the mode, which makes no difference: the keys are gone at once, and their memory is always freed in the
+/// background, without holding a lock.
 fn check_mode(args: Args<'_>) -> Result<(), CommandError> {
     let known = |mode: &[u8]| mode.eq_ignore_ascii_case(b"ASYNC") || mode.eq_ignore_ascii_case(b"SYNC");
     if args.len() > 2 || args.get(1).is_some_and(|mode| !known(mode)) { Err(CommandError::Syntax) } else { Ok(()) }

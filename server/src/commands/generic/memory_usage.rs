@@ -30,7 +30,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
             return Err(CommandError::Syntax);
         }
     }
-    // An operator's look is no use of the data: it counts neither a hit nor a miss, and does not renew recency.
+    // Introspection is not an access: it counts neither a hit nor a miss, and does not update recency.
     let alive = context.keyspace.get(key, context.now, None).is_some();
     match context.keyspace.item_bytes(key).filter(|_| alive) {
         Some(bytes) => reply.integer(bytes as i64),

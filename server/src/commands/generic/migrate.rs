@@ -1,7 +1,7 @@
 //! MIGRATE: <https://redis.io/docs/latest/commands/migrate/>
 //!
-//! This file has its row and reads its arguments. It is part of a connection's control flow, so `conversation::migrate` carries it
-//! out.
+//! This file has the spec and parses the arguments. The client executor runs the command, because it is part of a
+//! connection's control flow.
 
 use crate::commands::{CommandError, CommandSpec, Control, Family, Handler, KeyAccess, number, secrets, tips};
 use larder_protocol::{Args, Arity, Flags, KeySpec, migrate_keys};
@@ -31,7 +31,7 @@ const KEY_AND_KEYS: CommandError =
 /// Used if the timeout is not above zero.
 const TIMEOUT_DEFAULT: Duration = Duration::from_millis(1000);
 
-/// What is to be moved, where to, and how.
+/// The parsed arguments of MIGRATE.
 #[derive(Debug)]
 pub struct Order<'a> {
     /// Host of the target.
@@ -42,7 +42,7 @@ pub struct Order<'a> {
     pub keys: std::ops::Range<usize>,
     /// Database of the target.
     pub database: i64,
-    /// How long the target may stay silent.
+    /// The I/O timeout for the target.
     pub timeout: Duration,
     /// Whether the keys stay here, too.
     pub copy: bool,

@@ -15,7 +15,7 @@ pub static OBJECT: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// What the rows below have in common.
+/// The fields common to the specs below.
 const ROW: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     flags: Flags::READONLY,

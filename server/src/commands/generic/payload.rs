@@ -44,11 +44,12 @@ impl From<Malformed> for Unreadable {
 }
 
 impl<'a> Value<'a> {
-    /// Decodes the value in a payload. What follows it is ignored, as in Redis. The memory that this takes is proportional to the
-    /// length of the payload.
+    /// Decodes the value in a payload. What follows it is ignored, as in Redis. The memory that this takes is
+    /// proportional to the length of the payload.
     ///
     /// # Errors
-    /// If there is no valid value, if a collection is empty or has a member twice, and for types that Larder does not have.
+    /// If there is no valid value, if a collection is empty or has a member twice, and for types that Larder does not
+    /// have.
     pub(super) fn read(payload: Opened<'a>, accepted: Accepted) -> Result<Self, Unreadable> {
         let mut reader = Reader::new(payload.body);
         let type_byte = reader.byte()?;
@@ -207,8 +208,8 @@ fn not_empty(elements: packed::Elements<'_>) -> Result<packed::Elements<'_>, Mal
     if elements.is_empty() { Err(Malformed) } else { Ok(elements) }
 }
 
-/// Treats the elements as groups of `each`: checks that the last group is complete, and that no two groups have the same first
-/// element.
+/// Treats the elements as groups of `each`: checks that the last group is complete, and that no two groups have the
+/// same first element.
 pub(super) fn different(elements: packed::Elements<'_>, each: usize) -> Result<packed::Elements<'_>, Malformed> {
     let mut seen = HashSet::with_capacity(elements.len() / each);
     let fine = elements.len().is_multiple_of(each) && elements.iter().step_by(each).all(|element| seen.insert(element));

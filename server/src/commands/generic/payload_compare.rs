@@ -1,4 +1,4 @@
-//! Tells whether two payloads of DUMP have the same value, whatever servers have written them.
+//! Compares the values of two DUMP payloads, regardless of which servers wrote them.
 
 use super::payload::{TimedField, Value};
 use super::stream_payload;
@@ -6,7 +6,8 @@ use crate::clock::UnixMs;
 use crate::rdb::{self, Accepted};
 use std::borrow::Cow;
 
-/// Whether `other` has the value of `one`; `None` stands for no value. Fields of hashes that are due at `now` do not count.
+/// Whether `other` has the value of `one`; `None` stands for no value. Fields of hashes that have expired at `now` do
+/// not count.
 pub fn is_same_value(one: &[u8], other: Option<&[u8]>, now: UnixMs) -> bool {
     match (read(one, now), other.map_or(Some(Value::TimedHash(Vec::new())), |other| read(other, now))) {
         (Some(Value::String(one)), Some(Value::String(other))) => one == other,
@@ -28,7 +29,7 @@ pub fn is_same_value(one: &[u8], other: Option<&[u8]>, now: UnixMs) -> bool {
     }
 }
 
-/// The value in one form: elements without an order are sorted, and all hashes have deadlines.
+/// Decodes a value into a canonical form: unordered elements are sorted, and all hashes have field deadlines.
 fn read(payload: &[u8], now: UnixMs) -> Option<Value<'_>> {
     let timed = |mut fields: Vec<TimedField<'_>>| {
         fields.retain(|(.., deadline)| deadline.is_none_or(|deadline| deadline > now));

@@ -4,7 +4,8 @@ use super::payload::{TimedField, Value, different, plain, unpacked};
 use crate::rdb::{Malformed, Reader, packed};
 use std::collections::HashSet;
 
-/// Reads a count, and as many times a deadline, a field and its value. Deadlines are relative to `soonest`, if that is given.
+/// Reads a count, and as many times a deadline, a field and its value. Deadlines are relative to `soonest`, if that is
+/// given.
 pub(super) fn timed<'a>(reader: &mut Reader<'a>, soonest: Option<u64>) -> Result<Value<'a>, Malformed> {
     let count = reader.length()?;
     let mut fields = Vec::new();

@@ -4,8 +4,8 @@ use crate::commands::generic::restore::RESTORE;
 use crate::commands::testing::Bench;
 use crate::rdb;
 
-/// A command, its expected reply, and DUMPs of a key for which that reply is right: by Valkey 9.1 and Redis 8.2, in hexadecimal.
-/// Those servers had their default encoding thresholds, and thresholds of zero for the last few.
+/// A command, its expected reply, and DUMPs of a key for which that reply is right: by Valkey 9.1 and Redis 8.2, in
+/// hexadecimal. Those servers had their default encoding thresholds, and thresholds of zero for the last few.
 #[rustfmt::skip]
 const DUMPS: &[(&str, &str, [&str; 2])] = &[
     ("GET k", "$5|hello|", [
@@ -94,8 +94,8 @@ fn sealed(version: u16, body: &[&[u8]]) -> Vec<u8> {
     rdb::seal_as(version, writer)
 }
 
-/// The types that came with Redis 8.6, 8.8 and 8.10, put together as by `rdbSaveObject`: what a stream remembers of producers
-/// follows its groups, and the entries that XNACK released follow a group's consumers.
+/// The types that came with Redis 8.6, 8.8 and 8.10, put together as by `rdbSaveObject`: the state of a stream's
+/// idempotent producers follows its groups, and the entries that XNACK released follow a group's consumers.
 #[test]
 fn streams_of_redis_8_10_are_read() {
     let dump = DUMPS.iter().find(|(line, ..)| line.starts_with("XPENDING")).unwrap().2[1];

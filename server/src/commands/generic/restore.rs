@@ -39,7 +39,7 @@ pub static RESTORE_ASKING: CommandSpec = CommandSpec {
 
 const FLAGS: Flags = Flags::WRITE.union(Flags::DENYOOM);
 
-/// What both have in common.
+/// The fields common to both specs.
 const BASE: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(4),
     keys: KeySpec::at(1),
@@ -90,7 +90,8 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
 }
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    // Until all nodes understand more, RESTORE takes only what Larder 0.1 takes, since every copy has to apply an entry alike.
+    // Below this feature level, RESTORE accepts only the payloads that Larder 0.1 accepts, because all replicas must
+    // apply an entry identically.
     let accepted = match context.level >= Level::LATER_PAYLOADS {
         true => Accepted::AnyVersion,
         false => Accepted::UpToRedis74,

@@ -1,8 +1,8 @@
 //! SCAN: <https://redis.io/docs/latest/commands/scan/>
 //!
-//! A cursor names a partition and a position within it; `conversation` splits and builds cursors. The handler here does one
-//! step within one partition: `SCAN position [options]`, answered with `[next position, [keys]]`. The next position is 0 at the
-//! partition's end.
+//! A cursor names a partition and a position within it; the client executor splits and builds cursors. The handler here
+//! does one step within one partition: `SCAN position [options]`, answered with `[next position, [keys]]`. The next
+//! position is 0 at the partition's end.
 
 use super::keys::KeyFilter;
 use super::type_::type_name;
@@ -74,7 +74,8 @@ fn step(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
     let options = Options::parse(args.from(2))?;
     let mut keys = reply.nested();
     let mut found = 0;
-    // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the scan.
+    // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the
+    // scan.
     let next = context.keyspace.scan(position, options.count, context.now, &mut |key, item| {
         let kind_matches = options.kind.is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(item.value).as_bytes()));
         if kind_matches && options.filter.allows(key) {

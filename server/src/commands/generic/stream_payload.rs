@@ -1,4 +1,4 @@
-//! Streams in payloads of DUMP and RESTORE.
+//! Streams in the payloads of DUMP and RESTORE.
 
 use crate::keyspace::collections::stream::LargeStream;
 use crate::keyspace::collections::stream::{Group, StreamBuilder, StreamId, StreamRef, elements_of};
@@ -98,8 +98,8 @@ pub(super) fn build(record: &rdb::Stream<'_>) -> Result<LargeStream, Malformed> 
     builder.finish().ok_or(Malformed)
 }
 
-/// Adds a group's consumers and pending entries. Servers before Redis 8.8 know no entries without a consumer (after XNACK), so DUMP gives
-/// those to one with an empty name, as never delivered.
+/// Adds a group's consumers and pending entries. Servers before Redis 8.8 know no entries without a consumer (after
+/// XNACK), so DUMP gives those to one with an empty name, as never delivered.
 fn fill(group: &mut Group, record: &rdb::Group<'_>) -> Result<(), Malformed> {
     let mut unowned: HashMap<rdb::Id, (i64, u64)> = HashMap::with_capacity(record.pending.len());
     for (id, delivered_ms, deliveries) in &record.pending {

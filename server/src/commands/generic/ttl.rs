@@ -3,7 +3,7 @@
 use crate::commands::{CommandError, CommandSpec, Context, Family, Handler, tips};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// What the rows below have in common.
+/// The fields common to the specs below.
 const ROW: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: Flags::READONLY.union(Flags::FAST),

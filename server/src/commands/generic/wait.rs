@@ -1,7 +1,7 @@
 //! WAIT and WAITAOF: <https://redis.io/docs/latest/commands/wait/>
 //!
-//! This file has their rows and reads their arguments. They are part of a connection's control flow, so `conversation::wait`
-//! carries them out.
+//! This file has the specs and parses the arguments. The client executor runs the commands, because they are part of a
+//! connection's control flow.
 
 use crate::commands::blocking::{WaitFor, milliseconds};
 use crate::commands::number::{integer, parse_i64};
@@ -38,15 +38,16 @@ pub static WAITAOF: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// Reads WAIT's arguments: how many copies, and for how long.
+/// Parses WAIT's arguments: the number of replicas, and the timeout.
 pub fn read_wait(args: Args<'_>) -> Result<(i64, WaitFor), CommandError> {
     Ok((integer(&args[1])?, milliseconds(&args[2])?))
 }
 
-/// Reads WAITAOF's arguments: how many copies are to have it on disk, and for how long. `log` is this node's log of changes.
+/// Parses WAITAOF's arguments: the number of replicas that must have the writes on disk, and the timeout. `log` has the
+/// stats of this node's write-ahead log.
 ///
 /// # Errors
-/// Those of a Redis server without AOF, unless each change is synced before it is answered.
+/// The errors of a Redis server without AOF, unless every write is synced before it is acknowledged.
 pub fn read_waitaof(args: Args<'_>, log: Option<LogFigures>) -> Result<(i64, WaitFor), CommandError> {
     const RANGE: CommandError = CommandError::text("ERR value is out of range, value must between 0 and 1");
     let local = Some(integer(&args[1])?).filter(|local| (0..=1).contains(local)).ok_or(RANGE)?;

@@ -99,8 +99,8 @@ impl Area {
         if too_small && centre.steps > 1 {
             centre = Cell::of(self.centre, centre.steps - 1);
         }
-        // Neighbours are not needed on a side where the middle cell reaches beyond the area already. This does not hold in a
-        // grid of two columns and rows (one step), in which every neighbour lies on both sides.
+        // Neighbours are not needed on a side where the middle cell reaches beyond the area already. This does not hold
+        // in a grid of two columns and rows (one step), in which every neighbour lies on both sides.
         let (columns, rows) = (centre.longitudes(), centre.latitudes());
         let useless = |east: i64, north: i64| {
             centre.steps >= 2
@@ -112,8 +112,8 @@ impl Area {
         let mut cells: SmallVec<[Cell; 9]> = SmallVec::new();
         for (east, north) in AROUND {
             let cell = centre.moved(east, north);
-            // In a coarse grid several neighbours are the same cell, one right after another. None equals the middle cell, since
-            // the grid has at least two columns and rows, so the first neighbour is not compared.
+            // In a coarse grid several neighbours are the same cell, one right after another. None equals the middle
+            // cell, since the grid has at least two columns and rows, so the first neighbour is not compared.
             let again = cells.len() > 1 && cells.last() == Some(&cell);
             if !useless(east, north) && !again {
                 cells.push(cell);

@@ -47,8 +47,8 @@ fn geohash(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
     Ok(())
 }
 
-/// The standard geohash, which covers all latitudes, in base 32. The 52 bits suffice for ten of the eleven characters; the
-/// last one is always 0.
+/// The standard geohash, which covers all latitudes, in base 32. The 52 bits suffice for ten of the eleven characters;
+/// the last one is always 0.
 fn text(place: Place) -> [u8; 11] {
     const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
     let bits = Cell::within(ALL_LATITUDES, place, STEPS_MAX).bits();

@@ -1,11 +1,11 @@
 //! Geohashes of 52 bits and distances, as Redis computes them.
 //!
-//! A geohash names the cell of a grid in which a place lies. The grid has `2^steps` columns of longitude and as many rows of
-//! latitude, and the bits of column and row alternate in the hash. A member's score is its hash with 26 steps, so the members
-//! in a cell of a coarser grid form one range of scores.
+//! A geohash names the cell of a grid in which a place lies. The grid has `2^steps` columns of longitude and as many
+//! rows of latitude, and the bits of column and row alternate in the hash. A member's score is its hash with 26 steps,
+//! so the members in a cell of a coarser grid form one range of scores.
 //!
-//! Trigonometric functions come from the crate `libm`, not from the machine's C library: GEOSEARCHSTORE computes on every
-//! copy, and C libraries differ in the last bit, even from one CPU to another.
+//! Trigonometric functions come from the crate `libm`, not from the machine's C library: GEOSEARCHSTORE computes on
+//! every replica, and C libraries differ in the last bit, even from one CPU to another.
 
 /// A range of longitudes or latitudes.
 #[derive(Debug, Clone, Copy, PartialEq)]

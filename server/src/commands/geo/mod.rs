@@ -1,4 +1,4 @@
-//! Places on the earth: members of sorted sets whose scores are geohashes.
+//! Geospatial indexes: sorted sets whose scores are geohashes.
 
 use super::CommandSpec;
 
@@ -13,7 +13,7 @@ mod hash;
 mod query;
 mod search;
 
-/// The family's commands. Ids 448 to 479 are theirs.
+/// The family's commands. Ids 448 to 479 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &geoadd::GEOADD,
     &geodist::GEODIST,

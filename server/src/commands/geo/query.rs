@@ -39,7 +39,7 @@ pub(super) struct Query<'a> {
     /// Length in metres of the unit in which distances are given.
     pub(super) metres: f64,
     pub(super) order: Order,
-    /// How many at most; 0 for all.
+    /// The maximum number of results; 0 for all.
     pub(super) count: usize,
     /// ANY: any places will do, not only the nearest.
     pub(super) any: bool,

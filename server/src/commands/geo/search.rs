@@ -18,7 +18,8 @@ pub(super) struct Found {
     distance: f64,
 }
 
-/// With a limit, members are visited in strides of this length, and the search ends after the one that reaches the limit.
+/// With a limit, members are visited in strides of this length, and the search ends after the one that reaches the
+/// limit.
 const STRIDE: usize = 256;
 
 /// The members in an area: the first `most` that are found, or all if `most` is 0.

@@ -7,7 +7,7 @@ use crate::commands::{CommandError, CommandSpec, Context, Family, Handler, KeyAc
 use crate::keyspace::changes::{self, How};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// The part that all rows below share.
+/// The fields common to the specs below.
 const ROW: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(6),
     flags: Flags::WRITE.union(Flags::FAST),
@@ -130,7 +130,7 @@ fn apply(
             SET
         };
         let results: Vec<i64> = fields.iter().map(expire).collect();
-        // Before the change of the hash itself is noted, so that `del` comes last.
+        // Record these events before the change of the hash itself, so that `del` comes last.
         for (event, result) in [("hdel", DELETED), ("hexpire", SET)] {
             if results.contains(&result) {
                 changes::note(database, &args[1], How::Named(event));

@@ -4,7 +4,7 @@ use super::field_deadlines::{self, NOT_POSITIVE};
 use crate::commands::{CommandError, CommandSpec, Context, Family, Handler, tips};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// The part that all rows below share.
+/// The fields common to the specs below.
 const ROW: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(5),
     flags: Flags::READONLY.union(Flags::FAST),

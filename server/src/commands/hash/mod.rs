@@ -22,7 +22,7 @@ pub mod httl;
 #[cfg(test)]
 mod tests;
 
-/// The family's commands. Ids 128 to 191 are theirs.
+/// The family's commands. Ids 128 to 191 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &hdel::HDEL,
     &hexists::HEXISTS,

@@ -1,4 +1,4 @@
-//! Compares hashes with field deadlines, on two copies, with a naive model while time passes.
+//! Compares hashes with field deadlines, on two replicas, with a naive model while time passes.
 
 use crate::clock::UnixMs;
 use crate::commands::maintenance::reap::REAP;
@@ -15,7 +15,7 @@ const KEYS: [&str; 3] = ["small", "large", "other"];
 struct Model(BTreeMap<String, BTreeMap<String, (String, Option<UnixMs>)>>);
 
 impl Model {
-    /// Removes the fields that are due.
+    /// Removes the fields that have expired.
     fn pass(&mut self, now: UnixMs) {
         for fields in self.0.values_mut() {
             fields.retain(|_, (_, deadline)| deadline.is_none_or(|deadline| deadline > now));
@@ -49,7 +49,7 @@ impl Dice {
     }
 }
 
-/// Two copies that get the same writes, and the model.
+/// Two replicas that get the same writes, and the model.
 struct World {
     copies: [Bench; 2],
     model: Model,
@@ -67,7 +67,7 @@ impl World {
         self.copies[0].now
     }
 
-    /// Runs a write on both copies.
+    /// Runs a write on both replicas.
     fn write(&mut self, line: &str, reply: &str) {
         for copy in &mut self.copies {
             assert_eq!(copy.run(line), reply, "{line}");
@@ -181,7 +181,7 @@ impl World {
         self.write(&format!("HPEXPIREAT {key} {deadline}{condition} FIELDS 1 {field}"), &format!("*1|:{result}|"));
     }
 
-    /// Removes due fields with REAP, as the leader does ten times a second.
+    /// Removes expired fields with REAP, as the leader does ten times a second.
     fn reap(&mut self) {
         let due = self.copies[0].keyspace.due(self.now(), 64);
         if due.is_empty() {
@@ -193,7 +193,8 @@ impl World {
         assert_eq!(replies[0], replies[1]);
     }
 
-    /// Compares what the first copy reads with the model, then the copies with each other: reads must not change anything.
+    /// Compares reads on the first replica with the model, then the replicas with each other: reads must not change
+    /// anything.
     fn look(&mut self) {
         let now = self.now();
         self.model.pass(now);
@@ -239,7 +240,7 @@ impl World {
         }
     }
 
-    /// Checks that both copies are equal, and so is a third one that loads a snapshot.
+    /// Checks that both replicas are equal, and so is a third one that loads a snapshot.
     fn alike(&mut self) {
         self.copies.iter_mut().for_each(|copy| copy.keyspace.check_invariants());
         let [one, other] = &mut self.copies;
@@ -251,7 +252,7 @@ impl World {
         assert_eq!(loaded.next_deadline(), one.keyspace.next_deadline());
     }
 
-    /// Checks that a snapshot shows the instant at which it was begun, whatever changes or is removed until it is read.
+    /// Checks that a snapshot shows the time at which it was started, regardless of later changes.
     fn snapshot(&mut self) {
         let digest = self.copies[0].keyspace.digest();
         self.copies[0].keyspace.open_view();
@@ -262,7 +263,7 @@ impl World {
     }
 }
 
-/// Loads the unread rest of the open view into a new keyspace, and closes the view.
+/// Loads the rest of the open snapshot into a new keyspace, and closes the reader.
 fn read_view(from: &mut Keyspace) -> Keyspace {
     let mut into = Arriving::new(HashSeed::default());
     loop {
@@ -292,7 +293,7 @@ proptest! {
         for round in 0..12 {
             (0..120).for_each(|_| world.step());
             if round % 3 == 2 {
-                // Many fields become due at once, and nobody writes to them.
+                // Many fields expire at once, without being written to.
                 world.copies.iter_mut().for_each(|copy| copy.now += 300);
             }
             world.look();

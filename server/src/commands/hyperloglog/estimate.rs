@@ -1,5 +1,5 @@
-//! Estimates the cardinality from the registers, with algorithm 6 of Otmar Ertl, "New cardinality estimation algorithms for
-//! HyperLogLog sketches" (arXiv:1702.01284), and Redis's constants.
+//! Estimates the cardinality from the registers, with algorithm 6 of Otmar Ertl, "New cardinality estimation algorithms
+//! for HyperLogLog sketches" (arXiv:1702.01284), and Redis's constants.
 
 use super::REGISTERS;
 

@@ -5,8 +5,8 @@
 //! 01llllll llllllll   zeros, l + 1 of them (1 to 16384)
 //! 1vvvvvll            registers of v + 1 (1 to 32), l + 1 of them (1 to 4)
 //! ```
-//! The same changes lead to the same runs as in Redis, so values are equal byte for byte. If a register rises, its run is
-//! split. Then equal neighbours are joined among five runs, beginning with the run before the one that was split.
+//! The same changes lead to the same runs as in Redis, so values are equal byte for byte. If a register rises, its run
+//! is split. Then equal neighbours are joined among five runs, beginning with the run before the one that was split.
 
 use super::REGISTERS;
 use super::element::Observation;
@@ -114,8 +114,8 @@ pub(super) enum Raised {
 
 /// Raises a register, if the runs then take at most `bytes_max` bytes (or no more than before).
 ///
-/// The search for the register begins at `from`, which is moved forward for the next call. Only if registers are raised in
-/// ascending order may that call use it; otherwise it must begin at the default again.
+/// The search for the register begins at `from`, which is moved forward for the next call. Only if registers are raised
+/// in ascending order may that call use it; otherwise it must begin at the default again.
 ///
 /// # Errors
 /// If no run contains the register.

@@ -23,7 +23,7 @@ fn end_of(word: &[u8]) -> Option<End> {
     }
 }
 
-/// The key event of a command that pops from one of the lists behind the count in argument `count`.
+/// The keyspace notification of a command that pops from one of several lists, whose number is in argument `count`.
 fn popped(args: Args<'_>, count: usize) -> &'static [&'static str] {
     let keys = number::integer(&args[count]).map_or(0, |keys| keys as usize);
     match args.get(keys.saturating_add(count + 1)).and_then(end_of) {
@@ -32,8 +32,8 @@ fn popped(args: Args<'_>, count: usize) -> &'static [&'static str] {
     }
 }
 
-/// The key events of a command that moves an element from the list in argument 1 to the one in argument 2. As in Redis, the push is
-/// told first.
+/// The keyspace notifications of a command that moves an element from the list in argument 1 to the one in argument 2.
+/// As in Redis, the push is reported first.
 fn moved_between(from: End, to: End, args: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
     match (args[1] == args[2], change.key == args[1], from, to) {
         (true, _, End::Left, End::Left) => (0, &["lpush", "lpop"]),
@@ -47,13 +47,13 @@ fn moved_between(from: End, to: End, args: Args<'_>, change: &Change) -> (u8, &'
     }
 }
 
-/// The same for commands that name the ends in the arguments 3 and 4.
+/// Like `moved_between`, for commands that name the ends in arguments 3 and 4.
 fn moved(args: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
     let end = |at: usize| end_of(&args[at]).unwrap_or(End::Left);
     moved_between(end(3), end(4), args, change)
 }
 
-/// The family's commands. Ids 256 to 319 are theirs.
+/// The family's commands. Ids 256 to 319 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &blmove::BLMOVE,
     &bpop::BLMPOP,

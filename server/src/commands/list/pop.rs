@@ -85,8 +85,8 @@ fn pop(
     Ok(())
 }
 
-/// Pops up to `count` elements. Calls `before`, which may write the beginning of the reply, then writes the elements as an
-/// array. If there is no list, writes nothing and returns `None`.
+/// Pops up to `count` elements. Calls `before`, which may write the beginning of the reply, then writes the elements as
+/// an array. If there is no list, writes nothing and returns `None`.
 pub(super) fn pop_many(
     end: End,
     count: usize,

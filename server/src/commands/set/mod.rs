@@ -10,7 +10,7 @@ pub mod spop;
 pub mod srandmember;
 pub mod sscan;
 
-/// The family's commands. Ids 192 to 255 are theirs.
+/// The family's commands. Ids 192 to 255 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &sadd::SADD,
     &sismember::SCARD,

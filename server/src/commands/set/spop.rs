@@ -39,7 +39,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     }
     let count = number::not_negative(&args[2], CommandError::NotPositive)?;
     let popped = context.edit_set(&args[1], OrCreate::No, |set| {
-        // Places are drawn one after another, since removing a member moves another one to its place.
+        // Indexes are drawn one at a time, because removing a member moves another one to its index.
         let mut popped = Vec::new();
         if count >= set.read().len() {
             popped.extend(set.read().members().map(|member| member.to_vec()));

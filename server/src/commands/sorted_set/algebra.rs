@@ -190,7 +190,8 @@ const NEGATIVE_LIMIT: CommandError = CommandError::text("ERR LIMIT can't be nega
 const WEIGHT: CommandError = CommandError::text("ERR weight value is not a float");
 
 impl<'a> Query<'a> {
-    /// Parses the arguments from the number of keys on. The types of the keys are checked before the options, as in Redis.
+    /// Parses the arguments from the number of keys on. The types of the keys are checked before the options, as in
+    /// Redis.
     fn parse(
         operation: Operation,
         form: Form,

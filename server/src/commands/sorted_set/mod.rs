@@ -14,14 +14,15 @@ pub mod zrem;
 pub mod zscan;
 pub mod zscore;
 
-/// The key event of a command that pops from one of the sorted sets behind the count in argument `count`.
+/// The keyspace notification of a command that pops from one of several sorted sets, whose number is in argument
+/// `count`.
 fn popped(args: Args<'_>, count: usize) -> &'static [&'static str] {
     let keys = number::integer(&args[count]).map_or(0, |keys| keys as usize);
     let is_max = args.get(keys.saturating_add(count + 1)).is_some_and(|word| word.eq_ignore_ascii_case(b"MAX"));
     if is_max { &["zpopmax"] } else { &["zpopmin"] }
 }
 
-/// The family's commands. Ids 320 to 383 are theirs.
+/// The family's commands. Ids 320 to 383 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &bzpop::BZMPOP,
     &bzpop::BZPOPMAX,

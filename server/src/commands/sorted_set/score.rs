@@ -4,8 +4,8 @@ use crate::commands::CommandError;
 use crate::commands::extended::Extended;
 use crate::keyspace::collections::sorted_set::{Candidate, SortedSetRef};
 
-/// Parses a score: a number that `strtod` reads to the end of `text`. `None` also for NaN and for a number that overflows
-/// or underflows to 0.
+/// Parses a score: a number that `strtod` reads to the end of `text`. `None` also for NaN and for a number that
+/// overflows or underflows to 0.
 pub(in crate::commands) fn parse(text: &[u8]) -> Option<f64> {
     let unsigned = text.strip_prefix(b"-").or(text.strip_prefix(b"+")).unwrap_or(text);
     let infinite = unsigned.eq_ignore_ascii_case(b"inf") || unsigned.eq_ignore_ascii_case(b"infinity");
@@ -53,8 +53,8 @@ pub(super) struct ScoreBound {
 }
 
 impl ScoreBound {
-    /// Parses a bound as Redis's `zslParseRange` does: `strtod` must read the text to its end, white space may come first, and
-    /// an empty text is 0.
+    /// Parses a bound as Redis's `zslParseRange` does: `strtod` must read the text to its end, white space may come
+    /// first, and an empty text is 0.
     fn parse(text: &[u8]) -> Option<Self> {
         let (exclusive, text) = match text.strip_prefix(b"(") {
             Some(rest) => (true, rest),

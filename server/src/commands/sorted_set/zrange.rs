@@ -155,8 +155,8 @@ const SCORES_OF_LEX: CommandError =
     CommandError::text("ERR syntax error, WITHSCORES not supported in combination with BYLEX");
 
 impl<'a> Query<'a> {
-    /// Parses bounds and options. `by` and `reverse` are given if the command's name implies them; the options for them are
-    /// not allowed then.
+    /// Parses bounds and options. `by` and `reverse` are given if the command's name implies them; the options for them
+    /// are not allowed then.
     fn parse(
         by: Option<By>,
         reverse: Option<bool>,
@@ -196,7 +196,8 @@ impl<'a> Query<'a> {
         Ok(Self { bounds, reverse, offset, limit, with_scores })
     }
 
-    /// The rank at which the range begins, and how many members it has. From there it goes up, or down if `reverse` is set.
+    /// The rank at which the range begins, and how many members it has. From there it goes up, or down if `reverse` is
+    /// set.
     fn resolve(&self, set: crate::keyspace::collections::sorted_set::SortedSetRef<'_>) -> (usize, usize) {
         match &self.bounds {
             Bounds::Ranks(start, stop) => {

@@ -12,8 +12,8 @@ const INVALID_END: CommandError = CommandError::text("ERR invalid end ID for the
 /// Longest id that is parsed, in bytes.
 const TEXT_BYTES_MAX: usize = 127;
 
-/// Reads a number as Redis's `string2ull` does: an integer in the form in which it is printed, or whatever C's `strtoull` accepts
-/// to the end: leading white space, a sign, leading zeros.
+/// Reads a number as Redis's `string2ull` does: an integer in the form in which it is printed, or whatever C's
+/// `strtoull` accepts to the end: leading white space, a sign, leading zeros.
 fn number(text: &[u8]) -> Option<u64> {
     if let Some(number) = parse_i64(text) {
         return u64::try_from(number).ok();

@@ -32,7 +32,7 @@ pub(super) struct Options<'a> {
     pub(super) count: usize,
     /// NOACK
     pub(super) no_ack: bool,
-    /// CLAIM: also take entries that were delivered to others, and lie idle for so many milliseconds.
+    /// CLAIM: also claim pending entries that have been idle for at least this many milliseconds.
     pub(super) claim_ms: Option<i64>,
     /// Group and consumer. XREADGROUP always has them, XREAD never.
     pub(super) group: Option<(&'a [u8], &'a [u8])>,

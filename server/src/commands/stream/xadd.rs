@@ -34,8 +34,8 @@ const NOT_ABOVE: CommandError =
     CommandError::text("ERR The ID specified in XADD is equal or smaller than the target stream top item");
 const TOO_LARGE: CommandError = CommandError::text("ERR Elements are too large to be stored");
 
-/// Chooses the id of an entry that is added after `last`. `now_ms` is the command's clock, which never goes backwards, but ids
-/// would ascend even if it did.
+/// Chooses the id of an entry that is added after `last`. `now_ms` is the command's clock, which never goes backwards,
+/// but ids would ascend even if it did.
 fn id_after(last: StreamId, wanted: NewId, now_ms: u64) -> Result<StreamId, CommandError> {
     let id = match wanted {
         NewId::Given(id) => id,
@@ -47,8 +47,8 @@ fn id_after(last: StreamId, wanted: NewId, now_ms: u64) -> Result<StreamId, Comm
     if id > last { Ok(id) } else { Err(NOT_ABOVE) }
 }
 
-/// The names that an idempotent producer has given to itself and to an entry. With IDMPAUTO, the entry's follows from its fields and values,
-/// in any order.
+/// The names that an idempotent producer has given to itself and to an entry. With IDMPAUTO, the entry's follows from
+/// its fields and values, in any order.
 fn names<'a>(
     args: Args<'a>,
     (at, is_auto): (usize, bool),

@@ -1,4 +1,5 @@
-//! XCFGSET: <https://redis.io/docs/latest/commands/xcfgset/>, and XIDMPRECORD, by which Redis tells its replicas of idempotent producers.
+//! XCFGSET: <https://redis.io/docs/latest/commands/xcfgset/>, and XIDMPRECORD, with which Redis replicates the state of
+//! idempotent producers.
 
 use super::ids;
 use crate::commands::events::Event;
@@ -73,7 +74,7 @@ fn configure(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer)
     Ok(())
 }
 
-/// Takes an option, which may be given once, and lies within limits. The two errors say so.
+/// Sets an option that may be given only once and must be within a range. The two error texts are for these two checks.
 fn set(
     option: &mut Option<u32>,
     given: &[u8],

@@ -72,7 +72,8 @@ impl Claim {
                 return Err(CommandError::repeating(&[b"ERR Unrecognized XCLAIM option '", text(word), b"'"]));
             }
         }
-        // The default, and what clients with a wrong clock may give: a time before 1970 or in the future is replaced by now.
+        // A time before 1970 or in the future is replaced by now. This covers the default, and clients with a wrong
+        // clock.
         if !(0..=now_ms).contains(&claim.delivered_ms) {
             claim.delivered_ms = now_ms;
         }

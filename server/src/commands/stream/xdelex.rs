@@ -51,7 +51,7 @@ const MISSING: i64 = -1;
 const DELETED: i64 = 1;
 const REFERENCED: i64 = 2;
 
-/// The texts of the ids, and what becomes of references to their entries.
+/// Parses the ids, as text, and the reference policy.
 fn parse(args: Args<'_>) -> Result<(Args<'_>, References), CommandError> {
     let (mut given, mut found) = (None, None);
     let mut at = 0;

@@ -17,7 +17,7 @@ pub static XGROUP: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// What the subcommands have in common.
+/// The fields common to the subcommands' specs.
 const BASE: CommandSpec = CommandSpec {
     flags: Flags::WRITE,
     keys: KeySpec::at(2),
@@ -145,7 +145,7 @@ fn create(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         id => ids::strict(id, 0)?,
     };
     if is_taken {
-        // Nothing has changed for those who watch the key.
+        // The key has not changed, so WATCH is not triggered.
         return Err(BUSY);
     }
     context.edit_stream(&args[2], OrCreate::Yes, |stream| {

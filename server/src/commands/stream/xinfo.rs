@@ -16,7 +16,7 @@ pub static XINFO: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// What the subcommands have in common.
+/// The fields common to the subcommands' specs.
 const BASE: CommandSpec = CommandSpec {
     flags: Flags::READONLY,
     keys: KeySpec::at(2),

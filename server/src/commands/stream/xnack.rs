@@ -31,14 +31,14 @@ pub static XNACK: CommandSpec = CommandSpec {
 /// Position of the number of ids.
 const COUNT: usize = 5;
 
-/// What becomes of the number of deliveries.
+/// The effect on the delivery count.
 #[derive(Clone, Copy)]
 enum Mode {
-    /// The last one does not count: the consumer has done nothing with the entry.
+    /// The last delivery does not count: the consumer did nothing with the entry.
     Silent,
-    /// It counts.
+    /// The last delivery counts.
     Fail,
-    /// Nobody can process the entry, so it counts as delivered for ever.
+    /// No consumer can process the entry, so the count is set to its maximum.
     Fatal,
 }
 

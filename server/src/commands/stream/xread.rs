@@ -27,7 +27,7 @@ pub static XREAD: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// A node's clock may be this far ahead of another's.
+/// The tolerated clock skew between nodes.
 const CLOCKS_DIFFER_MS: u64 = 10_000;
 
 /// How XREAD waits.
@@ -72,7 +72,7 @@ fn settle(context: &mut Context<'_>, args: Args<'_>) -> Vec<(usize, Vec<u8>)> {
     settled
 }
 
-/// [`Settle::earlier`] of XREAD. The ids show which entries were added since, if they are times.
+/// [`Settle::earlier`] of XREAD. If the ids are timestamps, they show which entries were added since `then`.
 fn last_id_at(last: &[u8], then: UnixMs, now: UnixMs) -> Vec<u8> {
     match ids::strict(last, 0) {
         Ok(id) if (then..=now.saturating_add(CLOCKS_DIFFER_MS)).contains(&id.ms) => {

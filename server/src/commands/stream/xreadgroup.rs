@@ -42,18 +42,18 @@ pub static XREADGROUP_WAITS: Blocking = Blocking {
     ripens: Some(ripens),
 };
 
-/// [`Blocking::worth`] of XREADGROUP: an attempt is always worthwhile. The group is not known here, and if the key or the group
-/// is gone, the client must get an error.
+/// [`Blocking::worth`] of XREADGROUP: an attempt is always worthwhile. The group is not known here, and if the key or
+/// the group is gone, the client must get an error.
 fn always(_: Option<ValueRef<'_>>) -> usize {
     usize::MAX
 }
 
-/// [`Blocking::ripens`] of XREADGROUP: when an entry has lain idle for long enough for CLAIM.
+/// [`Blocking::ripens`] of XREADGROUP: the time at which an entry will have been idle long enough for CLAIM.
 fn ripens(context: &mut Context<'_>, args: Args<'_>) -> Option<UnixMs> {
     let options = Options::parse(args, Of::ReadGroup).ok()?;
     let (claim_ms, (group, _)) = (options.claim_ms?, options.group?);
     let now_ms = context.now.cast_signed();
-    // What is delivered from now on can be idle for long enough only later.
+    // Entries delivered from now on become claimable later than that.
     let mut since_ms = now_ms;
     for (key, id) in options.keys.iter().zip(options.ids.iter()) {
         if let Ok(Some(stream)) = context.peek_stream(key)
@@ -84,7 +84,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     Ok(())
 }
 
-/// Notes a key event if a command is about to create the consumer that it names.
+/// Records a keyspace notification if the command is about to create the consumer that it names.
 pub(super) fn tell_of_new_consumer(
     context: &mut Context<'_>,
     key: &[u8],
@@ -99,8 +99,8 @@ pub(super) fn tell_of_new_consumer(
     Ok(())
 }
 
-/// Replies with the entries that were found. Returns false, and writes nothing, if there are none. Consumers are created and
-/// marked as seen in either case.
+/// Replies with the entries that were found. Returns false, and writes nothing, if there are none. Consumers are
+/// created and marked as seen in either case.
 fn answer(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<bool, CommandError> {
     let options = Options::parse(args, Of::ReadGroup)?;
     if options.claim_ms.is_some() && context.level < Level::LATER_COMMANDS {
@@ -141,7 +141,7 @@ fn resolve(context: &mut Context<'_>, options: &Options<'_>, group: &[u8]) -> Re
     Ok(after)
 }
 
-/// An entry as CLAIM has it.
+/// Writes an entry in the reply format of CLAIM.
 fn reply_claimed(reply: &mut ReplyBuffer, entry: &Entry<'_>, idle_ms: i64, deliveries: u64) {
     reply.array_header(4);
     reply_id_and_pairs(reply, entry);
@@ -149,7 +149,7 @@ fn reply_claimed(reply: &mut ReplyBuffer, entry: &Entry<'_>, idle_ms: i64, deliv
     reply.integer(deliveries.cast_signed());
 }
 
-/// How a consumer reads a stream.
+/// The parameters of one consumer's read.
 struct Reading<'a> {
     now_ms: i64,
     count: usize,
@@ -186,7 +186,7 @@ impl Reading<'_> {
         }
     }
 
-    /// The pending entries that have lain idle for long enough, the oldest first.
+    /// The pending entries that have been idle for long enough, oldest first.
     fn idle(&self, group: &mut Group, stream: StreamRef<'_>, idle_ms_min: i64) -> Vec<Pending> {
         let is_idle = |pending: &&Pending| self.now_ms.saturating_sub(pending.delivered_ms()) >= idle_ms_min;
         let idle = group.oldest().take_while(is_idle);

@@ -1,4 +1,4 @@
-//! Conditions on the value that is there: IFEQ, IFNE, IFDEQ and IFDNE of SET and DELEX.
+//! Conditions on the current value: IFEQ, IFNE, IFDEQ and IFDNE of SET and DELEX.
 
 use super::digest::digest;
 use crate::commands::CommandError;
@@ -6,13 +6,13 @@ use crate::commands::CommandError;
 /// A condition with the value or digest that it names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison<'a> {
-    /// IFEQ: the value is this one.
+    /// IFEQ: the value equals the argument.
     Equal(&'a [u8]),
-    /// IFNE: it is another one, or there is none.
+    /// IFNE: the value differs, or the key does not exist.
     Unequal(&'a [u8]),
-    /// IFDEQ: its [`digest`] is this one.
+    /// IFDEQ: the value's [`digest`] equals the argument.
     DigestEqual(&'a [u8]),
-    /// IFDNE: it is another one, or there is no value.
+    /// IFDNE: the digest differs, or the key does not exist.
     DigestUnequal(&'a [u8]),
 }
 
@@ -32,7 +32,7 @@ impl<'a> Comparison<'a> {
     /// Whether it holds for the value of a key, if it has one.
     ///
     /// # Errors
-    /// If the digest that it names cannot be one. Nobody looks at that where there is no value.
+    /// If the given digest is malformed. It is not checked if the key does not exist.
     pub fn holds(self, value: Option<&[u8]>) -> Result<bool, CommandError> {
         let Some(value) = value else { return Ok(matches!(self, Self::Unequal(_) | Self::DigestUnequal(_))) };
         let has_digest = |wanted: &[u8]| match wanted.len() {

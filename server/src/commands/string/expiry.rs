@@ -20,8 +20,8 @@ pub enum Expiry<'a> {
 type Wrap<'a> = fn(&'a [u8]) -> Expiry<'a>;
 
 impl<'a> Expiry<'a> {
-    /// Recognizes EX, PX, EXAT or PXAT. `before` is the expiry option that came earlier in the same command: only the same
-    /// option may be repeated, and the last one counts.
+    /// Recognizes EX, PX, EXAT or PXAT. `before` is the expiry option that came earlier in the same command: only the
+    /// same option may be repeated, and the last one counts.
     ///
     /// # Errors
     /// `ERR syntax error` for any other word, a missing argument, or a different option in `before`.
@@ -46,8 +46,8 @@ impl<'a> Expiry<'a> {
     /// The absolute deadline. Only EXAT and PXAT can give one in the past.
     ///
     /// # Errors
-    /// `ERR value is not an integer or out of range`; `ERR invalid expire time in '<command>' command` for a time that is
-    /// not above 0 or overflows.
+    /// `ERR value is not an integer or out of range`; `ERR invalid expire time in '<command>' command` for a time that
+    /// is not above 0 or overflows.
     pub fn deadline(self, now: UnixMs, command: &'static str) -> Result<UnixMs, CommandError> {
         let (text, unit, base) = match self {
             Self::Seconds(text) => (text, 1000, now),

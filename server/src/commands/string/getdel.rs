@@ -21,7 +21,7 @@ pub static GETDEL: CommandSpec = CommandSpec {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let old = context.read_string(&args[1])?;
     reply.bulk_or_null(old);
-    // This also removes an item that is due, which reads do not show any more.
+    // This also removes an item that has expired, which reads do not show any more.
     context.keyspace.remove(&args[1]);
     Ok(())
 }

@@ -37,7 +37,8 @@ pub static SUBSTR: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// The range from `start` to `end`, both included, in a string of `length` bytes. Negative positions count from the end.
+/// The range from `start` to `end`, both included, in a string of `length` bytes. Negative positions count from the
+/// end.
 fn range(length: usize, start: i64, end: i64) -> Range<usize> {
     if length == 0 || (start < 0 && end < 0 && start > end) {
         return 0..0;

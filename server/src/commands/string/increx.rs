@@ -44,7 +44,7 @@ struct Options<'a> {
     highest: Option<&'a [u8]>,
     expiry: Option<Expiry<'a>>,
     persist: bool,
-    /// Whether a deadline that is there stays.
+    /// ENX: whether an existing deadline is kept.
     only_new_deadline: bool,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    /// The deadline that the key gets if it may have a new one.
+    /// The key's new deadline, if it is allowed to get one.
     fn deadline(&self, now: UnixMs) -> Result<Option<UnixMs>, CommandError> {
         if self.only_new_deadline && self.expiry.is_none() {
             return Err(CommandError::text("ERR ENX flag requires an expiration"));
@@ -86,7 +86,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Takes an option, which may be given once only.
+/// Sets an option that may be given only once.
 fn set<T>(option: &mut Option<T>, value: Option<T>) -> Result<(), CommandError> {
     match (&option, value) {
         (None, Some(value)) => *option = Some(value),
@@ -95,24 +95,24 @@ fn set<T>(option: &mut Option<T>, value: Option<T>) -> Result<(), CommandError> 
     Ok(())
 }
 
-/// How a kind of number is added to. Sums that it has no room for are out of bounds.
+/// The arithmetic of a number type. A sum that overflows the type is out of bounds.
 trait Number: Copy {
     const ZERO: Self;
-    /// The least and the greatest there is.
+    /// The minimum and maximum of the type.
     const ENDS: (Self, Self);
     const BAD_INCREMENT: CommandError;
     const BAD_LOWEST: CommandError;
     const BAD_HIGHEST: CommandError;
 
     fn parse(text: &[u8]) -> Option<Self>;
-    /// Checks what is added.
+    /// Validates the increment.
     fn increment(self) -> Result<Self, CommandError>;
     /// The number that a key holds.
     fn stored(text: &[u8]) -> Result<Self, CommandError>;
-    /// The sum, or the end beyond which it lies.
+    /// The sum, or as `Err` the limit of the type that it exceeds.
     fn plus(self, other: Self) -> Result<Self, Self>;
     fn is_above(self, other: Self) -> bool;
-    /// How much more it is than another one.
+    /// The difference `self - other`.
     fn minus(self, other: Self) -> Result<Self, CommandError>;
     fn text(self) -> Vec<u8>;
     fn reply(self, reply: &mut ReplyBuffer);

@@ -123,12 +123,13 @@ struct Run {
     length: usize,
 }
 
-/// The usual dynamic-programming table, with a cell for each pair of prefixes. Only what backtracking needs is kept: one bit
-/// a cell.
+/// The usual dynamic-programming table, with a cell for each pair of prefixes. Only what backtracking needs is kept:
+/// one bit a cell.
 struct Table {
     /// Length of the longest common subsequence.
     length: u32,
-    /// For a cell whose bytes differ: whether backtracking goes up, which drops a byte of `a`, or left, which drops one of `b`.
+    /// For a cell whose bytes differ: whether backtracking goes up, which drops a byte of `a`, or left, which drops one
+    /// of `b`.
     up: Vec<u64>,
     columns: usize,
 }
@@ -158,7 +159,8 @@ impl Table {
         Self { length: lengths[columns], up, columns }
     }
 
-    /// The runs of the longest common subsequence, last one first. If there are several, it is the one that Redis picks.
+    /// The runs of the longest common subsequence, last one first. If there are several, it is the one that Redis
+    /// picks.
     fn runs(&self, a: &[u8], b: &[u8]) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         let (mut i, mut j) = (a.len(), b.len());

@@ -25,7 +25,7 @@ pub mod setnx;
 pub mod setrange;
 pub mod strlen;
 
-/// The family's commands. Ids 1 to 63 are theirs, except 40 to 55, which bitmaps and HyperLogLogs have.
+/// The family's commands. Ids 1 to 63 are reserved for them, except 40 to 55, which belong to bitmaps and HyperLogLogs.
 pub static COMMANDS: &[&CommandSpec] = &[
     &append::APPEND,
     &incr::DECR,

@@ -28,7 +28,7 @@ pub static SET: CommandSpec = CommandSpec {
 
 fn events(args: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
     if change.how == How::Removed {
-        // `apply` says what happens where the deadline has passed already.
+        // If the deadline has already passed, `apply` records the events itself.
         return (0, &[]);
     }
     let expires = Options::parse(args.from(3)).is_ok_and(|options| options.expiry.is_some());
@@ -42,7 +42,7 @@ enum Condition<'a> {
     Absent,
     /// XX.
     Present,
-    /// IFEQ and its kin.
+    /// IFEQ, IFNE, IFDEQ or IFDNE.
     Compared(Comparison<'a>),
 }
 
@@ -103,8 +103,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         let old = context.read_string(key)?;
         reply.bulk_or_null(old);
     }
-    // Without a condition nothing is looked up, but KEEPTTL needs a due item removed: the new value would inherit its
-    // past deadline.
+    // Without a condition there is no lookup. But KEEPTTL must remove an expired item first, or the new value would
+    // inherit its past deadline.
     let allowed = match options.condition {
         Some(Condition::Compared(comparison)) => {
             let holds = context.string_for_write(key, |value| comparison.holds(Some(value)))?;
@@ -121,7 +121,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     if allowed {
         context.store_string(key, value, deadline);
         if matches!(deadline, Deadline::At(at) if at <= context.now) {
-            // Redis stores the value, and finds soon that it is due.
+            // Redis stores the value and expires it soon after, so it sends all three events.
             ["set", "expire", "expired"].into_iter().for_each(|event| context.also(key, event));
         }
     }

@@ -56,7 +56,7 @@ pub(super) fn remove(bytes: &mut Vec<u8>, at: usize, entries: usize) {
     set_count(bytes, count);
 }
 
-/// Whether bytes from outside are a form and a number, followed by that many entries.
+/// Validates untrusted bytes: a form and a count, followed by that many entries.
 pub(super) fn is_sound(bytes: &[u8]) -> bool {
     bytes.len() > HEAD && listpack::check(&bytes[HEAD..]) == Some(count(bytes))
 }

@@ -1,4 +1,4 @@
-//! Decodes what `encoding` wrote, part by part.
+//! Incrementally decodes the output of `encoding`.
 
 use super::compact;
 use super::hash::{LargeHash, timed};
@@ -10,15 +10,15 @@ use super::stream::encoding::StreamDecoder;
 use super::{Large, Stored, form};
 use crate::keyspace::HashSeed;
 
-/// Decodes a collection from [`encode`](super::encoding::encode). Returns `None` if the bytes are something else. Never panics,
-/// and takes no more memory than a small multiple of their length.
+/// Decodes a collection from [`encode`](super::encoding::encode). Returns `None` if the bytes are something else. Never
+/// panics, and takes no more memory than a small multiple of their length.
 pub(in crate::keyspace) fn decode(bytes: &[u8], seed: HashSeed) -> Option<Stored> {
     let mut decoder = Decoder::new(seed);
     decoder.feed(bytes)?;
     decoder.finish()
 }
 
-/// A collection of which only some parts have arrived.
+/// An incremental decoder for one collection.
 pub(in crate::keyspace) struct Decoder {
     seed: HashSeed,
     /// The bytes of an element that is not complete yet. For a small collection, all bytes so far.
@@ -27,7 +27,7 @@ pub(in crate::keyspace) struct Decoder {
 }
 
 enum Body {
-    /// Nothing has arrived.
+    /// No bytes have arrived yet.
     Unknown,
     Small,
     Large {
@@ -50,7 +50,7 @@ impl Decoder {
         Self { seed, rest: Vec::new(), body: Body::Unknown }
     }
 
-    /// Takes the next part; returns `None` if it is invalid.
+    /// Decodes the next fragment; returns `None` if it is invalid.
     pub(in crate::keyspace) fn feed(&mut self, part: &[u8]) -> Option<()> {
         if self.rest.is_empty() {
             let read = self.read(part)?;
@@ -135,7 +135,7 @@ impl Decoder {
     }
 }
 
-/// Decodes what precedes the elements.
+/// Decodes the header that precedes the elements.
 fn begin(reader: &mut Reader<'_>, seed: HashSeed) -> Option<Body> {
     let form = reader.take(1)?[0];
     if form & form::LARGE == 0 {

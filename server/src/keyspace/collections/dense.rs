@@ -1,12 +1,13 @@
-//! Elements with names, in an order that results from their history: the body of a large hash, set or sorted set.
+//! An indexed hash map whose order is determined by its history: the body of a large hash, set or sorted set.
 //!
 //! ```text
-//! hash of the name --table--> place in the order --> page --> element
+//! hash of the name --table--> index --> page --> element
 //! ```
-//! An added element comes last; when one is removed, the last one takes its place. So an element can be picked by its place in
-//! O(1), and copies that applied the same changes agree on the places. The hash table is the keyspace's: it grows segment by
-//! segment, and can be visited in the order of hashes while elements come and go (HSCAN and the like). Hashes are stored, in 4
-//! bytes for each element: a growing table needs each of them about four times, and names are scattered in memory.
+//! A new element is appended; a removed one is replaced by the last. So an element can be picked by index in O(1), and
+//! replicas that applied the same changes agree on the indexes. The hash table is the same type as the keyspace's: it
+//! grows segment by segment, and can be scanned in hash order while elements are added and removed (HSCAN and similar
+//! commands). Hashes are cached, in 4 bytes per element, because a growing table needs each about four times and the
+//! names are scattered in memory.
 
 use crate::keyspace::HashSeed;
 use crate::keyspace::memory::prefetch::prefetch_line;
@@ -16,7 +17,7 @@ use smallvec::SmallVec;
 
 /// Elements in a page. Growing adds pages, so that nothing is moved and little is wasted.
 const PAGE: usize = 32;
-/// The first page begins with room for so many, since many collections have few elements.
+/// Initial capacity of the first page. Small, because many collections have few elements.
 const FEW: usize = 4;
 
 /// An element of [`Dense`].
@@ -38,7 +39,7 @@ pub(in crate::keyspace) struct Dense<E> {
     heap_bytes: usize,
 }
 
-/// The stored hashes, by place.
+/// The stored hashes, by index.
 #[derive(Default)]
 #[expect(clippy::vec_box, reason = "a page that is there is not moved when others come")]
 struct HashPages(Vec<Box<[u32; PAGE]>>);
@@ -133,7 +134,7 @@ impl<E: Named> Dense<E> {
         each(&E::ask);
     }
 
-    /// Lets `change` change an element; its name must stay.
+    /// Calls `change` to change an element; its name must stay.
     pub(in crate::keyspace) fn change<R>(&mut self, place: u32, change: impl FnOnce(&mut E) -> R) -> R {
         let element = &mut self.pages[place as usize / PAGE][place as usize % PAGE];
         self.heap_bytes -= element.heap_bytes();
@@ -142,7 +143,7 @@ impl<E: Named> Dense<E> {
         result
     }
 
-    /// Adds an element, whose name must be new, as the last one, and returns its place.
+    /// Adds an element, whose name must be new, as the last one, and returns its index.
     ///
     /// # Panics
     /// If there are more than four thousand million elements.
@@ -164,7 +165,7 @@ impl<E: Named> Dense<E> {
         place
     }
 
-    /// Removes the element at `place`. Unless it was the last one, the last one takes its place.
+    /// Removes the element at `place` and moves the last element into the gap.
     pub(in crate::keyspace) fn remove(&mut self, place: u32) -> E {
         let last = self.len() as u32 - 1;
         let hash_of_removed = self.hashes.hash(place);
@@ -198,9 +199,9 @@ impl<E: Named> Dense<E> {
         self.pages.iter().flatten()
     }
 
-    /// Visits elements in the order of their hashes, from scan position `from` on: at least `count`, unless the end comes first;
-    /// elements with the same position are visited together. Returns the position from which to continue, or 0 at the end. An
-    /// element that exists from the first step to the last is visited. Positions are those of
+    /// Visits elements in the order of their hashes, from scan position `from` on: at least `count`, unless the end
+    /// comes first; elements with the same position are visited together. Returns the position from which to continue,
+    /// or 0 at the end. An element that exists from the first step to the last is visited. Positions are those of
     /// [`Keyspace::scan`](crate::keyspace::Keyspace::scan).
     pub(in crate::keyspace) fn scan(&self, from: u64, count: usize, visit: &mut dyn FnMut(&E)) -> u64 {
         const SHIFT: u32 = 64 - crate::keyspace::Keyspace::SCAN_BITS;
@@ -230,7 +231,7 @@ impl<E: Named> Dense<E> {
 
 #[cfg(any(test, fuzzing, feature = "recount"))]
 impl<E: Named> Dense<E> {
-    /// Checks that table and pages agree, and recomputes the memory account.
+    /// Checks that table and pages agree, and recomputes the memory accounting.
     pub(in crate::keyspace) fn check(&self) -> usize {
         let table = self.table.check(|place| spread(hash(self.seed, element(&self.pages, place).name())));
         assert_eq!(self.iter().count(), self.len());

@@ -1,8 +1,8 @@
-//! Encodes values as bytes, for pieces of views and for digests. `decoding` reads them.
+//! Encodes values as bytes, for snapshots and digests. `decoding` reads them.
 //!
 //! ```text
 //! string, small: as it is held
-//! large:         form (1 byte), count (varint), then per element, in the order of places:
+//! large:         form (1 byte), count (varint), then per element, in index order:
 //!   hash         field, value          (each: length (varint), bytes)
 //!   timed hash   field, value, deadline (varint; 0: none)
 //!   set          member
@@ -10,11 +10,11 @@
 //!   list         per node: count of entries (varint), entries (length, bytes); the count above is that of the nodes
 //!   stream       see `stream::encoding`; the count above is that of the blocks
 //! ```
-//! The encoding preserves the order of elements and whether the collection is small. So on a copy that loads it, random choices
-//! and iterations have the same results as on the one that wrote it.
+//! The encoding preserves the order of elements and whether the collection is small. So random choices and iterations
+//! give the same results on the replica that loads it as on the one that wrote it.
 //!
-//! A long value can be encoded in parts, each as long as there is room for. A [`Position`] says where the next part begins; it is
-//! valid until the value changes. The parts in sequence are the whole encoding.
+//! A long value can be encoded in fragments of bounded size. A [`Position`] says where the next fragment starts; it is
+//! valid until the value changes. The concatenated fragments are the whole encoding.
 
 use super::hash::Body;
 use super::list::ListRef;
@@ -23,8 +23,8 @@ use super::sorted_set::SortedSetRef;
 use super::{form, stream};
 use crate::keyspace::ValueRef;
 
-/// How many elements ahead are prefetched, so that encoding a large collection does not wait for memory at each element: a change
-/// of the collection may have to encode all of it, under the lock.
+/// How many elements ahead are prefetched, so that encoding a large collection does not wait for memory at each
+/// element: a change of the collection may have to encode all of it, under the lock.
 const AHEAD: usize = 16;
 
 /// How much of a value was encoded already.
@@ -35,13 +35,13 @@ pub(in crate::keyspace) struct Position {
     skip: usize,
 }
 
-/// A unit of encoding. It is only interrupted if room runs out.
+/// A unit of encoding. It is only interrupted when the fragment is full.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Step {
-    /// What precedes the elements. For values stored as plain bytes, the whole value.
+    /// The header that precedes the elements. For values stored as plain bytes, the whole value.
     #[default]
     Head,
-    /// The element, or node of a list, at this place.
+    /// The element, or node of a list, at this index.
     Element(usize),
     Stream(stream::encoding::Step),
 }
@@ -52,12 +52,12 @@ impl Step {
     }
 }
 
-/// Receives the bytes of one step at a time; leaves out those written earlier, and those for which there is no room.
+/// Receives the bytes of one step at a time. Skips bytes that earlier fragments contain, and bytes that do not fit.
 pub(super) struct Sink<'a> {
     out: &'a mut Vec<u8>,
     room: usize,
     skip: usize,
-    /// How many bytes of this step were written, earlier parts included.
+    /// How many bytes of this step were written, earlier fragments included.
     taken: usize,
     is_cut: bool,
 }
@@ -112,8 +112,8 @@ pub(in crate::keyspace) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) {
     encode_part(value, &mut Position::default(), usize::MAX, out);
 }
 
-/// Returns the part of a value that begins at `position` and fits into `room` bytes, and advances `position` to the next one.
-/// Also returns whether there is a next one. Large collections are encoded into `scratch`.
+/// Returns the fragment of a value that begins at `position` and fits into `room` bytes, and advances `position` to the
+/// next one. Also returns whether there is a next one. Large collections are encoded into `scratch`.
 pub(in crate::keyspace) fn part<'a>(
     value: ValueRef<'a>,
     position: &mut Position,
@@ -147,8 +147,8 @@ fn encode_part(value: ValueRef<'_>, position: &mut Position, room: usize, out: &
     }
 }
 
-/// Writes one step of a value and returns the next. A step beyond the end writes nothing; that only happens if the value was
-/// changed meanwhile.
+/// Writes one step of a value and returns the next. A step beyond the end writes nothing; that only happens if the
+/// value was changed meanwhile.
 fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
     if let Some(bytes) = flat(value) {
         sink.raw(bytes);
@@ -167,7 +167,7 @@ fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
             }
             (Body::Large(hash), Step::Element(place)) => {
                 hash.ask(place + AHEAD);
-                // Includes fields that are due: they are only removed by a log entry.
+                // Includes expired fields, because only a log entry removes them.
                 let (field, value, deadline) = hash.element(place)?;
                 sink.bytes(field);
                 sink.bytes(value);

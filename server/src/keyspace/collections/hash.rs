@@ -1,8 +1,8 @@
 //! Hashes.
 //!
-//! A field may have a deadline of its own. Fields that are due are hidden from readers, but remain stored until they are
-//! overwritten, or removed by [`HashMut::drop_due`]; no copy decides on that by itself. As long as no field has had a deadline, a
-//! hash takes no additional memory.
+//! A field may have its own deadline. Expired fields are hidden from readers, but remain stored until they are
+//! overwritten or removed by [`HashMut::drop_due`]; a replica never removes them on its own. Deadlines cost no memory
+//! until a field gets one.
 
 mod deadlines;
 mod large;
@@ -22,7 +22,7 @@ pub(super) enum Body<'a> {
     Large(&'a LargeHash),
 }
 
-/// A hash as it is at an instant: fields that are due by then are hidden.
+/// A hash at a point in time. Fields that have expired by then are hidden.
 #[derive(Clone, Copy)]
 pub struct HashRef<'a> {
     body: Body<'a>,
@@ -30,13 +30,13 @@ pub struct HashRef<'a> {
 }
 
 impl<'a> HashRef<'a> {
-    /// A small hash with all of its fields, due or not.
+    /// A small hash with all of its fields, expired or not.
     pub(super) fn compact(bytes: &'a [u8]) -> Self {
         let timed = !bytes.is_empty() && form::of(bytes) == form::TIMED_HASH;
         Self { body: if timed { Body::Timed(bytes) } else { Body::Compact(bytes) }, now: 0 }
     }
 
-    /// A large hash with all of its fields, due or not.
+    /// A large hash with all of its fields, expired or not.
     pub(super) fn large(hash: &'a LargeHash) -> Self {
         Self { body: Body::Large(hash), now: 0 }
     }
@@ -60,7 +60,7 @@ impl<'a> HashRef<'a> {
         matches!(self.body, Body::Large(_))
     }
 
-    /// How many fields are due but still stored.
+    /// The number of expired fields that are still stored.
     fn due(&self) -> usize {
         match self.body {
             Body::Compact(_) => 0,
@@ -77,12 +77,12 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// Whether there are no fields, or all are due.
+    /// Whether there are no fields, or all have expired.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The soonest deadline of a field, due or not.
+    /// The soonest deadline of a field, expired or not.
     pub fn first_deadline(&self) -> Option<UnixMs> {
         match self.body {
             Body::Compact(_) => None,
@@ -151,8 +151,8 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// The field at a place in the stored order. Takes longer than O(1) for small hashes, and while some fields are due but still
-    /// stored.
+    /// The field at an index in stored order. Takes longer than O(1) for small hashes, and while expired fields are
+    /// still stored.
     ///
     /// # Panics
     /// If there are not that many fields.
@@ -192,7 +192,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// The name that Redis has for the encoding.
+    /// The encoding's name in Redis.
     pub fn encoding(&self) -> &'static str {
         match self.body {
             Body::Compact(bytes) if !form::is_wide(bytes) => "listpack",
@@ -201,8 +201,8 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// For a hash that Redis stores in a listpack with room for deadlines: the number of listpack entries for the fields that are not
-    /// due, and the bytes of those entries.
+    /// For a hash that Redis stores in a listpack with room for deadlines: the number of listpack entries for the
+    /// fields that have not expired, and the bytes of those entries.
     pub fn listpackex(&self) -> Option<(usize, &'a [u8])> {
         let Body::Timed(bytes) = self.body else { return None };
         if form::is_wide(bytes) {
@@ -252,7 +252,8 @@ impl HashMut<'_, '_> {
         hash.at_instant(self.0.now)
     }
 
-    /// In a small hash, removes due fields first: this costs next to nothing, and they would count towards the limits otherwise.
+    /// In a small hash, removes expired fields first: this costs next to nothing, and they would count towards the
+    /// limits otherwise.
     fn form(&mut self) -> Form<'_> {
         let now = self.0.now;
         match &mut *self.0.stored {
@@ -285,7 +286,7 @@ impl HashMut<'_, '_> {
         let limits = self.0.limits;
         let is_long = field.len().max(value.len()) > limits.hash_value_bytes as usize;
         let more = field.len() + value.len();
-        // A value that is replaced makes room, which counts only where it matters.
+        // If the new bytes do not fit, check again without the bytes of the value that they replace.
         if self.0.stays_small(more, is_long) || self.0.stays_small(more - self.replaced_bytes(field, more), is_long) {
             if is_long {
                 self.0.widen();
@@ -390,7 +391,7 @@ impl HashMut<'_, '_> {
         removed
     }
 
-    /// Removes due fields: all of a small hash, at most `limit` of a large one. Returns how many.
+    /// Removes expired fields: all of a small hash, at most `limit` of a large one. Returns how many.
     pub fn drop_due(&mut self, limit: usize) -> usize {
         let now = self.0.now;
         let dropped = match &mut *self.0.stored {

@@ -1,7 +1,8 @@
 //! The sizes up to which collections are small, and strings may grow. These are Redis's thresholds, which are settings.
 //!
-//! They affect the order of elements, from which SPOP and the like choose, so every copy must use the same. Therefore each entry
-//! contains the thresholds under which it is to be applied. See `docs/internals/decisions/0012-thresholds-as-settings.md`.
+//! They affect the order of elements, from which SPOP and the like choose, so every replica must use the same values.
+//! Therefore each log entry contains the thresholds under which it is to be applied. See
+//! `docs/internals/decisions/0012-thresholds-as-settings.md`.
 
 use crate::level::Level;
 use crate::limits::BULK_BYTES_MAX;
@@ -17,7 +18,7 @@ const COUNTED_NODE_BYTES_MAX: usize = 8192;
 /// No block of a stream is longer than this, whatever the threshold (Redis: `STREAM_LISTPACK_MAX_SIZE`).
 const STREAM_BLOCK_BYTES_MAX: u64 = 1 << 30;
 
-/// The thresholds in force, cut to what the data structures support. They are equal if the settings are.
+/// The thresholds in effect, clamped to what the data structures support. Equal settings give equal thresholds.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// `hash-max-listpack-entries`
@@ -36,7 +37,8 @@ pub struct Limits {
     pub sorted_set_value_bytes: u32,
     /// `list-max-listpack-size`: a number of elements, or a negative number for one of five sizes in bytes.
     pub list_fill: i32,
-    /// `stream-node-max-bytes`: the size of a block, header of Redis's listpack included. Affects what `MAXLEN ~` leaves.
+    /// `stream-node-max-bytes`: the size of a block, header of Redis's listpack included. Affects what `MAXLEN ~`
+    /// leaves.
     pub stream_block_bytes: u32,
     /// `stream-node-max-entries`; 0 is no limit.
     pub stream_block_entries: u32,
@@ -44,10 +46,11 @@ pub struct Limits {
     pub sparse_bytes: u32,
     /// `proto-max-bulk-len`: the longest string that a command may create. Longer ones are refused.
     pub string_bytes: u32,
-    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from [`Level::EARLY_LIMITS`] on.
+    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from [`Level::EARLY_LIMITS`]
+    /// on.
     pub memory_bytes: u32,
-    /// The longest collection that is small although Redis would have made a table of it, for the length of an element. This is no
-    /// setting: it follows from the level ([`Limits::at`]).
+    /// The maximum size of a collection that stays small although one of its elements is too long for a listpack in
+    /// Redis. Not a setting: it follows from the feature level ([`Limits::at`]).
     pub wide_bytes: u32,
 }
 
@@ -100,7 +103,7 @@ impl Limits {
         Self::from_values(Self::NAMES.map(|name| value(name).and_then(|text| text.parse().ok()).unwrap_or(i64::MAX)))
     }
 
-    /// Thresholds with these values, in the order of [`Limits::words`], cut to what the data structures support.
+    /// Thresholds with these values, in the order of [`Limits::words`], clamped to what the data structures support.
     pub fn from_values(values: [i64; Self::COUNT]) -> Self {
         let most = |at: usize, most: u64| u64::try_from(values[at]).unwrap_or(0).min(most) as u32;
         let any = u64::from(u32::MAX);
@@ -127,7 +130,7 @@ impl Limits {
         }
     }
 
-    /// The values, as they are sent.
+    /// The values in their wire order.
     pub fn words(&self) -> [u32; Self::COUNT] {
         [
             self.hash_entries,
@@ -153,18 +156,18 @@ impl Limits {
         Self::from_values(values)
     }
 
-    /// The same thresholds for commands that are carried out by this level.
+    /// These thresholds, adjusted for commands that execute at feature level `level`.
     #[must_use]
     pub fn at(self, level: Level) -> Self {
         Self { wide_bytes: if level >= Level::WIDE_COLLECTIONS { WIDE_BYTES_MAX } else { 0 }, ..self }
     }
 
-    /// Whether a collection of so many bytes may be small.
+    /// Whether a collection of `bytes` bytes may use the small form.
     pub(super) fn may_be_small(&self, bytes: usize, is_wide: bool) -> bool {
         bytes <= if is_wide { self.wide_bytes as usize } else { SMALL_BYTES_MAX }
     }
 
-    /// How much fits into a node of a list.
+    /// The capacity of a list node.
     pub fn list_node(&self) -> NodeLimit {
         match self.list_fill {
             fill @ ..0 => NodeLimit { bytes: 2048 << fill.unsigned_abs(), elements: u32::MAX as usize },

@@ -8,8 +8,8 @@ use super::{Edit, Large, Stored, compact, form};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// A list up to this size is a single buffer. Redis allows longer listpacks, but moving kilobytes at each push would be slower
-/// than nodes. [`LargeList`] notes whether Redis would still use a listpack, since that is what commands report.
+/// A list up to this size is a single buffer. Redis allows longer listpacks, but moving kilobytes at each push would be
+/// slower than nodes. [`LargeList`] notes whether Redis would still use a listpack, since that is what commands report.
 const COMPACT_BYTES_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -64,7 +64,7 @@ impl LargeList {
         }
     }
 
-    /// Lets `change` change a node, and updates the memory account.
+    /// Calls `change` to change a node, and updates the memory accounting.
     fn change<R>(&mut self, number: usize, change: impl FnOnce(&mut Node) -> R) -> R {
         let node = &mut self.nodes[number];
         let (bytes, count) = (node.bytes(), node.count());
@@ -137,7 +137,7 @@ impl LargeList {
         }
     }
 
-    /// The node that has element `index`, and the element's place in it. Searches from the nearer end.
+    /// The node that has element `index`, and the element's index in it. Searches from the nearer end.
     fn locate(&self, mut index: usize) -> (usize, usize) {
         if index < self.length / 2 {
             for (number, node) in self.nodes.iter().enumerate() {
@@ -293,7 +293,7 @@ impl<'a> ListRef<'a> {
         })
     }
 
-    /// The name that Redis has for the encoding.
+    /// The encoding's name in Redis.
     pub fn encoding(&self) -> &'static str {
         match self {
             Self::Large(list) if !list.listpack => "quicklist",
@@ -366,8 +366,8 @@ impl ListMut<'_, '_> {
         self.0.limits.list_node()
     }
 
-    /// Announces that `elements` elements with `bytes` bytes in all are about to be added, which may change the encoding (Redis:
-    /// `listTypeTryConversionAppend`).
+    /// Announces that `elements` elements with `bytes` bytes in all are about to be added, which may change the
+    /// encoding (Redis: `listTypeTryConversionAppend`).
     pub fn expect(&mut self, elements: usize, bytes: usize) {
         let held = match &*self.0.stored {
             Stored::Compact(held) => held.len() - compact::HEAD,
@@ -464,8 +464,8 @@ impl ListMut<'_, '_> {
         found.len()
     }
 
-    /// To be called after elements were removed or replaced (Redis: `listTypeTryConversion`). A list counts as a listpack again
-    /// if it fits into half of the allowed size.
+    /// Must be called after elements were removed or replaced (Redis: `listTypeTryConversion`). A list counts as a
+    /// listpack again if it fits into half of the allowed size.
     pub fn shrunk(&mut self) {
         let limit = self.limit().half();
         if let Stored::Large(large) = &mut *self.0.stored
@@ -477,7 +477,8 @@ impl ListMut<'_, '_> {
         }
     }
 
-    /// Lets `change` change the list in its large form. A small list becomes small again afterwards if it still fits.
+    /// Calls `change` to change the list in its large form. A small list becomes small again afterwards if it still
+    /// fits.
     fn rearrange(&mut self, change: impl FnOnce(&mut LargeList)) {
         let small = matches!(self.0.stored, Stored::Compact(_));
         change(self.large());

@@ -3,9 +3,10 @@
 //! ```text
 //! entry:  encoding and length, data, length of both (1 to 5 bytes, read backwards)
 //! ```
-//! Data is a number if the element's bytes are exactly how that number prints; otherwise, it is those bytes. Entries equal
-//! Redis's to the bit, but there is neither Redis's header of six bytes nor its end mark, since whoever holds the entries knows
-//! their length. So sizes are comparable to Redis's, by which it chooses encodings, and payloads of DUMP are simple copies.
+//! Data is stored as an integer if the element is the canonical decimal form of one, and as bytes otherwise. Entries
+//! are bit-identical to Redis's, but Redis's six-byte header and end mark are omitted, because the owner of the buffer
+//! knows its length. So sizes are comparable to those by which Redis chooses encodings, and DUMP payloads are plain
+//! copies.
 
 use crate::decimal::parse_i64;
 use smallvec::SmallVec;

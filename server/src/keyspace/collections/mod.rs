@@ -1,8 +1,8 @@
 //! Collections: hashes, lists, sets, sorted sets and streams.
 //!
-//! A small collection is one buffer, stored where a string would be (in the item's chunk, or outside if it is too long for that),
-//! so it takes little more memory than its bytes. A large one is a structure of its own outside of the chunk, with the complexity
-//! that Redis documents.
+//! A small collection is one buffer, stored where a string would be (in the item's chunk, or outside if it is too long
+//! for that), so it takes little more memory than its bytes. A large one is a structure of its own outside of the
+//! chunk, with the complexity that Redis documents.
 //!
 //! ```text
 //! small:  form (1 byte), number of entries (u16), listpack entries      or, for a set of integers, sorted integers
@@ -11,8 +11,8 @@
 //!         (a hash also has the deadlines of its fields, where some have one)
 //!         stream (never small): blocks of listpack entries, groups
 //! ```
-//! Whether a collection is small or large, and the order of its elements, depend only on its history. So copies that applied the
-//! same entries agree on both, and snapshots preserve both.
+//! Whether a collection is small or large, and the order of its elements, depend only on its history. So replicas that
+//! applied the same entries agree on both, and snapshots preserve both.
 
 mod compact;
 pub mod decoding;
@@ -61,7 +61,8 @@ pub(in crate::keyspace) mod form {
     /// A small hash with room for deadlines of its fields, or a large one in which some field has a deadline.
     pub(in crate::keyspace) const TIMED_HASH: u8 = 6;
     pub(in crate::keyspace) const STREAM: u8 = 7;
-    /// Flag of small hashes, sets and sorted sets that Redis would store as a table, and are reported as such. They keep it.
+    /// Flag of small hashes, sets and sorted sets that Redis would store as a hash table, and that report that
+    /// encoding. It is never cleared.
     pub(in crate::keyspace) const WIDE: u8 = 0x40;
 
     /// The form of a small collection without that flag.
@@ -163,7 +164,8 @@ impl Stored {
             CollectionKind::List => form::LIST,
             CollectionKind::Set => form::INTEGERS,
             CollectionKind::SortedSet => form::SORTED_SET,
-            // Streams are never small: this only stands for one that was not changed yet, and is not stored.
+            // Streams are never small. This is a placeholder for one that has not been changed yet, and is never
+            // stored.
             CollectionKind::Stream => form::STREAM,
         }))
     }
@@ -175,7 +177,7 @@ impl Stored {
         }
     }
 
-    /// Whether nothing is left at `now`: the collection is empty, or a hash whose fields are all due.
+    /// Whether the collection is empty at `now`. A hash whose fields have all expired counts as empty.
     pub(in crate::keyspace) fn all_fields_due(&self, now: UnixMs) -> bool {
         match self {
             Self::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => {
@@ -190,7 +192,8 @@ impl Stored {
     }
 }
 
-/// The soonest deadline of a field of a small collection. `bytes` is empty while the collection is taken out to be changed.
+/// The soonest deadline of a field of a small collection. `bytes` is empty while the collection is taken out to be
+/// changed.
 pub(in crate::keyspace) fn first_field_deadline(bytes: &[u8]) -> Option<UnixMs> {
     let is_timed = !bytes.is_empty() && form::of(bytes) == form::TIMED_HASH;
     if is_timed { HashRef::compact(bytes).first_deadline() } else { None }
@@ -249,7 +252,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Whether the collection can take elements of `more` bytes and stay small. Redis makes a table if one of them `is_long`.
+    /// Whether the collection stays small after `more` bytes are added. `is_long` says that a new element is too long
+    /// for a listpack in Redis.
     fn stays_small(&self, more: usize, is_long: bool) -> bool {
         match &*self.stored {
             Stored::Compact(bytes) => self.limits.may_be_small(bytes.len() + more, is_long || form::is_wide(bytes)),
@@ -257,7 +261,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Notes that Redis would make a table now.
+    /// Sets the `WIDE` flag: Redis would now convert the collection to a hash table.
     fn widen(&mut self) {
         if let Stored::Compact(bytes) = &mut *self.stored {
             bytes[0] |= form::WIDE;

@@ -1,12 +1,12 @@
-//! The nodes of a list: listpack entries with room at both ends.
+//! The nodes of a list: listpack entries with spare capacity at both ends.
 
 use super::limits::NodeLimit;
 use super::listpack::{self, Elements, FRAME_BYTES};
 
-/// Up to this, a node has the room that the allocator gives it anyway: pushes then move it every now and then only.
+/// Up to this size, a node uses its allocation's whole size class, so that pushes rarely reallocate it.
 const ROOMY_BYTES_MAX: usize = 8192;
 
-/// The first entry begins at `start`. The room before it, left by what was popped there, is used by pushes.
+/// A list node. The first entry starts at `start`; pushes reuse the space that pops have left before it.
 #[derive(Default, Clone)]
 pub(super) struct Node {
     buffer: Vec<u8>,
@@ -96,7 +96,7 @@ impl Node {
         }
     }
 
-    /// Gives back the room at both ends, if it is worth it.
+    /// Releases the spare capacity at both ends, if it exceeds an eighth of the buffer.
     pub(super) fn seal(&mut self) {
         if self.buffer.capacity() - self.entries().len() > self.buffer.capacity() / 8 {
             self.buffer = self.entries().to_vec();
@@ -165,7 +165,7 @@ impl Node {
         *self = Self { buffer: kept, start: 0, count };
     }
 
-    /// The buffer including the room at its front, so that offsets apply.
+    /// The whole buffer, including the spare space at its front. Offsets are relative to it.
     pub(super) fn whole(&self) -> &[u8] {
         &self.buffer
     }

@@ -47,7 +47,7 @@ impl LargeSet {
         self.0.ask_all(members);
     }
 
-    /// Prefetches the member at a place.
+    /// Prefetches the member at an index.
     pub(super) fn ask(&self, place: usize) {
         self.0.ask(place);
     }
@@ -67,8 +67,8 @@ impl LargeSet {
     }
 }
 
-/// Small sets of integers, sorted and stored like Redis's intset: all with the width that the largest needs. The number of
-/// entries in the head is that of integers.
+/// Small sets of integers, sorted and stored like Redis's intset: all with the width that the largest needs. The number
+/// of entries in the head is that of integers.
 pub(super) mod integers {
     use super::compact::{HEAD, count, set_count};
 
@@ -97,7 +97,7 @@ pub(super) mod integers {
         i64::from_le_bytes(wide) >> (64 - 8 * width)
     }
 
-    /// The place of `number`, or the place at which it would have to be inserted.
+    /// The index of `number`, or the index at which it would have to be inserted.
     pub(super) fn find(bytes: &[u8], number: i64) -> Result<usize, usize> {
         let (mut low, mut high) = (0, count(bytes));
         while low < high {
@@ -138,7 +138,7 @@ pub(super) mod integers {
         set_count(bytes, length);
     }
 
-    /// Whether bytes from outside are a valid set of integers.
+    /// Whether untrusted bytes are a valid set of integers.
     pub(in crate::keyspace::collections) fn is_sound(bytes: &[u8]) -> bool {
         let width = bytes.get(HEAD).copied().map_or(0, usize::from);
         matches!(width, 2 | 4 | 8)
@@ -188,7 +188,7 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// The members from a place in stored order on. In a large set, those before it are skipped page by page.
+    /// The members from an index in stored order on. In a large set, those before it are skipped page by page.
     pub fn from(&self, place: usize) -> Members<'a> {
         match *self {
             Self::Compact(bytes) if is_integers(bytes) => Members::Integers { bytes, next: place },
@@ -206,7 +206,7 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// The member at a place in stored order.
+    /// The member at an index in stored order.
     ///
     /// # Panics
     /// If there are not that many members.
@@ -237,7 +237,7 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// The name that Redis has for the encoding.
+    /// The encoding's name in Redis.
     pub fn encoding(&self) -> &'static str {
         match self {
             Self::Compact(bytes) if is_integers(bytes) => "intset",
@@ -250,7 +250,7 @@ impl<'a> SetRef<'a> {
 pub enum Members<'a> {
     Integers {
         bytes: &'a [u8],
-        /// The place of the next member.
+        /// The index of the next member.
         next: usize,
     },
     Compact(Elements<'a>),
@@ -384,7 +384,7 @@ impl SetMut<'_, '_> {
         removed
     }
 
-    /// Removes the member at a place in stored order, after passing it to `see`.
+    /// Removes the member at an index in stored order, after passing it to `see`.
     ///
     /// # Panics
     /// If there are not that many members.

@@ -1,11 +1,11 @@
-//! Owned bytes in a value of 16 bytes: short ones are stored in place, longer ones in an allocation.
+//! A 16-byte owned byte string: short ones are stored inline, longer ones on the heap.
 
 use crate::keyspace::memory::prefetch::prefetch_address;
 use triomphe::ThinArc;
 
-/// The most bytes that are stored in place.
+/// The maximum number of bytes stored inline.
 const INLINE_BYTES_MAX: usize = 14;
-/// What an allocation holds before the bytes themselves: a reference count and a length.
+/// The size of an allocation's header: a reference count and a length.
 const HEAD_BYTES: usize = 16;
 
 #[derive(Clone)]
@@ -55,8 +55,8 @@ impl Small {
     }
 }
 
-/// What an allocator really takes for `bytes`: size classes are two words apart at first, then there are four for each power of
-/// two, and the largest allocations consist of whole pages.
+/// The memory that the allocator uses for a request of `bytes`: size classes are two words apart at first, then there
+/// are four for each power of two, and the largest allocations consist of whole pages.
 pub(in crate::keyspace) fn allocated_bytes(bytes: usize) -> usize {
     const CLASS_BYTES_MAX: usize = 512 * 1024;
     const PAGE_BYTES: usize = 4096;

@@ -32,7 +32,7 @@ pub struct LargeSortedSet {
     order: Tree,
 }
 
-/// What [`SortedSetMut::set`] did.
+/// The outcome of [`SortedSetMut::set`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scoring {
     /// The member is new.
@@ -43,12 +43,13 @@ pub enum Scoring {
     Same,
 }
 
-/// A member that a search compares with. Its bytes are only read if needed, since they are far from the tree's entries in memory.
+/// A member that a search compares with. Its bytes are only read if needed, since they are far from the tree's entries
+/// in memory.
 #[derive(Clone, Copy)]
 pub enum Candidate<'a> {
     /// The bytes of a member of a small set.
     Read(&'a [u8]),
-    /// A large set, and the member's place.
+    /// A large set, and the member's index.
     Kept(&'a LargeSortedSet, u32),
 }
 
@@ -81,7 +82,7 @@ impl LargeSortedSet {
         self.members.bytes() + self.order.bytes()
     }
 
-    /// The member at a place of `members`, which are not in the order of scores.
+    /// The member at an index of `members`, which are not in the order of scores.
     pub(super) fn member(&self, place: usize) -> Option<(&[u8], f64)> {
         let scored = (place < self.len()).then(|| self.members.at(place as u32))?;
         Some((scored.member.bytes(), scored.score))
@@ -92,7 +93,7 @@ impl LargeSortedSet {
         self.members.ask_all(members);
     }
 
-    /// Prefetches the member at a place.
+    /// Prefetches the member at an index.
     pub(super) fn ask(&self, place: usize) {
         self.members.ask(place);
     }
@@ -153,8 +154,8 @@ impl LargeSortedSet {
     }
 }
 
-/// The score's entry in a small sorted set: an integer if possible (0 for a negative zero, as in Redis), otherwise the eight
-/// bytes of the float.
+/// The score's entry in a small sorted set: an integer if possible (0 for a negative zero, as in Redis), otherwise the
+/// eight bytes of the float.
 fn score_entry(score: f64) -> listpack::Entry {
     const EXACT: f64 = (1u64 << 53) as f64;
     if score.fract() == 0.0 && score.abs() <= EXACT {
@@ -171,7 +172,7 @@ fn score_of(element: Element<'_>) -> f64 {
     }
 }
 
-/// Whether every second entry is a valid score. For bytes from outside.
+/// Validates untrusted bytes: every second entry must be a valid score.
 pub(super) fn are_scores(bytes: &[u8]) -> bool {
     let scores = compact::elements(bytes).skip(1).step_by(2);
     compact::count(bytes).is_multiple_of(2) && scores.into_iter().all(|score| !score_of(score).is_nan())
@@ -238,8 +239,8 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// Visits up to `count` members from rank `from` on. With `reverse`, ranks count from the highest score, and members are
-    /// visited downwards.
+    /// Visits up to `count` members from rank `from` on. With `reverse`, ranks count from the highest score, and
+    /// members are visited downwards.
     pub fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(Element<'a>, f64)) {
         match *self {
             Self::Compact(bytes) if !reverse => {
@@ -259,8 +260,8 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// The member at a place in stored order, which depends on the set's history and is the same on all copies. For random
-    /// choices.
+    /// The member at an index in stored order, which depends on the set's history and is the same on all replicas. For
+    /// random choices.
     ///
     /// # Panics
     /// If there are not that many members.
@@ -292,7 +293,7 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// The name that Redis has for the encoding.
+    /// The encoding's name in Redis.
     pub fn encoding(&self) -> &'static str {
         match self {
             Self::Compact(bytes) if !form::is_wide(bytes) => "listpack",
@@ -328,7 +329,7 @@ impl SortedSetMut<'_, '_> {
         self.enlarge();
     }
 
-    /// To be called when the result is complete: converts the set to a small one if it fits (Redis:
+    /// Must be called when the result is complete: converts the set to a small one if it fits (Redis:
     /// `zsetConvertToListpackIfNeeded`).
     pub fn end_result(&mut self) {
         let (set, limits) = (self.read(), self.0.limits);

@@ -1,4 +1,4 @@
-//! Compares collections with naive models, under random changes, while views of them are read.
+//! Compares collections with naive models under random changes, while snapshots of them are read.
 
 use super::CollectionKind;
 use super::hash::HashMut;
@@ -267,8 +267,8 @@ impl Model for ListModel {
     }
 }
 
-/// Grows and shrinks one collection beside some strings. A view is opened at some point, and read out while the collection
-/// changes.
+/// Grows and shrinks one collection next to some strings. A snapshot is started at some point and read while the
+/// collection changes.
 pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
     let (mut keyspace, mut model, mut dice) = (Keyspace::new(HashSeed([5; 16])), M::default(), Dice(seed | 1));
     keyspace.set_limits(Limits::DEFAULT.at(Level(1 + seed as u8 % 2)));
@@ -376,7 +376,8 @@ proptest! {
     }
 }
 
-/// An element that is too long for Redis's listpacks does not make a table of a few hundred bytes.
+/// An element that is too long for Redis's listpacks does not turn a collection of a few hundred bytes into a hash
+/// table.
 #[test]
 fn small_collections_with_long_elements_are_lean() {
     let long = [b'x'; 70];
@@ -409,7 +410,7 @@ fn small_collections_with_long_elements_are_lean() {
         assert_eq!((now.0, before.0), (name, name));
         assert!(now.1 <= most && before.1 <= 1700, "{name}: {} and {} bytes", now.1, before.1);
     }
-    // It becomes a table when it is longer than that, but not since a value is replaced again and again.
+    // It becomes a hash table when it outgrows the limit, but not from repeated replacement of a value.
     let grown = |fields: u8| {
         bytes(Level::NEWEST, &|keyspace| {
             edit!(keyspace, Hash, HashMut, |hash| {

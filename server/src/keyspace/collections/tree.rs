@@ -2,17 +2,17 @@
 //!
 //! ```text
 //! inner node: children, each with its first entry and how many entries are below it
-//! leaf:       up to 64 entries: score, and the place of the member that has it
+//! leaf:       up to 64 entries: score, and the index of the member that has it
 //! ```
-//! Members with equal scores are sorted by their bytes, which the tree does not know. So callers pass a comparison with an entry,
-//! or a predicate that holds for all entries before a certain point and for none after it.
+//! Members with equal scores are sorted by their bytes, which the tree does not know. So callers pass a comparison with
+//! an entry, or a predicate that holds for all entries before a certain point and for none after it.
 
 use crate::keyspace::memory::prefetch::prefetch_line;
 use std::cmp::Ordering;
 
 const FANOUT: usize = 64;
 
-/// A score, as an integer with the same order (upper half first), and the place of the member.
+/// A score, as an integer with the same order (upper half first), and the index of the member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
     score: [u32; 2],
@@ -52,8 +52,8 @@ struct Child {
     node: Node,
 }
 
-/// A node lies in its parent's vector, and its entries or children in another one. So a search waits for memory once for each
-/// level.
+/// A node is stored inline in its parent's vector, and its entries or children in one more vector. So a search has one
+/// cache miss per level.
 enum Node {
     Leaf(Vec<Entry>),
     Inner(Vec<Child>),
@@ -68,14 +68,14 @@ pub(super) struct Tree {
     nodes: Nodes,
 }
 
-/// The number of nodes, for the memory account.
+/// The number of nodes, for the memory accounting.
 #[derive(Default, Clone, Copy, PartialEq, Eq, Debug)]
 struct Nodes {
     leaves: usize,
     inners: usize,
 }
 
-/// The place in a leaf of the first entry that does not compare as less.
+/// The index in a leaf of the first entry that does not compare as less.
 #[inline]
 fn place_in(entries: &[Entry], compare: &impl Fn(Entry) -> Ordering) -> usize {
     // Prefetches all of the leaf's cache lines at once, so that the search does not wait for one after the other.
@@ -127,8 +127,8 @@ impl Node {
         Child { first: self.first(), count: self.count(), node: self }
     }
 
-    /// Inserts an entry behind those that compare as less. If the node was full, it is split, and its new right neighbour is
-    /// returned.
+    /// Inserts an entry behind those that compare as less. If the node was full, it is split, and its new right
+    /// neighbour is returned.
     fn insert(&mut self, entry: Entry, compare: &impl Fn(Entry) -> Ordering, nodes: &mut Nodes) -> Option<Self> {
         match self {
             Self::Leaf(entries) => {
@@ -137,8 +137,8 @@ impl Node {
                     entries.insert(at, entry);
                     return None;
                 }
-                // At the end, an empty leaf is begun instead of a half-full one, so that entries added in order leave full leaves
-                // behind.
+                // At the end, an empty leaf is begun instead of a half-full one, so that entries added in order leave
+                // full leaves behind.
                 let middle = if at == FANOUT { FANOUT } else { FANOUT / 2 };
                 let mut right = Self::leaf(nodes);
                 right.extend_from_slice(&entries[middle..]);
@@ -271,7 +271,7 @@ impl Tree {
         removed
     }
 
-    /// Changes the place in the entry that compares as equal. It must exist.
+    /// Changes the index in the entry that compares as equal. It must exist.
     pub(super) fn set_place(&mut self, compare: &impl Fn(Entry) -> Ordering, place: u32) {
         fn set(node: &mut Node, compare: &impl Fn(Entry) -> Ordering, place: u32) {
             match node {
@@ -304,7 +304,8 @@ impl Tree {
         }
     }
 
-    /// Visits `count` entries from rank `from` on. With `reverse`, ranks count from the end, and entries are visited downwards.
+    /// Visits `count` entries from rank `from` on. With `reverse`, ranks count from the end, and entries are visited
+    /// downwards.
     pub(super) fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(Entry)) {
         fn walk(node: &Node, skip: &mut usize, left: &mut usize, reverse: bool, visit: &mut dyn FnMut(Entry)) {
             match node {

@@ -4,11 +4,11 @@ use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes};
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
 
-/// As C's `malloc`, mimalloc aligns blocks that are at least this long to this.
+/// Like C's `malloc`, mimalloc aligns blocks of at least this size to this many bytes.
 const ALIGNED_BYTES: usize = 16;
 
-/// Blocks from this size on are mapped from the system one by one. mimalloc copies a block that grows and keeps the old one for a
-/// while, so a buffer that doubles would take up to three times its length.
+/// Blocks from this size on are mapped from the OS individually. mimalloc copies a growing block and retains the old
+/// one for a while, so a buffer that doubles would take up to three times its length.
 const MAPPED_BYTES_MIN: usize = 16 * 1024 * 1024;
 /// Mappings begin at a page, and no system has smaller pages than this.
 const MAPPED_ALIGN_MAX: usize = 4096;
@@ -18,7 +18,7 @@ fn is_mapped(size: usize, align: usize) -> bool {
     size >= MAPPED_BYTES_MIN && align <= MAPPED_ALIGN_MAX
 }
 
-/// Blocks that grow without a copy, and whose memory goes back to the system when they are freed.
+/// An allocator that maps each block separately. Blocks grow without copying, and return to the OS when freed.
 #[cfg(target_os = "linux")]
 struct Mapped;
 #[cfg(not(target_os = "linux"))]
@@ -26,7 +26,8 @@ use std::alloc::System as Mapped;
 
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
-// SAFETY: each block is a private mapping of its own, of the layout's size. `is_mapped` admits no alignment beyond a page.
+// SAFETY: each block is a private mapping of its own, of the layout's size. `is_mapped` admits no alignment beyond a
+// page.
 unsafe impl GlobalAlloc for Mapped {
     #[cold]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -40,7 +41,7 @@ unsafe impl GlobalAlloc for Mapped {
 
     #[cold]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller has promised. A new mapping reads as zeros.
+        // SAFETY: the caller upholds the contract of `alloc`. A new mapping reads as zeros.
         unsafe { self.alloc(layout) }
     }
 
@@ -53,15 +54,16 @@ unsafe impl GlobalAlloc for Mapped {
     #[cold]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         use rustix::mm::{MremapFlags, mremap};
-        // SAFETY: the block is a whole mapping, and the caller uses the new address from now on. A failure leaves it as it is.
+        // SAFETY: the block is a whole mapping, and the caller uses the new address from now on. A failure leaves it as
+        // it is.
         unsafe { mremap(block.cast(), layout.size(), size, MremapFlags::MAYMOVE) }
             .unwrap_or(std::ptr::null_mut())
             .cast()
     }
 }
 
-/// mimalloc, which is asked for an alignment only where it might give less by itself. That takes longer, and Lua asks for one
-/// with every object.
+/// The global allocator: mimalloc, with an explicit alignment only where its natural one may be too small. Aligned
+/// allocation is slower, and Lua specifies an alignment for every object.
 pub struct Allocator;
 
 #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
@@ -81,7 +83,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller has promised.
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`.
         unsafe {
             match is_mapped(layout.size(), layout.align()) {
                 true => Mapped.alloc_zeroed(layout),
@@ -92,7 +94,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: mimalloc frees its blocks however they were asked for.
+        // SAFETY: mimalloc frees a block regardless of which of its functions allocated it.
         unsafe {
             match is_mapped(layout.size(), layout.align()) {
                 true => Mapped.dealloc(block, layout),
@@ -103,8 +105,8 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller has promised that the new size makes a layout. A block that changes its allocator is copied as far as
-        // both sizes reach.
+        // SAFETY: the caller guarantees that the new size forms a valid layout. A block that changes allocator is
+        // copied up to the smaller of the two sizes.
         unsafe {
             match (is_mapped(layout.size(), layout.align()), is_mapped(size, layout.align())) {
                 (false, false) => MiMalloc.realloc(block, layout, size),
@@ -122,36 +124,36 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// After how many milliseconds freed memory goes back to the system. By default that takes a second, so an idle node would keep
-/// what it needed to start, and a full one the memory of items in sizes that it no longer stores. Giving everything back at once
-/// costs page faults, since each log entry needs the memory that the one before it has freed.
+/// The delay after which freed memory is returned to the OS. With mimalloc's default of one second, an idle node would
+/// keep the memory that it needed to start, and a full one the memory of item sizes that it no longer stores. No delay
+/// at all would cost page faults, because each log entry reuses the memory that the previous one freed.
 const PURGE_DELAY_MS: i64 = 100;
 /// `mi_option_purge_delay`, which the binding does not name: the option before this one.
 const PURGE_DELAY: mi_option_t = mi_option_use_numa_nodes - 1;
 
-/// Sets how soon freed memory goes back to the system, unless the environment says it (`MIMALLOC_PURGE_DELAY`). To be
-/// called before other threads are started.
+/// Sets the allocator's purge delay, unless `MIMALLOC_PURGE_DELAY` is set. Must be called before other threads are
+/// started.
 #[expect(unsafe_code, reason = "the allocator's function has no safe name")]
 pub fn configure_allocator() {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        // SAFETY: the function stores a number in a table of the allocator, without synchronisation. No other thread is there yet
-        // to read it.
+        // SAFETY: the function stores a number in a table of the allocator, without synchronisation. No other thread is
+        // there yet to read it.
         unsafe { mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) }
     }
 }
 
-/// Returns freed memory of all threads to the system at once, instead of after the allocator's delay. Takes about a millisecond
-/// for every ten megabytes.
+/// Returns freed memory of all threads to the system at once, instead of after the allocator's delay. Takes about a
+/// millisecond for every ten megabytes.
 ///
-/// Otherwise, the first thread to allocate after the delay does it, and that is one which serves clients.
+/// Otherwise the first thread to allocate after the delay would do this work, and that thread serves clients.
 #[expect(unsafe_code, reason = "the allocator's function has no safe name")]
 pub fn give_back_freed() {
-    // SAFETY: the function takes no address, may be called on any thread at any time, and does not touch memory in use. If the
-    // program uses another allocator, this one's heap is empty.
+    // SAFETY: the function takes no address, may be called on any thread at any time, and does not touch memory in use.
+    // If the program uses another allocator, this one's heap is empty.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-/// Frees the pages that the allocator keeps for this thread though nothing is on them.
+/// Frees the empty pages that the allocator caches for this thread.
 #[expect(unsafe_code, reason = "the allocator's function has no safe name")]
 pub(in crate::keyspace) fn release_unused() {
     // SAFETY: as above.
@@ -203,7 +205,7 @@ mod tests {
     fn the_delay_is_the_option_that_is_set() {
         // SAFETY: it reads a number.
         let delay = || unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };
-        // The allocator's own, by which the option is recognised.
+        // The allocator's default value confirms that this is the right option.
         assert!([10, 1000].contains(&delay()), "{}", delay());
         super::configure_allocator();
         assert_eq!(delay(), super::PURGE_DELAY_MS);

@@ -5,12 +5,12 @@ use std::ops::Range;
 /// Bytes of a huge page.
 pub(in crate::keyspace) const HUGE_BYTES: usize = 2 << 20;
 
-/// A fixed number of bytes. Those never written to, and those given back, take no memory and read as zeros.
+/// A fixed-size mapping. Bytes that were never written, or were released, take no memory and read as zeros.
 pub(in crate::keyspace) struct Area(imp::Area);
 
 impl Area {
     /// # Panics
-    /// If the system has no addresses left.
+    /// If the process is out of address space.
     pub(in crate::keyspace) fn new(bytes: usize) -> Self {
         Self(imp::new(bytes))
     }
@@ -25,18 +25,18 @@ impl Area {
         imp::bytes_mut(&mut self.0, start, length)
     }
 
-    /// Asks for huge pages, if the node may have them (`app::huge_pages`): random accesses then wait less for page tables, but
-    /// the first write takes memory for all 2 MiB.
+    /// Asks for huge pages, if the node may use them (`app::huge_pages`). They reduce TLB misses, but the first write
+    /// commits all 2 MiB.
     pub(in crate::keyspace) fn prefer_huge_pages(&self) {
         imp::prefer_huge_pages(&self.0);
     }
 
-    /// Gets memory for all of `range`, which is about to be written: one call instead of a page fault for each page.
+    /// Prefaults `range`, which is about to be written: one system call instead of one fault per page.
     pub(in crate::keyspace) fn populate(&self, range: Range<usize>) {
         imp::populate(&self.0, range);
     }
 
-    /// Gives the memory of `range` back, as far as it consists of whole pages of the system. The content of the range is lost.
+    /// Returns the whole OS pages within `range` to the OS. The content of the range is lost.
     pub(in crate::keyspace) fn give_back(&mut self, range: Range<usize>) {
         imp::give_back(&mut self.0, range);
     }
@@ -54,7 +54,7 @@ mod imp {
     use memmap2::{Advice, MmapMut, MmapOptions, UncheckedAdvice};
     use std::ops::Range;
 
-    /// A map, used from the first address in it at which a huge page can begin.
+    /// A mapping, used from its first address that is aligned to a huge page.
     pub(super) struct Area {
         map: MmapMut,
         begin: usize,
@@ -67,7 +67,7 @@ mod imp {
         Area { map, begin }
     }
 
-    /// Every lookup comes through here, so there is only one check of bounds, that of the map.
+    /// Every lookup calls this, so it has a single bounds check, against the mapping.
     #[inline]
     pub(super) fn bytes(area: &Area, start: usize, length: usize) -> &[u8] {
         let start = area.begin + start;
@@ -81,28 +81,28 @@ mod imp {
     }
 
     pub(super) fn prefer_huge_pages(area: &Area) {
-        // Applies to the whole map, so that the kernel can merge it with its neighbours; the number of maps is limited. Some
-        // kernels have no huge pages.
+        // Applies to the whole map, so that the kernel can merge it with its neighbours; the number of maps is limited.
+        // Some kernels have no huge pages.
         let preferred = area.map.advise(Advice::HugePage);
         preferred.unwrap_or_else(|error| tracing::debug!(%error, "no huge pages"));
     }
 
     pub(super) fn populate(area: &Area, range: Range<usize>) {
-        // Kernels before 5.14 do not support this; then the writes get the memory.
+        // Kernels before 5.14 do not support this; the writes then fault the pages in.
         let _ = area.map.advise_range(Advice::PopulateWrite, area.begin + range.start, range.len());
     }
 
     #[expect(unsafe_code, reason = "what is in the range is nobody's any more")]
     pub(super) fn give_back(area: &mut Area, range: Range<usize>) {
         assert!(range.start <= range.end && area.begin + range.end <= area.map.len());
-        // For a range that is not aligned, memmap2 would start at the beginning of the first page, and the kernel stop at the end
-        // of the last one.
+        // For a range that is not aligned, memmap2 would start at the beginning of the first page, and the kernel stop
+        // at the end of the last one.
         let range = whole_pages(range, rustix::param::page_size());
         if range.is_empty() {
             return;
         }
-        // SAFETY: the range lies in a private map without a file, which is mutably borrowed, so nobody else reads it now; later
-        // readers find other bytes there, as after any write.
+        // SAFETY: the range is within a private anonymous mapping that is mutably borrowed, so there is no concurrent
+        // reader. Later readers find other bytes there, as after any write.
         let given = unsafe {
             area.map.unchecked_advise_range(UncheckedAdvice::DontNeed, area.begin + range.start, range.len())
         };
@@ -111,7 +111,7 @@ mod imp {
     }
 }
 
-/// Replacement for other systems and Miri: memory from the allocator, which is held for as long as the area exists.
+/// Fallback for other systems and Miri: heap memory, which is held for as long as the area exists.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 mod imp {
     use super::whole_pages;

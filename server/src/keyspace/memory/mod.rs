@@ -1,6 +1,7 @@
-//! Memory operations for which stable Rust has no safe functions: allocating, prefetching, and giving memory back to the system.
+//! Memory operations for which stable Rust has no safe functions: allocating, prefetching, and returning memory to the
+//! OS.
 //!
-//! This is the only `unsafe` code of the crate. What some machines lack has a safe replacement.
+//! This is the only `unsafe` code of the crate. Operations that some platforms lack have safe fallbacks.
 
 mod allocator;
 mod area;

@@ -1,8 +1,9 @@
 //! Prefetching memory.
 //!
-//! A lookup among a million keys spends nearly all of its time waiting for memory: for the bucket, then for the chunk. The
-//! commands of a batch are known before the first one runs, so they can all wait at once (`conversation::ahead`). Ordinary loads
-//! would not do: the atomic operation that takes a partition's lock waits for earlier loads, but not for prefetches.
+//! A lookup among a million keys spends nearly all of its time waiting for memory: for the bucket, then for the chunk.
+//! The commands of a batch are known before the first one runs, so the client executor can overlap their cache misses.
+//! Ordinary loads would not do: the atomic operation that takes a partition's lock waits for earlier loads, but not for
+//! prefetches.
 
 /// The most cache lines to prefetch: enough for an item of 16 + 64 bytes, and some more.
 const LINES_MAX: usize = 4;

@@ -1,8 +1,8 @@
-//! Who may read what `http-token` guards.
+//! Authentication of HTTP requests with `http-token`.
 
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 
-/// Whether a request may see what `token` guards.
+/// Whether a request carries `token`. An empty token admits all requests.
 pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
     if token.is_empty() {
         return true;
@@ -20,7 +20,7 @@ pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
         })
 }
 
-/// Compares in a time that does not depend on where the two differ.
+/// Compares in constant time.
 fn same(given: &[u8], token: &[u8]) -> bool {
     let differences = (0..token.len()).fold(0, |all, at| all | (given.get(at).copied().unwrap_or(0) ^ token[at]));
     differences == 0 && given.len() == token.len()

@@ -1,5 +1,4 @@
-//! The page for people: one document with its style and its script, which fetches `/status.json` and
-//! `/keys.json`.
+//! The dashboard: one HTML document with inline style and script, which fetches `/status.json` and `/keys.json`.
 
 use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
@@ -12,7 +11,7 @@ pub(super) struct Dashboard {
 
 const HTML: &str = include_str!("dashboard/page.html");
 const STYLE: &str = include_str!("dashboard/page.css");
-/// In this order.
+/// The scripts, in the order in which they are concatenated.
 const SCRIPTS: [&str; 6] = [
     include_str!("dashboard/figures.js"),
     include_str!("dashboard/drawing.js"),
@@ -22,7 +21,7 @@ const SCRIPTS: [&str; 6] = [
     include_str!("dashboard/page.js"),
 ];
 
-/// The page. It is put together when somebody first asks for it.
+/// The page, assembled on first request.
 pub(super) fn page() -> &'static Dashboard {
     static PAGE: LazyLock<Dashboard> = LazyLock::new(|| {
         let script = SCRIPTS.concat();
@@ -37,7 +36,7 @@ pub(super) fn page() -> &'static Dashboard {
     &PAGE
 }
 
-/// How a policy names the content of an element.
+/// The Content-Security-Policy hash source for an inline element.
 fn hash(content: &str) -> String {
     format!("'sha256-{}'", base64(&Sha256::digest(content)))
 }
@@ -62,7 +61,7 @@ mod tests {
         for foreign in ["src=\"", "@import", "url(", "innerHTML", "insertAdjacentHTML", "document.write", "eval("] {
             assert!(!page.html.contains(foreign), "{foreign}");
         }
-        // An element would end early.
+        // These sequences would close the inline element early.
         let script = SCRIPTS.concat();
         assert!(!STYLE.contains("</") && !script.contains("</") && !script.contains("<!--"));
         assert!(!page.policy.contains("unsafe"), "{}", page.policy);

@@ -1,13 +1,14 @@
 //! The HTTP port: `/metrics`, `/healthz`, `/readyz`, and the dashboard (`/status`), which a browser gets at `/`, too.
 //!
-//! Load balancers that are configured with neither path nor method send `OPTIONS /` (HAProxy), `OPTIONS *` or `GET /`. All of
-//! these get the status of `/readyz`. HEAD and OPTIONS of a page get the same status as GET.
+//! Load balancers that are configured with neither path nor method send `OPTIONS /` (HAProxy), `OPTIONS *` or `GET /`.
+//! All of these get the status of `/readyz`. HEAD and OPTIONS of a page get the same status as GET.
 //!
-//! If `http-token` is set, `/metrics` and what the dashboard shows require it, as `Authorization: Bearer TOKEN` or as the password of HTTP's basic
-//! authentication. The pages that orchestrators and load balancers ask for do not.
+//! If `http-token` is set, `/metrics` and the dashboard's data require it, as `Authorization: Bearer TOKEN` or as the
+//! password of HTTP's basic authentication. The health and readiness endpoints do not.
 //!
-//! Requests are parsed by hyper, which tokio's ecosystem maintains and fuzzes. With only its http1 and server parts it adds a
-//! handful of small crates. A hand-written parser would need the same care with untrusted bytes, and gain nothing.
+//! Requests are parsed by hyper, which tokio's ecosystem maintains and fuzzes. With only its http1 and server parts it
+//! adds a handful of small crates. A hand-written parser would need the same care with untrusted bytes, and gain
+//! nothing.
 
 mod access;
 mod dashboard;
@@ -40,11 +41,11 @@ use tokio_rustls::server::TlsStream;
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Scrapers and orchestrators need only a few connections. Any beyond this number are closed at once.
 const CONNECTIONS_MAX: usize = 256;
-/// The same for one client address, so that no client can take all places: an orchestrator must get through.
+/// The limit per client address, so that one client cannot use up all connections and lock out an orchestrator.
 const CONNECTIONS_OF_ADDRESS_MAX: usize = 64;
 /// The header of a request must have arrived within this time.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection is closed after this time, since a client that does not read would keep its place.
+/// A connection is closed after this time, so that a client that does not read cannot hold its permit forever.
 const LIFETIME: Duration = Duration::from_secs(60);
 
 /// Answers requests on `listener` until the future is dropped.
@@ -58,7 +59,7 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
                 None => continue,
             },
             Err(error) => {
-                // Most likely there are no descriptors left, and the next try would fail at once, too.
+                // The likely cause is a lack of file descriptors, so an immediate retry would fail, too.
                 if let Some(silent) = FAILED.may_repeat() {
                     tracing::warn!(%error, silent, "accepting a connection to the HTTP port failed");
                 }
@@ -89,7 +90,7 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
     }
 }
 
-/// Begins TLS if the client does.
+/// Accepts a TLS handshake if the client starts one.
 async fn secured(
     stream: TcpStream,
     config: Arc<ServerConfig>,
@@ -121,11 +122,11 @@ where
     }
 }
 
-/// How many connections each client address has.
+/// The number of open connections of each client address.
 #[derive(Default, Clone)]
 struct Places(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// The place of one connection. Dropping it frees the place.
+/// The permit for one connection, released on drop.
 struct Place(Places, IpAddr);
 
 impl Places {
@@ -179,7 +180,7 @@ mod tests {
         }
     }
 
-    /// The same behind a token.
+    /// Like `Unready`, but requires a token.
     pub(super) struct Guarded;
 
     impl Probe for Guarded {
@@ -231,7 +232,7 @@ mod tests {
         let mut status = [0; 12];
         stream.read_exact(&mut status).await.unwrap();
         assert_eq!(&status, b"HTTP/1.1 405");
-        // One address cannot take all places, and closed connections free theirs.
+        // One address cannot take all permits, and closed connections release theirs.
         let mut held = Vec::new();
         for _ in 0..CONNECTIONS_OF_ADDRESS_MAX * 2 {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -273,7 +274,7 @@ mod tests {
         server.abort();
     }
 
-    /// What load balancers send by default, byte for byte.
+    /// The default health checks of load balancers, byte for byte.
     #[tokio::test]
     async fn load_balancers_learn_whether_to_send_clients() {
         struct Ready;
@@ -324,7 +325,7 @@ mod tests {
         }
     }
 
-    /// A request that is sent slowly does not hold a place for long.
+    /// A slowly sent request does not hold a permit for long.
     #[tokio::test]
     async fn half_a_request_ends_with_its_time() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

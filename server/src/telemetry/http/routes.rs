@@ -1,4 +1,4 @@
-//! What each path of the HTTP port answers.
+//! The routes of the HTTP port.
 
 use super::access::admits;
 use super::dashboard;
@@ -10,15 +10,16 @@ use hyper::{Method, Response, StatusCode};
 use rustls::ServerConfig;
 use std::sync::Arc;
 
-/// What the HTTP port needs from its node.
+/// The interface through which the HTTP port queries its node.
 pub trait Probe: Send + Sync + 'static {
     /// All metrics in Prometheus's text format.
     fn metrics(&self) -> String;
 
-    /// What the dashboard shows, as JSON.
+    /// The dashboard's data, as JSON.
     fn overview(&self) -> BoxFuture<'static, String>;
 
-    /// The slots that matter, and the keys if the port names any, as JSON. `None` while the node has no place in a cluster.
+    /// The biggest slots and, if the port may show key names, the hot and big keys, as JSON. `None` until the node has
+    /// joined a cluster.
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
         None
     }
@@ -26,10 +27,10 @@ pub trait Probe: Send + Sync + 'static {
     /// Whether new clients should be sent to this node. The error says why not.
     fn ready(&self) -> Result<(), String>;
 
-    /// The token that a request needs for metrics and for what the dashboard shows; empty: none.
+    /// The token required for the metrics and the dashboard's data; empty if none is required.
     fn token(&self) -> String;
 
-    /// What connections over HTTPS begin with, if the port speaks that, too.
+    /// The TLS configuration, if the port also serves HTTPS.
     fn https(&self) -> Option<Arc<ServerConfig>> {
         None
     }
@@ -97,13 +98,13 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
                 Err(reason) => Answer::text(503, format!("{reason}\n")),
             };
             match path {
-                // A health check that says it reads HTML gets the same status.
+                // A health check that accepts HTML gets the same status.
                 "/" if is_browser(headers) => Answer::dashboard(answer.status).with(header::VARY, "accept"),
                 "/" => answer.with(header::VARY, "accept"),
                 _ => answer,
             }
         }
-        // It holds no data: it asks for them, and for the token if they need one.
+        // The page contains no data. It fetches the data, and asks for the token if one is required.
         "/status" => Answer::dashboard(200),
         _ if !admits(&probe.token(), headers) => {
             // Without `Basic`, browsers leave it to the dashboard to ask for the token.
@@ -120,7 +121,7 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
     }
 }
 
-/// Whether a request comes from somebody who wants to look at a page.
+/// Whether a request accepts HTML, as a browser's does.
 fn is_browser(headers: &HeaderMap) -> bool {
     headers.get_all(header::ACCEPT).iter().any(|accepted| {
         let accepted = accepted.as_bytes().to_ascii_lowercase();
@@ -183,7 +184,7 @@ mod tests {
         let page = get("/", &browser, &Unready);
         assert!(is_page(&page) && page.status == 503, "the status is that of /readyz");
         assert!(!is_page(&get("/readyz", &browser, &Unready)) && !is_page(&get("/healthz", &browser, &Unready)));
-        // The page itself is no secret.
+        // The page itself needs no token.
         let page = get("/status", &[], &Guarded);
         assert!(is_page(&page) && page.status == 200);
         let response = Response::from(page);

@@ -1,11 +1,11 @@
-//! Figures for each prefix of keys, of a bounded number of prefixes.
+//! Stats by key prefix, for a bounded number of prefixes.
 
 use std::collections::HashMap;
 use std::ops::AddAssign;
 
-/// If there are more prefixes than this, those with the lesser half of the figures are counted as one.
+/// With more prefixes than this, the lighter half is folded into one total.
 const PREFIXES_MAX: usize = 1024;
-/// What is longer than this is a name, not a prefix that many keys have.
+/// The longest prefix. A longer one is unlikely to be common to many keys.
 const PREFIX_BYTES_MAX: usize = 64;
 
 /// The prefix of a key: what comes before the first `end`.
@@ -19,18 +19,18 @@ pub(super) fn prefix_of<'a>(key: &'a [u8], end: &[u8]) -> Option<&'a [u8]> {
     found.map(|length| &key[..length])
 }
 
-/// Figures that can be added up, and compared by one number.
+/// Stats that can be summed, and ranked by a weight.
 pub(super) trait Figures: Copy + Default + AddAssign {
     fn weight(&self) -> u64;
 }
 
-/// Figures by prefix.
+/// Stats by prefix.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ByPrefix<F> {
     pub named: HashMap<Box<[u8]>, F>,
-    /// Of keys that have no prefix.
+    /// The total of keys without a prefix.
     pub without: F,
-    /// Of prefixes that are counted as one.
+    /// The total of prefixes that are not tracked individually.
     pub rest: F,
 }
 
@@ -50,7 +50,7 @@ impl<F: Figures> ByPrefix<F> {
         }
     }
 
-    /// Counts so many prefixes by themselves at most.
+    /// Keeps at most the `count` heaviest prefixes, and folds the others into `rest`.
     pub fn keep(&mut self, count: usize) {
         let mut weights: Vec<u64> = self.named.values().map(Figures::weight).collect();
         if weights.len() <= count {

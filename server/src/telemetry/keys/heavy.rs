@@ -1,53 +1,54 @@
-//! The keys that are used most, of any number of keys, in bounded memory.
+//! Hot key detection: finds the most used of any number of keys, in bounded memory.
 //!
-//! This is the space-saving algorithm (Metwally, Agrawal, El Abbadi 2005), which forgets the lesser half at a time instead of one key for
-//! each that is new. Who is new starts with as much as one that was forgotten may have had at most, and that part is not shown. So no
-//! key seems to be used more than it is, and none that has more than 1 / [`KEPT`] of all uses is missing.
+//! This is the space-saving algorithm (Metwally, Agrawal, El Abbadi 2005), except that it evicts the lighter half at
+//! once instead of one key for each new key. A new key starts with the highest count of any evicted key, and that
+//! credit is not reported. So no key's use is overstated, and no key with more than 1 / [`KEPT`] of all uses is missed.
 //!
-//! Older uses count less, after a minute about a third. Instead of reducing all figures again and again, later uses add more.
+//! Counts decay exponentially, to about a third after a minute. This is forward decay: instead of reducing all counts
+//! periodically, later uses get a higher weight.
 
 use super::KeyName;
 use super::report::HotKey;
 use std::collections::HashMap;
 
-/// So many keys are kept when others are forgotten, which happens at twice the number.
+/// The number of keys that survive an eviction, which happens at twice this number.
 pub(super) const KEPT: usize = 512;
-/// After this time a use counts 1/e.
+/// The decay time constant: after this time, a use counts 1/e.
 const FADES_NS: f64 = 60e9;
-/// Uses would outgrow a number after hours, so the figures are reduced after so many of these times.
+/// The counts are rescaled after this many time constants, because the weights would overflow within hours.
 const GROWTH_MAX: f64 = 100.0;
-/// So many samples say something about how often a key is used, unless each command is one.
+/// The minimum number of samples for reporting a key, unless every command was sampled.
 const SAMPLES_MIN: u32 = 3;
-/// A key that has a smaller part of all uses is not hot.
+/// The minimum fraction of all uses for a key to be hot.
 const SHARE_MIN: f64 = 0.001;
-/// Keys that are used less often in a second are not hot: one use is forgotten after about a minute.
+/// The minimum rate for a key to be hot. A single use drops below it after about a minute.
 const PER_SECOND_MIN: f64 = 0.005;
 
 struct Use {
     name: KeyName,
-    /// At least as much as the key was used.
+    /// An upper bound of the key's uses.
     uses: f64,
-    /// The part of it that belongs to keys that were forgotten.
+    /// The part of `uses` that was inherited from evicted keys.
     credit: f64,
     samples: u32,
-    /// Whether each of its samples stands for itself alone.
+    /// Whether every sample had weight 1, so that the count is exact.
     is_counted: bool,
 }
 
 #[derive(Default)]
 pub(super) struct HeavyHitters {
     uses: HashMap<u64, Use>,
-    /// The most that a forgotten key had.
+    /// The highest count of an evicted key.
     forgotten: f64,
     /// The uses of all keys.
     all: f64,
     began_ns: Option<u64>,
-    /// When a use counts one.
+    /// The time at which a use has weight 1.
     unit_ns: u64,
 }
 
 impl HeavyHitters {
-    /// Counts `uses` of the key with this hash. The clock may be any that does not go back.
+    /// Counts `uses` of the key with this hash. `now_ns` may come from any monotonic clock.
     pub fn add(&mut self, hash: u64, name: impl FnOnce() -> KeyName, uses: u32, now_ns: u64) {
         if self.began_ns.is_none() {
             (self.began_ns, self.unit_ns) = (Some(now_ns), now_ns);
@@ -88,10 +89,10 @@ impl HeavyHitters {
         self.uses.retain(|_, one| one.uses > self.forgotten);
     }
 
-    /// The keys that are used most, the first one most of all.
+    /// The `count` most used keys, hottest first.
     pub fn top(&self, count: usize, now_ns: u64) -> Vec<HotKey> {
         let Some(began_ns) = self.began_ns else { return Vec::new() };
-        // What a key that is used once a second has gathered since the beginning.
+        // The count that a key would have if it had been used once per second since the start.
         let lasted = now_ns.saturating_sub(began_ns) as f64 / FADES_NS;
         let second = (FADES_NS / 1e9 * (1.0 - (-lasted).exp())).max(1.0) * self.age(now_ns).exp();
         let tells = |one: &&Use| {
@@ -122,7 +123,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
-        /// Against a count of all keys.
+        /// Compares with exact counts of all keys.
         #[test]
         fn none_is_overstated_and_none_that_is_used_much_is_missing(
             heavy in proptest::collection::vec((0u64..20, 1u32..50), 0..500),
@@ -156,7 +157,7 @@ mod tests {
     fn rates_are_those_of_the_last_minute() {
         const SECOND: u64 = 1_000_000_000;
         let mut hitters = HeavyHitters::default();
-        // For hours, so that the figures are reduced on the way.
+        // Runs for hours, so that the counts are rescaled on the way.
         for second in 0..3 * 3600 {
             add(&mut hitters, 1, 100, second * SECOND);
             add(&mut hitters, 1, 100, second * SECOND);
@@ -177,7 +178,7 @@ mod tests {
         add(&mut hitters, 2, 1, 0);
         let top = hitters.top(10, 1000);
         assert_eq!((top.len(), top[0].name.clone()), (1, name(2)));
-        // Nor does a single use among thousands.
+        // A single use among thousands is not reported either.
         add(&mut hitters, 1, 5000, 0);
         add(&mut hitters, 1, 5000, 0);
         assert_eq!(hitters.top(10, 1000)[0].name, name(1));

@@ -1,7 +1,7 @@
-//! Which keys of a node matter: the most used, the biggest, and figures by prefix.
+//! Key statistics of a node: hot keys, big keys, and stats by prefix.
 //!
-//! Uses come from samples of commands ([`Sampling`]), sizes from a slow walk through the items ([`Sizes`]). Both concern only items that
-//! the node leads, so the reports of all nodes together are that of the cluster.
+//! Uses come from sampled commands ([`Sampling`]), sizes from a slow scan of the items ([`Sizes`]). Both cover only
+//! items that the node leads, so the reports of all nodes add up to that of the cluster.
 
 mod by_prefix;
 mod heavy;
@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
-/// Most samples a second on a node. Each costs about a microsecond.
+/// The maximum number of samples per second on a node. Each costs about a microsecond.
 const SAMPLES_A_SECOND: u32 = 1024;
-/// One eviction in so many is looked at.
+/// The sampling interval for evictions.
 const EVICTIONS_A_SAMPLE: u64 = 16;
 /// How many keys and prefixes a node reports.
 const KEYS_REPORTED: usize = 64;
@@ -54,14 +54,14 @@ impl Figures for Uses {
 struct Sampled {
     hitters: HeavyHitters,
     by_prefix: ByPrefix<Uses>,
-    /// What ends a prefix.
+    /// The delimiter that ends a prefix.
     end: Vec<u8>,
 }
 
-/// What is known of a node's keys.
+/// The key statistics of a node.
 pub struct KeyUse {
     sampled: Mutex<Sampled>,
-    /// What was found in each partition, and when.
+    /// The result and time of the last size scan of each partition.
     sizes: Mutex<BTreeMap<u16, (Sizes, u64)>>,
     samples_a_second: AtomicU32,
     evictions: AtomicU64,
@@ -85,7 +85,8 @@ impl std::fmt::Debug for KeyUse {
 }
 
 impl KeyUse {
-    /// Sets what ends a prefix (nothing: there are no prefixes), and among how many partitions the samples are divided.
+    /// Sets the prefix delimiter (empty for no prefixes), and the number of partitions among which the samples are
+    /// divided.
     pub fn configure(&self, end: &str, partitions: usize) {
         self.samples_a_second.store((SAMPLES_A_SECOND / partitions.max(1) as u32).max(4), Relaxed);
         let mut sampled = self.sampled.lock();
@@ -96,12 +97,13 @@ impl KeyUse {
         }
     }
 
-    /// Most samples a second in one partition.
+    /// The maximum number of samples per second in one partition.
     pub fn samples_a_second(&self) -> u32 {
         self.samples_a_second.load(Relaxed)
     }
 
-    /// Counts commands that have used `key`, which has this hash. `found` says whether a lookup has found it, if there was one.
+    /// Counts commands that have used `key`, which has this hash. `found` says whether a lookup has found it, if there
+    /// was one.
     pub fn used(&self, (database, hash, key): (u16, u64, &[u8]), found: Option<bool>, commands: u32, now_ns: u64) {
         let mut sampled = self.sampled.lock();
         let Sampled { hitters, by_prefix, end } = &mut *sampled;
@@ -124,12 +126,12 @@ impl KeyUse {
         }
     }
 
-    /// Begins a walk through the items of a partition.
+    /// Starts a size scan of a partition.
     pub fn begin_sizes(&self) -> Sizes {
         Sizes::new(self.sampled.lock().end.clone())
     }
 
-    /// Replaces what was found in a partition before; `None` if this node does not lead it.
+    /// Replaces a partition's scan result. `sizes` is `None` if this node does not lead the partition.
     pub fn set_sizes(&self, partition: u16, sizes: Option<Sizes>, now_ns: u64) {
         let mut all = self.sizes.lock();
         match sizes {
@@ -141,7 +143,7 @@ impl KeyUse {
         }
     }
 
-    /// Notes that what was found is still so.
+    /// Marks the scan results as still current.
     pub fn confirm_sizes(&self, now_ns: u64) {
         self.sizes.lock().values_mut().for_each(|(_, found_ns)| *found_ns = now_ns);
     }
@@ -153,7 +155,7 @@ impl KeyUse {
         sampled.by_prefix = ByPrefix::default();
     }
 
-    /// Which keys matter on this node. The clock is the one that samples and sizes have.
+    /// The key report of this node. `now_ns` must come from the same clock as for samples and sizes.
     pub fn report(&self, now_ns: u64) -> KeyReport {
         let mut report = KeyReport::default();
         let mut prefixes = ByPrefix::<PrefixFigures>::default();

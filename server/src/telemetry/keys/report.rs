@@ -1,4 +1,4 @@
-//! Which keys matter, of one node or of several together.
+//! The report of hot keys, big keys and prefixes, for one node or several.
 
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -6,18 +6,18 @@ use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::ops::AddAssign;
 
-/// Of a longer key only the beginning is known.
+/// Longer keys are truncated.
 const KEY_BYTES_MAX: usize = 256;
-/// So many of the biggest slots are known.
+/// The number of biggest slots that are reported.
 pub(super) const SLOTS_KNOWN: usize = 16;
 
 /// A key and its database.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyName {
     pub database: u16,
-    /// The key, or its beginning if it is long.
+    /// The key, truncated if it is long.
     pub key: Vec<u8>,
-    /// The bytes of the whole key.
+    /// The length of the whole key.
     pub length: u64,
 }
 
@@ -26,22 +26,22 @@ impl KeyName {
         Self::shortened(database, key, KEY_BYTES_MAX)
     }
 
-    /// The name of a key, with so many of its bytes at most.
+    /// The name of a key, truncated to `bytes_max` bytes.
     pub fn shortened(database: u16, key: &[u8], bytes_max: usize) -> Self {
         Self { database, key: key[..key.len().min(bytes_max)].to_vec(), length: key.len() as u64 }
     }
 
-    /// Whether all of the key is known.
+    /// Whether the key is not truncated.
     pub fn is_whole(&self) -> bool {
         self.key.len() as u64 == self.length
     }
 }
 
-/// A key that is used much.
+/// A frequently used key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HotKey {
     pub name: KeyName,
-    /// Commands a second during the last minute or so, as estimated from samples.
+    /// Commands per second during roughly the last minute, estimated from samples.
     pub per_second: f64,
 }
 
@@ -51,7 +51,7 @@ pub struct BigKey {
     pub name: KeyName,
     /// The type of its value.
     pub kind: String,
-    /// The number of its elements; that of its bytes if it is a string.
+    /// The number of elements, or of bytes for a string.
     pub elements: u64,
     pub bytes: u64,
 }
@@ -65,13 +65,13 @@ pub struct BigSlot {
 }
 
 impl BigSlot {
-    /// The biggest has the lowest.
+    /// The sort key: the biggest slot comes first.
     pub(super) fn rank(&self) -> (Reverse<u64>, u16) {
         (Reverse(self.bytes), self.slot)
     }
 }
 
-/// What is known of the keys with one prefix.
+/// The stats of the keys with one prefix.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefixFigures {
     /// Keys and their memory when they were last counted.
@@ -93,36 +93,36 @@ impl AddAssign for PrefixFigures {
     }
 }
 
-/// Which keys matter.
+/// Hot keys, big keys, big slots and stats by prefix.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct KeyReport {
-    /// The most used ones, the hottest first.
+    /// The most used keys, hottest first.
     pub hot: Vec<HotKey>,
-    /// The biggest first.
+    /// The biggest keys, biggest first.
     pub big: Vec<BigKey>,
-    /// The biggest first.
+    /// The biggest slots, biggest first.
     #[serde(default)]
     pub slots: Vec<BigSlot>,
-    /// The prefixes whose keys take most memory first.
+    /// Stats by prefix, in descending order of memory usage.
     pub prefixes: Vec<(Vec<u8>, PrefixFigures)>,
-    /// Of keys without a prefix.
+    /// The total of keys without a prefix.
     pub without: PrefixFigures,
-    /// Of all other prefixes.
+    /// The total of all other prefixes.
     pub rest: PrefixFigures,
-    /// The age of the oldest figures about memory; `None` if there are none yet.
+    /// The age of the oldest size scan; `None` if there is none yet.
     pub sizes_age_seconds: Option<u64>,
-    /// The partitions that these figures are of, in order.
+    /// The partitions that the size scans cover, in order.
     #[serde(default)]
     pub counted: Vec<u16>,
 }
 
 impl KeyReport {
-    /// Adds what another node reports.
+    /// Merges another node's report into this one.
     pub fn add(&mut self, other: Self) {
         let hot =
             merge(self.hot.drain(..).chain(other.hot).map(|key| (key.name, key.per_second)), |sum, more| *sum += more);
         self.hot = hot.into_iter().map(|(name, per_second)| HotKey { name, per_second }).collect();
-        // Two nodes know the same key if one has led it before.
+        // Two nodes can report the same key after a leader change.
         let big = merge(self.big.drain(..).chain(other.big).map(|key| (key.name.clone(), key)), |one, other| {
             if other.bytes > one.bytes {
                 *one = other;
@@ -140,7 +140,7 @@ impl KeyReport {
         self.sort();
     }
 
-    /// Puts everything into its order, which does not depend on whose report came first.
+    /// Sorts all lists. The result does not depend on the order in which reports were merged.
     pub(super) fn sort(&mut self) {
         self.hot
             .sort_by(|one, other| other.per_second.total_cmp(&one.per_second).then_with(|| one.name.cmp(&other.name)));
@@ -152,7 +152,8 @@ impl KeyReport {
         self.prefixes.sort_by(|one, other| weight(&other.1).cmp(&weight(&one.1)).then_with(|| one.0.cmp(&other.0)));
     }
 
-    /// Shows so many keys of each kind at most, and so many prefixes; the others are added up.
+    /// Truncates the key lists to `keys` entries and the prefixes to `prefixes`. The other prefixes are added to
+    /// `rest`.
     pub fn shorten(&mut self, keys: usize, prefixes: usize) {
         self.hot.truncate(keys);
         self.big.truncate(keys);

@@ -1,27 +1,28 @@
-//! Chooses the commands that are looked at more closely.
+//! Samples commands for the key statistics.
 //!
-//! While there are few commands, each is chosen; under load, one in hundreds. A chosen command stands for all since the one before, so
-//! sums stay right at any rate. The gaps between them are random: keys that are used in a rhythm are neither missed nor favoured.
+//! At low rates every command is sampled; under load, one in hundreds. A sample is weighted by the number of commands
+//! since the previous one, so sums stay right at any rate. The gaps between samples are random, so that periodic access
+//! patterns are neither missed nor favoured.
 
-/// Time in units of 100 ns, as commands bring it along.
+/// Time in units of 100 ns, as in a command's context.
 type Tick = u64;
 
 const SECOND: Tick = 10_000_000;
-/// Most commands that one may stand for, on average.
+/// The maximum average gap between samples, in commands.
 const GAP_MAX: u32 = 4096;
 
-/// The choice among the commands of one partition, under whose lock it is.
+/// The sampler of one partition, protected by the partition's lock.
 #[derive(Debug)]
 pub struct Sampling {
-    /// How many commands are still passed over, the next chosen one included.
+    /// The number of commands up to and including the next sample.
     left: u32,
-    /// What `left` was when the last one was chosen.
+    /// The length of the current gap: the initial value of `left`.
     drawn: u32,
-    /// The average of what is drawn.
+    /// The average gap.
     gap: u32,
     /// The end of the present second.
     until: Tick,
-    /// Commands and choices of that second.
+    /// The numbers of commands and samples in that second.
     seen: u64,
     chosen: u32,
 }
@@ -33,15 +34,15 @@ impl Default for Sampling {
 }
 
 impl Sampling {
-    /// Counts a command. Returns whether it is chosen; [`Sampling::choose`] is next then.
+    /// Counts a command and returns whether it is sampled. If so, the caller must call [`Sampling::choose`] next.
     #[inline]
     pub fn count(&mut self, tick: Tick) -> bool {
         self.left = self.left.saturating_sub(1);
         self.left == 0 || tick > self.until
     }
 
-    /// Returns how many commands the chosen one stands for, itself included, and draws the next gap by `dice`. There will be about
-    /// `a_second` choices a second at most.
+    /// Returns the sample's weight, the number of commands that it represents, and draws the next gap from `dice`. Aims
+    /// for at most about `a_second` samples per second.
     #[cold]
     pub fn choose(&mut self, tick: Tick, dice: u64, a_second: u32) -> u32 {
         let weight = (self.drawn - self.left).max(1);
@@ -66,7 +67,7 @@ impl Sampling {
 mod tests {
     use super::*;
 
-    /// Runs so many commands a second, for some seconds. Returns how many were chosen, and for how many they stand.
+    /// Runs `rate` commands per second for `seconds`. Returns the number of samples and their total weight.
     fn run(sampling: &mut Sampling, from: Tick, rate: u64, seconds: u64) -> (u64, u64) {
         let (mut chosen, mut stands, mut dice) = (0, 0, 1u64);
         for at in 0..rate * seconds {
@@ -86,7 +87,7 @@ mod tests {
         let (chosen, stands) = run(&mut sampling, 20 * SECOND, 1_000_000, 5);
         assert!((300..2500).contains(&chosen), "{chosen}");
         assert!(stands.abs_diff(5_000_000) < 50_000, "{stands}");
-        // After a burst, it takes no second until each counts again.
+        // After a burst, every command is sampled again within a second.
         let (chosen, stands) = run(&mut sampling, 100 * SECOND, 5, 10);
         assert!(chosen >= 40 && stands <= 5 * 10 + 20_000, "{chosen} {stands}");
     }

@@ -1,4 +1,4 @@
-//! What a walk through the items of a partition finds: the big ones, the big slots, and how much there is of each prefix.
+//! The size scan of a partition: its big keys, big slots, and memory usage by prefix.
 
 use super::KeyName;
 use super::by_prefix::{ByPrefix, Figures, prefix_of};
@@ -7,7 +7,7 @@ use larder_protocol::slot_of;
 use std::collections::HashMap;
 use std::ops::AddAssign;
 
-/// So many big keys of a partition are known.
+/// The number of big keys tracked per partition.
 const BIG_KEYS: usize = 64;
 
 /// Keys and the memory that they take.
@@ -30,29 +30,29 @@ impl Figures for Size {
     }
 }
 
-/// One item.
+/// An item visited by the scan.
 #[derive(Debug, Clone, Copy)]
 pub struct Item<'a> {
     pub database: u16,
     pub key: &'a [u8],
-    /// The type of its value, as TYPE has it.
+    /// The type of its value, as TYPE reports it.
     pub kind: &'static str,
-    /// The number of its elements; that of its bytes if it is a string.
+    /// The number of elements, or of bytes for a string.
     pub elements: u64,
-    /// The memory that it takes.
+    /// Its memory usage.
     pub bytes: u64,
 }
 
-/// What was found.
+/// The result of a size scan.
 #[derive(Debug, Clone)]
 pub struct Sizes {
-    /// What ends a prefix.
+    /// The delimiter that ends a prefix.
     end: Vec<u8>,
     pub(super) by_prefix: ByPrefix<Size>,
     pub(super) big: Vec<BigKey>,
-    /// Smaller ones need not be kept.
+    /// The size that a key must exceed to enter `big`.
     least: u64,
-    /// All slots during the walk, and the biggest after it.
+    /// The sizes of all slots during the scan. Afterwards, `slots` has the biggest.
     by_slot: HashMap<u16, Size>,
     pub(super) slots: Vec<BigSlot>,
 }
@@ -83,7 +83,7 @@ impl Sizes {
         }
     }
 
-    /// To be called when all items were added.
+    /// Finishes the scan. Must be called after all items were added.
     pub(super) fn settle(&mut self) {
         self.keep_biggest();
         let slots = std::mem::take(&mut self.by_slot).into_iter();

@@ -58,14 +58,14 @@ pub static SORT_RO: CommandSpec = CommandSpec {
     ..CommandSpec::BASE
 };
 
-/// What elements are sorted by.
+/// The sort key.
 #[derive(Debug, Clone, Copy)]
 enum By<'a> {
-    /// Not at all.
+    /// No sorting.
     Nothing,
-    /// By themselves.
+    /// The elements themselves.
     Element,
-    /// By the values of the keys that the pattern yields.
+    /// The values of the keys that the pattern yields.
     Pattern(Pattern<'a>),
 }
 
@@ -93,7 +93,7 @@ fn patterns<'a>(args: Args<'a>) -> impl Iterator<Item = Pattern<'a>> {
 }
 
 impl<'a> Options<'a> {
-    /// `key` is the sorted key if all others must be in its slot.
+    /// Parses the options. `key` is the sorted key, given if all pattern keys must be in its slot.
     fn parse(stores: bool, key: Option<&[u8]>, args: Args<'a>) -> Result<Self, CommandError> {
         let is_denied = |pattern: &Pattern<'_>| key.is_some_and(|key| !pattern.is_in_slot_of(key));
         let mut options = Self {
@@ -176,8 +176,8 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// The elements of a window in the collection's own order; for a list or a sorted set this may be backwards. Elements outside
-    /// of the window are not visited.
+    /// The elements of a window in the collection's own order; for a list or a sorted set this may be backwards.
+    /// Elements outside of the window are not visited.
     fn take(self, window: Range<usize>, backwards: bool) -> Vec<Element<'a>> {
         let (start, count) = (window.start, window.len());
         if count == 0 {
@@ -253,9 +253,10 @@ fn show(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>], repl
     }
 }
 
-/// Refuses a list that would be too long to store, before it is built. Without GET it is no longer than the sorted collection.
+/// Refuses a list that would be too long to store, before it is built. Without GET it is no longer than the sorted
+/// collection.
 fn admit(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>]) -> Result<(), CommandError> {
-    /// What an element of a list takes at least, besides its bytes.
+    /// The minimum overhead of a list element.
     const ELEMENT_BYTES: usize = 2;
     let (mut left, mut text) = (context.result_bytes_max(), Text::default());
     for element in shown {

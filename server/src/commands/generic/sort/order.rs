@@ -1,4 +1,4 @@
-//! The order of SORT, the same on every copy.
+//! The order of SORT, the same on every replica.
 
 use crate::commands::CommandError;
 use crate::commands::partial_sort::partial_sort;
@@ -10,13 +10,14 @@ use std::ops::Range;
 
 const NOT_A_NUMBER: CommandError = CommandError::text("ERR One or more scores can't be converted into double");
 
-/// An element and what it is sorted by.
+/// An element with its sort key.
 struct Weighed<'a, W> {
     element: Element<'a>,
     weight: W,
 }
 
-/// Reads a weight as `strtod` does, up to the end of a C string. Leading white space is allowed, and an empty text is 0.
+/// Reads a weight as `strtod` does, up to the end of a C string. Leading white space is allowed, and an empty text is
+/// 0.
 fn number(text: &[u8]) -> Result<f64, CommandError> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {
@@ -44,7 +45,8 @@ fn elements<W>(weighed: Vec<Weighed<'_, W>>) -> Vec<Element<'_>> {
     weighed.into_iter().map(|weighed| weighed.element).collect()
 }
 
-/// Sorts elements by themselves: as numbers, or as bytes. Only the elements in the window are certain to be in their places.
+/// Sorts elements by themselves: as numbers, or as bytes. Only the elements in the window are certain to be in their
+/// places.
 pub(super) fn by_themselves(
     elements: Vec<Element<'_>>,
     alpha: bool,
@@ -68,8 +70,8 @@ pub(super) fn by_themselves(
     Ok(arrange(weighed.collect::<Result<_, _>>()?, window, directed(descending, compare_numbers)))
 }
 
-/// Brings the elements of the window into their places. Elements that compare equal are identical, so their order does not
-/// matter.
+/// Sorts far enough that the elements in the window are in their final positions. Elements that compare equal are
+/// identical, so their order does not matter.
 fn arrange<'a, W>(
     mut weighed: Vec<Weighed<'a, W>>,
     window: Range<usize>,
@@ -86,8 +88,8 @@ fn arrange<'a, W>(
     elements(weighed)
 }
 
-/// Sorts elements by what `weight` returns for them: as numbers, where a missing one is 0, or as bytes, where a missing one comes
-/// first. Only the elements in the window are certain to be in their places.
+/// Sorts elements by what `weight` returns for them: as numbers, where a missing one is 0, or as bytes, where a missing
+/// one comes first. Only the elements in the window are certain to be in their places.
 pub(super) fn by_weights<'a>(
     elements: Vec<Element<'a>>,
     weight: impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>,
@@ -109,7 +111,8 @@ pub(super) fn by_weights<'a>(
     Ok(sort(weighed, window, &directed(descending, compare_numbers)))
 }
 
-/// Equal elements keep their order if the window covers all elements; otherwise their order is that of Redis's partial sort.
+/// Equal elements keep their order if the window covers all elements; otherwise their order is that of Redis's partial
+/// sort.
 fn sort<'a, W>(
     mut weighed: Vec<Weighed<'a, W>>,
     window: Range<usize>,

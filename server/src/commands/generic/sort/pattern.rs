@@ -6,7 +6,7 @@ use crate::keyspace::collections::listpack::Element;
 use larder_protocol::slot_of;
 use std::borrow::Cow;
 
-/// A pattern.
+/// A BY or GET pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pattern<'a> {
     text: &'a [u8],
@@ -46,8 +46,8 @@ impl<'a> Pattern<'a> {
         self.text.split(|byte| *byte == 0).next() == Some(b"#")
     }
 
-    /// Whether all keys that it can form are in the slot of `key`, by the rule of Redis 7.4 (`patternHashSlot`): that is certain
-    /// if a hash tag is complete before the first special character.
+    /// Whether all keys that it can form are in the slot of `key`, by the rule of Redis 7.4 (`patternHashSlot`): that
+    /// is certain if a hash tag is complete before the first special character.
     pub(super) fn is_in_slot_of(&self, key: &[u8]) -> bool {
         let fixed = self.text.iter().position(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\'));
         let fixed = &self.text[..fixed.unwrap_or(self.text.len())];

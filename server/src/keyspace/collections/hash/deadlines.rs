@@ -1,12 +1,12 @@
-//! The deadlines of a large hash's fields, by place and in the order of deadlines.
+//! The deadlines of a large hash's fields, by index and in the order of deadlines.
 
 use crate::clock::UnixMs;
 use crate::keyspace::collections::allocated_bytes;
 use crate::keyspace::deadlines::Deadlines;
 
-/// Places in a page. A page only exists if one of its fields has a deadline.
+/// Fields per page. A page only exists if one of its fields has a deadline.
 const PAGE: usize = 32;
-/// Stands for no deadline: no field is due at the beginning of Unix time.
+/// The sentinel for no deadline: no field expires at the Unix epoch.
 const NONE: UnixMs = 0;
 
 type Page = Box<[UnixMs; PAGE]>;
@@ -38,7 +38,7 @@ impl FieldDeadlines {
         Some(page[place as usize % PAGE]).filter(|deadline| *deadline != NONE)
     }
 
-    /// Sets or removes the deadline of the field at a place.
+    /// Sets or removes the deadline of the field at an index.
     pub(super) fn set(&mut self, place: u32, deadline: Option<UnixMs>) {
         let old = self.get(place);
         if old == deadline {
@@ -65,19 +65,19 @@ impl FieldDeadlines {
         }
     }
 
-    /// To be called when the field at `from` was moved to `to`. The deadline formerly at `to` must have been removed.
+    /// Must be called when the field at `from` was moved to `to`. The deadline formerly at `to` must have been removed.
     pub(super) fn moved(&mut self, from: u32, to: u32) {
         let deadline = self.get(from);
         self.set(from, None);
         self.set(to, deadline);
     }
 
-    /// The soonest deadline and its place.
+    /// The soonest deadline and its index.
     pub(super) fn first(&self) -> Option<(UnixMs, u32)> {
         self.order.soonest_first().next()
     }
 
-    /// How many are due at `now`.
+    /// How many have expired at `now`.
     pub(super) fn due(&self, now: UnixMs) -> usize {
         self.order.due(now)
     }

@@ -48,7 +48,7 @@ impl LargeHash {
         Self { fields: Dense::new(seed), deadlines: None }
     }
 
-    /// The number of fields, including those that are due and not removed yet.
+    /// The number of fields, including expired ones that have not been removed yet.
     pub(in crate::keyspace::collections) fn len(&self) -> usize {
         self.fields.len()
     }
@@ -67,7 +67,7 @@ impl LargeHash {
         self.deadlines.as_ref().and_then(|deadlines| deadlines.get(place))
     }
 
-    /// Field, value and deadline at a place.
+    /// Field, value and deadline at an index.
     pub(in crate::keyspace::collections) fn element(&self, place: usize) -> Option<(&[u8], &[u8], Option<UnixMs>)> {
         let field = (place < self.len()).then(|| self.fields.at(place as u32))?;
         Some((field.name.bytes(), field.value.bytes(), self.deadline(place as u32)))
@@ -78,7 +78,7 @@ impl LargeHash {
         self.fields.ask_all(fields);
     }
 
-    /// Prefetches the field at a place.
+    /// Prefetches the field at an index.
     pub(in crate::keyspace::collections) fn ask(&self, place: usize) {
         self.fields.ask(place);
     }
@@ -88,12 +88,12 @@ impl LargeHash {
         self.deadlines.as_ref().and_then(|deadlines| deadlines.first()).map(|(deadline, _)| deadline)
     }
 
-    /// How many fields are due at `now`.
+    /// How many fields have expired at `now`.
     pub(super) fn due(&self, now: UnixMs) -> usize {
         self.deadlines.as_ref().map_or(0, |deadlines| deadlines.due(now))
     }
 
-    /// Adds a field, or changes its value and keeps its deadline. Returns its place, and whether it was added.
+    /// Adds a field, or changes its value and keeps its deadline. Returns its index, and whether it was added.
     pub(super) fn put(&mut self, field: &[u8], value: &[u8]) -> (u32, bool) {
         match self.fields.find(field) {
             Some(place) => {
@@ -140,7 +140,7 @@ impl LargeHash {
         }
     }
 
-    /// Removes at most `limit` of the fields that are due at `now`; returns how many.
+    /// Removes at most `limit` of the fields that have expired at `now`; returns how many.
     pub(super) fn drop_due(&mut self, now: UnixMs, limit: usize) -> usize {
         let mut dropped = 0;
         while dropped < limit

@@ -1,11 +1,11 @@
-//! Small hashes with room for deadlines of fields, like Redis's `listpackex`. A hash gets this form with its first deadline, and
-//! keeps it.
+//! Small hashes with room for deadlines of fields, like Redis's `listpackex`. A hash gets this form with its first
+//! deadline, and keeps it.
 //!
 //! ```text
 //! form, number of entries, then: field, value, deadline (0: none)
 //! ```
-//! Fields are sorted by deadline; those without one come last. So due fields come first, and the soonest deadline is found at
-//! once.
+//! Fields are sorted by deadline; those without one come last. So expired fields come first, and the soonest deadline
+//! is found at once.
 
 use crate::clock::UnixMs;
 use crate::keyspace::collections::listpack::{self, Element, Elements, Needle};
@@ -28,7 +28,7 @@ pub(super) fn next<'a>(elements: &mut Elements<'a>) -> Option<Timed<'a>> {
     Some((elements.next()?, elements.next()?, deadline_of(elements.next()?)))
 }
 
-/// The fields that are not due at `now`.
+/// The fields that have not expired at `now`.
 pub(super) fn alive(bytes: &[u8], now: UnixMs) -> Elements<'_> {
     let mut elements = compact::elements(bytes);
     loop {
@@ -40,7 +40,7 @@ pub(super) fn alive(bytes: &[u8], now: UnixMs) -> Elements<'_> {
     }
 }
 
-/// How many fields are due at `now`.
+/// How many fields have expired at `now`.
 pub(super) fn due(bytes: &[u8], now: UnixMs) -> usize {
     let mut elements = compact::elements(bytes);
     std::iter::from_fn(|| next(&mut elements))
@@ -59,7 +59,7 @@ pub(super) fn find(bytes: &[u8], field: &[u8]) -> Option<(usize, Option<UnixMs>)
     Some((at, deadline_of(deadline)))
 }
 
-/// Adds a new field, behind all that are due no later.
+/// Inserts a new field after all fields that expire no later.
 pub(super) fn insert(bytes: &mut Vec<u8>, field: &[u8], value: &[u8], deadline: Option<UnixMs>) {
     let mut at = bytes.len();
     if let Some(deadline) = deadline {
@@ -86,7 +86,7 @@ pub(super) fn remove(bytes: &mut Vec<u8>, at: usize) {
     compact::remove(bytes, at, STEP);
 }
 
-/// Removes the fields that are due at `now`; returns how many.
+/// Removes the fields that have expired at `now`; returns how many.
 pub(super) fn drop_due(bytes: &mut Vec<u8>, now: UnixMs) -> usize {
     let count = due(bytes, now);
     if count > 0 {
@@ -110,7 +110,7 @@ pub(super) fn from_plain(bytes: &[u8]) -> Vec<u8> {
     timed
 }
 
-/// Whether entries from outside are fields in the right order.
+/// Validates untrusted entries: they must be fields in deadline order.
 pub(in crate::keyspace::collections) fn is_sound(bytes: &[u8]) -> bool {
     let mut elements = compact::elements(bytes).skip(STEP - 1).step_by(STEP);
     let in_order = |last: Option<u64>, element: Element<'_>| match element {

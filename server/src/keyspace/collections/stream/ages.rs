@@ -1,27 +1,27 @@
-//! Pending entries by the time of their last delivery, for consumers that claim what lies idle.
+//! An index of pending entries by last delivery time, for consumers that claim idle entries.
 
 use super::id::StreamId;
 use std::collections::BTreeSet;
 
-/// Bytes that an element of the set takes, with what its nodes leave free.
+/// Bytes per element of the set, including unused space in its nodes.
 const ELEMENT_BYTES: usize = 36;
 
-/// The pending entries of a group in the order in which they were delivered last. Kept only once somebody has asked for it.
+/// The pending entries of a group, ordered by last delivery. Built lazily on first use.
 #[derive(Default)]
 pub(super) struct Ages(Option<BTreeSet<(i64, StreamId)>>);
 
 impl Ages {
-    /// The order, which is made of `all` if it was not kept yet.
+    /// Returns the index, building it from `all` if necessary.
     pub fn order(&mut self, all: impl Iterator<Item = (i64, StreamId)>) -> &BTreeSet<(i64, StreamId)> {
         self.0.get_or_insert_with(|| all.collect())
     }
 
-    /// The order, if it is kept.
+    /// The index, if it has been built.
     pub fn known(&self) -> Option<&BTreeSet<(i64, StreamId)>> {
         self.0.as_ref()
     }
 
-    /// Notes when an entry was delivered before, and when it is now, as far as it was and is pending.
+    /// Updates an entry's delivery time from `before_ms` to `now_ms`. `None` means that the entry is not pending.
     pub fn note(&mut self, id: StreamId, before_ms: Option<i64>, now_ms: Option<i64>) {
         if let Some(order) = self.0.as_mut().filter(|_| before_ms != now_ms) {
             before_ms.map(|before_ms| order.remove(&(before_ms, id)));
@@ -29,7 +29,7 @@ impl Ages {
         }
     }
 
-    /// Gives the order up, after many changes.
+    /// Drops the index, after a bulk change.
     pub fn forget(&mut self) {
         self.0 = None;
     }

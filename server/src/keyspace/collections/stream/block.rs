@@ -6,11 +6,12 @@
 //! holds:   value ...                                   where its fields are the block's (flag SAME_FIELDS)
 //!          fields (count), field, value, ...           otherwise
 //! ```
-//! Each of these is a listpack entry. The block's fields are those of its first entry, so entries with the same fields only store
-//! their values. A deleted entry is only marked; its bytes remain until the block is removed with its last live entry.
+//! Each of these is a listpack entry. The block's fields are those of its first entry, so entries with the same fields
+//! only store their values. A deleted entry is only marked; its bytes remain until the block is removed with its last
+//! live entry.
 //!
-//! The format equals Redis's to the bit, including marks and sizes: `MAXLEN ~` trims whole blocks, so it depends on where they
-//! end, and payloads of DUMP are simple copies.
+//! The format is bit-identical to Redis's, including marks and sizes: `MAXLEN ~` trims whole blocks, so it depends on
+//! where they end, and DUMP payloads are plain copies.
 
 use super::id::StreamId;
 use super::sequence::Keyed;
@@ -39,7 +40,7 @@ impl Keyed for Block {
     }
 }
 
-/// Offsets in what precedes the entries.
+/// Offsets within the block's header.
 #[derive(Clone, Copy)]
 struct Head {
     fields: usize,
@@ -112,7 +113,7 @@ impl Block {
             && (limits.stream_block_entries == 0 || live + deleted < i64::from(limits.stream_block_entries))
     }
 
-    /// Gives back the unused capacity. To be called when the block will not grow any more.
+    /// Releases unused capacity. Called when the block will not grow any more.
     pub(super) fn seal(&mut self) {
         self.bytes.shrink_to_fit();
     }
@@ -232,8 +233,8 @@ impl Block {
         listpack::replace(&mut self.bytes, found.at, end, &listpack::integer_entry(flags | DELETED));
     }
 
-    /// Marks entries as deleted, from the first on, while `goes` returns true. `goes` also sees those that are deleted already.
-    /// Returns how many were marked.
+    /// Marks entries as deleted, from the first on, while `goes` returns true. `goes` also sees those that are deleted
+    /// already. Returns how many were marked.
     pub(super) fn delete_while(&mut self, mut goes: impl FnMut(&Found) -> bool) -> usize {
         let head = self.head();
         let (mut at, mut marked) = (head.entries_at, 0);
@@ -289,7 +290,7 @@ impl<'a> Iterator for Pairs<'a> {
 
 impl ExactSizeIterator for Pairs<'_> {}
 
-/// Checks that bytes from outside are a block: its structure, its counts, and that ids ascend from that of the block.
+/// Validates an untrusted block: its structure, its counts, and that ids ascend from the block's id.
 fn check(id: StreamId, bytes: &[u8]) -> Option<()> {
     listpack::check(bytes)?;
     let mut reader = Checked { bytes, at: 0 };
@@ -325,7 +326,7 @@ fn check(id: StreamId, bytes: &[u8]) -> Option<()> {
     (last.is_some() && (seen_live, seen_deleted) == (live, deleted)).then_some(())
 }
 
-/// Reads elements that are known to be listpack entries, but nothing more.
+/// A reader for well-formed listpack entries whose count and types are not yet validated.
 struct Checked<'a> {
     bytes: &'a [u8],
     at: usize,

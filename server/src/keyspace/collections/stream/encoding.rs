@@ -1,16 +1,17 @@
-//! Encodes streams as bytes, for pieces of views and for digests, and builds them from parts.
+//! Encodes streams as bytes, for snapshots and digests, and decodes them incrementally.
 //!
 //! ```text
-//! stream:    count (varint), block ..., last id, highest deleted id, entries added (u64), count (varint), group ..., [producers]
+//! stream:    count (varint), block ..., last id, highest deleted id, entries added (u64), count (varint), group ...,
+//!            [producers]
 //! block:     id, bytes (length (varint), bytes)
 //! group:     name, last id, entries read (i64, -1: unknown), count, consumer ..., count, pending ...
 //! consumer:  name, seen (i64), active (i64)                                        by name
 //! pending:   id, number of its consumer (varint; that of the consumers: none), delivered (i64), deliveries (u64)
-//! producers: seconds, size (u32), entries added, duplicates (u64), next to look through, count (varint), producer ...
+//! producers: seconds, size (u32), entries added, duplicates (u64), next to check, count (varint), producer ...
 //! producer:  name, count (varint), (name of an entry, id) ...
 //! ```
-//! Whether there are producers, a bit in the number of groups says. An id is two `u64`. Integers are little-endian. Each step of the encoding is a block, a consumer, a pending entry, or what is
-//! between two lists.
+//! A bit in the number of groups says whether producers follow. An id is two `u64`. Integers are little-endian. Each
+//! step of the encoding is a block, a consumer, a pending entry, or the fields between two lists.
 
 use super::block::Block;
 use super::group::{ConsumerRef, Group};
@@ -21,7 +22,7 @@ use super::{LargeStream, StreamRef};
 use crate::keyspace::collections::decoding::Reader;
 use crate::keyspace::collections::encoding::Sink;
 
-/// Is added to the number of groups if producers follow them.
+/// A flag added to the number of groups if producers follow them.
 const WITH_PRODUCERS: usize = 1 << 40;
 
 /// A unit of encoding, as in `collections::encoding`.
@@ -39,7 +40,7 @@ pub(in crate::keyspace::collections) enum Step {
     PendingCount(usize),
     /// A group's first pending entry whose id is not below this one.
     Pending(usize, StreamId),
-    /// What there is to say of all producers, and their number.
+    /// The settings and counters common to all producers, and the number of producers.
     Producers,
     /// The producer with this number, and its entries.
     Producer(usize),
@@ -156,15 +157,15 @@ pub(in crate::keyspace) struct StreamDecoder {
     next: Awaited,
     /// How many groups are still to come.
     groups_left: usize,
-    /// Whether producers come behind them.
+    /// Whether producers follow the groups.
     has_producers: bool,
-    /// The place of the latest group.
+    /// The index of the latest group.
     group: usize,
     /// The consumers of that group.
     consumers: Vec<ConsumerRef>,
 }
 
-/// What must come next, and how many of it.
+/// The kind of step that the decoder expects next, and how many of them remain.
 enum Awaited {
     Blocks(usize),
     Facts,
@@ -178,7 +179,7 @@ enum Awaited {
 }
 
 impl StreamDecoder {
-    /// For a stream with this many blocks.
+    /// Creates a decoder for a stream with `blocks` blocks.
     pub(in crate::keyspace) fn new(blocks: usize) -> Self {
         let next = if blocks > 0 { Awaited::Blocks(blocks) } else { Awaited::Facts };
         Self {
@@ -300,7 +301,7 @@ impl<'a> StreamRef<'a> {
     }
 }
 
-/// Builds a stream from parts that come from outside.
+/// Builds a stream from untrusted components.
 #[derive(Default)]
 pub struct StreamBuilder {
     stream: LargeStream,
@@ -312,8 +313,8 @@ pub struct StreamBuilder {
 }
 
 impl StreamBuilder {
-    /// Appends a block, given by its id and its listpack entries. Returns `None` if these are invalid, or the block does not
-    /// belong after the previous one.
+    /// Appends a block, given by its id and its listpack entries. Returns `None` if these are invalid, or the block
+    /// does not belong after the previous one.
     pub fn block(&mut self, id: StreamId, bytes: &[u8]) -> Option<()> {
         let block = Block::from_bytes(id, bytes)?;
         if self.stream.blocks.last().is_some_and(|last| last.last_id() >= id) {
@@ -335,7 +336,7 @@ impl StreamBuilder {
         Some(&mut self.stream.groups[place])
     }
 
-    /// What is remembered of idempotent producers.
+    /// The state of idempotent producers.
     pub fn producers(&mut self) -> &mut Producers {
         self.stream.producers.get_or_insert_default()
     }

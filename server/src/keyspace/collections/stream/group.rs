@@ -5,9 +5,9 @@ use super::id::StreamId;
 use super::sequence::{Keyed, Sequence};
 use crate::keyspace::collections::allocated_bytes;
 
-/// In place of a consumer's number: the entry was released, and belongs to nobody.
+/// The consumer number of a released entry, which has no owner.
 const NOBODY: u32 = u32::MAX;
-/// An entry that was delivered so often counts no further.
+/// The value at which the delivery count saturates.
 const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
 /// An entry that was delivered but not acknowledged.
@@ -16,14 +16,15 @@ pub struct Pending {
     /// The entry's id. The entry itself may have been deleted since.
     pub id: StreamId,
     consumer: u32,
-    /// The time of the last delivery, in Unix milliseconds. For released entries, a negative number by which they are ordered.
+    /// The time of the last delivery, in Unix milliseconds. For released entries, a negative number by which they are
+    /// ordered.
     delivered_ms: i64,
     /// The number of deliveries.
     pub deliveries: u64,
 }
 
 impl Pending {
-    /// The consumer that has it, unless it was released.
+    /// The consumer that owns the entry; `None` if it was released.
     pub fn consumer(&self) -> Option<ConsumerRef> {
         (self.consumer != NOBODY).then_some(ConsumerRef(self.consumer))
     }
@@ -33,7 +34,7 @@ impl Pending {
         if self.consumer == NOBODY { 0 } else { self.delivered_ms }
     }
 
-    /// What orders it among the pending entries by age.
+    /// The sort key for ordering pending entries by age.
     pub(super) fn age(&self) -> i64 {
         self.delivered_ms
     }
@@ -45,7 +46,7 @@ impl Keyed for Pending {
     }
 }
 
-/// Refers to a consumer, until that is deleted.
+/// A reference to a consumer. Valid until the consumer is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ConsumerRef(u32);
 
@@ -117,7 +118,7 @@ impl Group {
         self.consumers[number as usize].as_ref().expect("it is there")
     }
 
-    /// Lets `change` change a consumer, and updates the memory account.
+    /// Calls `change` to change a consumer, and updates the memory accounting.
     fn change<R>(&mut self, number: u32, change: impl FnOnce(&mut Consumer) -> R) -> R {
         let consumer = self.consumers[number as usize].as_mut().expect("it is there");
         self.consumer_bytes -= consumer.bytes();
@@ -135,12 +136,12 @@ impl Group {
         self.by_name.iter().map(|number| (ConsumerRef(*number), self.of(*number)))
     }
 
-    /// The consumer at a place in the order of names.
+    /// The consumer at an index in the order of names.
     pub(super) fn consumer_at(&self, place: usize) -> Option<&Consumer> {
         self.by_name.get(place).map(|number| self.of(*number))
     }
 
-    /// A consumer's place in the order of names.
+    /// A consumer's index in the order of names.
     pub(super) fn place_of(&self, of: ConsumerRef) -> usize {
         self.place(self.of(of.0).name()).expect("it is there")
     }
@@ -243,18 +244,18 @@ impl Group {
         self.pending.iter().filter(|pending| pending.consumer == NOBODY)
     }
 
-    /// The pending entries, those first that were released, and then those that were delivered longest ago.
+    /// The pending entries, oldest first. Released entries come before all others.
     pub fn oldest(&mut self) -> impl Iterator<Item = &Pending> {
         let order = self.ages.order(self.pending.iter().map(|pending| (pending.age(), pending.id)));
         order.iter().filter_map(|(_, id)| self.pending.get(*id))
     }
 
-    /// How many pending entries [`Group::oldest`] and [`Group::release`] have to put in order first.
+    /// The number of pending entries that [`Group::oldest`] and [`Group::release`] would have to sort first.
     pub fn unsorted(&self) -> usize {
         if self.ages.known().is_some() { 0 } else { self.pending.len() }
     }
 
-    /// When the entry was delivered that [`Group::oldest`] would name first, of those that `counts` accepts.
+    /// The delivery time of the first entry in [`Group::oldest`] order that `counts` accepts.
     pub fn oldest_ms(&self, counts: impl Fn(StreamId) -> bool) -> Option<i64> {
         let ms = match self.ages.known() {
             Some(order) => order.iter().find(|(_, id)| counts(*id)).map(|(age, _)| *age),
@@ -268,14 +269,15 @@ impl Group {
         self.put(Pending { id, consumer: to.0, delivered_ms, deliveries });
     }
 
-    /// Makes an entry pending for nobody, so that any consumer may claim it at once. Those released earlier go first.
+    /// Makes an entry pending without an owner, so that any consumer may claim it at once. Entries are claimed in the
+    /// order of their release.
     pub fn release(&mut self, id: StreamId, deliveries: u64) {
         let order = self.ages.order(self.pending.iter().map(|pending| (pending.age(), pending.id)));
         let last = order.range(..(0, StreamId::MIN)).next_back().map_or(i64::MIN, |(age, _)| *age);
         self.put(Pending { id, consumer: NOBODY, delivered_ms: last.saturating_add(1).min(-1), deliveries });
     }
 
-    /// Adds a released entry as another copy has it.
+    /// Adds a released entry from another replica's snapshot.
     pub(super) fn add_released(&mut self, id: StreamId, age: i64, deliveries: u64) {
         self.put(Pending { id, consumer: NOBODY, delivered_ms: age, deliveries });
     }

@@ -4,8 +4,8 @@
 //! stream:  blocks, in the order of their ids            a block: about a hundred entries, packed (`block`)
 //!          groups, in the order of their names          a group: consumers, and what is pending (`group`)
 //! ```
-//! A stream is always a large collection. Unlike others, it remains when its last entry is removed, since its last id and its
-//! groups are still needed.
+//! A stream is always a large collection. Unlike others, it remains when its last entry is removed, since its last id
+//! and its groups are still needed.
 
 mod ages;
 pub(in crate::keyspace) mod block;
@@ -53,12 +53,12 @@ pub struct LargeStream {
     entries_added: u64,
     groups: Vec<Group>,
     group_bytes: usize,
-    /// There once an entry has come from an idempotent producer.
+    /// Allocated when the first entry from an idempotent producer arrives.
     producers: Option<Box<Producers>>,
 }
 
 impl LargeStream {
-    /// For reading one that is not stored.
+    /// A read-only reference, for a stream that is not in the keyspace.
     pub fn view(&self) -> StreamRef<'_> {
         StreamRef(self)
     }
@@ -105,7 +105,8 @@ impl LargeStream {
         }
     }
 
-    /// Marks an entry as deleted, or removes its block if that has no other live entry. Returns false if there is no such entry.
+    /// Marks an entry as deleted, or removes its block if that has no other live entry. Returns false if there is no
+    /// such entry.
     fn delete(&mut self, id: StreamId) -> bool {
         let Some(place) = self.blocks.up_to(id) else { return false };
         let block = self.blocks.at(place);
@@ -206,7 +207,7 @@ impl<'a> StreamRef<'a> {
         self.0.place_of(name).ok().map(|place| &self.0.groups[place])
     }
 
-    /// What is remembered of idempotent producers, if there were any.
+    /// The state of idempotent producers, if there were any.
     pub fn producers(&self) -> Option<&'a Producers> {
         self.0.producers.as_deref()
     }
@@ -240,8 +241,8 @@ impl StreamMut<'_, '_> {
         self.large()
     }
 
-    /// The stream, for any change. Creates it if it does not exist yet, even if it gets no entries. Changes of only groups and
-    /// counters do not count as changes of the key for WATCH, as in Redis.
+    /// The stream, for any change. Creates it if it does not exist yet, even if it gets no entries. Changes of only
+    /// groups and counters do not count as changes of the key for WATCH, as in Redis.
     fn large(&mut self) -> &mut LargeStream {
         if let Stored::Compact(_) = &*self.0.stored {
             *self.0.stored = Stored::Large(Box::new(Large::Stream(Box::default())));
@@ -322,8 +323,8 @@ impl StreamMut<'_, '_> {
     /// Removes a group; returns false if there is none with this name.
     pub fn destroy_group(&mut self, name: &[u8]) -> bool {
         let Ok(place) = self.read().0.place_of(name) else { return false };
-        // Unlike other changes of groups, this counts as a change of the key: clients that wait for entries of this group must be
-        // notified.
+        // Unlike other changes of groups, this counts as a change of the key: clients that wait for entries of this
+        // group must be notified.
         let stream = self.change();
         let group = stream.groups.remove(place);
         stream.group_bytes -= group.bytes();
@@ -336,7 +337,7 @@ impl StreamMut<'_, '_> {
         true
     }
 
-    /// What is remembered of idempotent producers. To remember more is no change of the key.
+    /// The state of idempotent producers. Changing it does not count as a change of the key.
     pub fn producers(&mut self) -> &mut Producers {
         self.large().producers.get_or_insert_default()
     }
@@ -346,7 +347,7 @@ impl StreamMut<'_, '_> {
         self.change();
     }
 
-    /// Lets `edit` change a group while it can read the stream. Returns `None` if there is no group with this name.
+    /// Calls `edit` to change a group while it can read the stream. Returns `None` if there is no group with this name.
     pub fn edit_group<R>(&mut self, name: &[u8], edit: impl FnOnce(&mut Group, StreamRef<'_>) -> R) -> Option<R> {
         let place = self.read().0.place_of(name).ok()?;
         let stream = self.large();

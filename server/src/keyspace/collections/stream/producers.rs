@@ -1,44 +1,44 @@
-//! Idempotent producers: which entries they have sent lately. An entry that is sent again is not added a second time.
+//! Idempotent producers: tracks their recent entries, so that a resent entry is not added twice.
 
 use super::id::StreamId;
 use std::collections::{HashMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// For how many seconds an entry is remembered, and the usual time.
+/// The valid range of the retention time in seconds, and its default.
 pub const SECONDS: RangeInclusive<u32> = 1..=86_400;
 const SECONDS_DEFAULT: u32 = 100;
-/// How many entries of each producer are remembered, and the usual number.
+/// The valid range of the number of entries tracked per producer, and its default.
 pub const SIZE: RangeInclusive<u32> = 1..=10_000;
 const SIZE_DEFAULT: u32 = 100;
 
-/// Bytes that a remembered entry takes beside its name, and a producer beside its own.
+/// Memory overhead of a tracked entry and of a producer, excluding their names.
 const ENTRY_BYTES: usize = 112;
 const PRODUCER_BYTES: usize = 160;
-/// Whenever an entry is added, so many producers are looked through for what is too old.
+/// The number of producers checked for expired entries whenever an entry is added.
 const LOOKS: usize = 2;
 
-/// The name of an entry, which its producer has given it, and its id.
+/// An entry's idempotent id, chosen by its producer, and its stream id.
 pub type Sent<'a> = (&'a [u8], StreamId);
 
-/// The producers of a stream, and what is remembered of them.
+/// The idempotent producers of a stream, with their recent entries.
 pub struct Producers {
-    /// For how many seconds an entry is remembered.
+    /// The retention time of a tracked entry, in seconds.
     pub seconds: u32,
-    /// How many entries of each producer are remembered.
+    /// The maximum number of entries tracked per producer.
     pub size_max: u32,
-    /// How many entries were ever remembered.
+    /// The number of entries ever tracked.
     pub added: u64,
-    /// How many entries were sent again.
+    /// The number of duplicates detected.
     pub duplicates: u64,
-    /// In the order of their names.
+    /// Sorted by name.
     all: Vec<Producer>,
-    /// The place of the next one to be looked through.
+    /// The index of the next producer to check for expired entries.
     pub(super) next: usize,
     bytes: usize,
 }
 
-/// What one producer has sent.
+/// The recent entries of one producer.
 struct Producer {
     name: Box<[u8]>,
     ids: HashMap<Arc<[u8]>, StreamId>,
@@ -61,7 +61,7 @@ impl Default for Producers {
 }
 
 impl Producer {
-    /// Forgets what is too old, and what is too much. Returns the bytes that this has freed.
+    /// Drops entries that are too old or exceed `size_max`. Returns the bytes freed.
     fn tidy(&mut self, size_max: usize, is_old: impl Fn(StreamId) -> bool) -> usize {
         let mut freed = 0;
         while let Some(oldest) = self.order.front()
@@ -79,7 +79,7 @@ impl Producers {
         self.all.binary_search_by(|producer| (*producer.name).cmp(name))
     }
 
-    /// An id says when its entry was added.
+    /// A predicate for ids older than `seconds`. An id contains the time at which its entry was added.
     fn is_old(seconds: u32, now_ms: u64) -> impl Fn(StreamId) -> bool {
         move |id| id.ms.saturating_add(u64::from(seconds) * 1000) <= now_ms
     }
@@ -90,7 +90,7 @@ impl Producers {
         id.filter(|id| !Self::is_old(self.seconds, now_ms)(*id))
     }
 
-    /// Remembers an entry.
+    /// Tracks a new entry.
     pub fn note(&mut self, (producer, name): (&[u8], &[u8]), id: StreamId, now_ms: u64) {
         self.added = self.added.wrapping_add(1);
         self.put((producer, name), id);
@@ -127,7 +127,7 @@ impl Producers {
         order.push_back(name);
     }
 
-    /// Changes the limits. What is remembered is forgotten if they differ from those before.
+    /// Sets the limits. If they change, all tracked entries are dropped.
     pub fn configure(&mut self, seconds: Option<u32>, size_max: Option<u32>) {
         let limits = (seconds.unwrap_or(self.seconds), size_max.unwrap_or(self.size_max));
         if limits != (self.seconds, self.size_max) {
@@ -136,7 +136,7 @@ impl Producers {
         }
     }
 
-    /// How many producers and entries are remembered.
+    /// The numbers of tracked producers and entries.
     pub fn counts(&self) -> (usize, usize) {
         (self.all.len(), self.all.iter().map(|producer| producer.order.len()).sum())
     }
@@ -145,13 +145,13 @@ impl Producers {
         size_of::<Self>() + self.bytes
     }
 
-    /// For [`encoding`](super::encoding): the producer at a place, by its name, and its entries, the oldest first.
+    /// The name of the producer at an index, and its entries, oldest first. Used by [`encoding`](super::encoding).
     pub(super) fn at(&self, place: usize) -> Option<(&[u8], Vec<Sent<'_>>)> {
         let producer = self.all.get(place)?;
         Some((&producer.name, producer.order.iter().map(|name| (&**name, producer.ids[name])).collect()))
     }
 
-    /// Adds an entry that another copy or server remembers.
+    /// Adds a tracked entry from another replica or server.
     pub fn add(&mut self, producer: &[u8], (name, id): Sent<'_>) {
         self.put((producer, name), id);
     }

@@ -1,20 +1,20 @@
-//! What deleting entries does to the groups that have them pending.
+//! The effect of deleting entries on the groups that have them pending.
 
 use super::{StreamId, StreamMut, Trim, TrimTo};
 
-/// What becomes of the groups' references to entries that are deleted.
+/// How a deletion treats the groups' references to an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum References {
-    /// They stay: the entries are still pending.
+    /// KEEPREF: the entries stay pending.
     #[default]
     Keep,
-    /// They go, too.
+    /// DELREF: the references are removed, too.
     Delete,
-    /// There are none: only what all groups have read and acknowledged is deleted.
+    /// ACKED: only entries that all groups have read and acknowledged are deleted.
     Acknowledged,
 }
 
-/// What became of an entry.
+/// The outcome of deleting an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deletion {
     Done,
@@ -30,7 +30,7 @@ impl StreamMut<'_, '_> {
         if references == References::Delete {
             self.acknowledge_everywhere(&[id]);
         }
-        // As in Redis, also if there is no such entry.
+        // As in Redis, this applies even if the entry does not exist.
         if references == References::Acknowledged && self.is_referenced(id) {
             return Deletion::Referenced;
         }
@@ -56,13 +56,13 @@ impl StreamMut<'_, '_> {
         let old = all.take_while(|id| !matches!(trim.to, TrimTo::Id(least) if *id >= least));
         if references == References::Delete {
             let mut ids: Vec<StreamId> = old.take(wanted).collect();
-            // Fewer may go, if whole blocks do.
+            // An approximate trim removes only whole blocks, so it may remove fewer entries.
             ids.truncate(self.trim(trim));
             self.acknowledge_everywhere(&ids);
             return ids.len();
         }
         let limit = if trim.limit > 0 { trim.limit as usize } else { usize::MAX };
-        // Behind the last entry that all groups have read, none can go.
+        // No entry after the last one that all groups have read can be removed.
         let read_by_all = stream.groups().map(|group| group.last_id).min().unwrap_or(StreamId::MAX);
         let free = old.take_while(|id| *id <= read_by_all).filter(|id| !self.is_referenced(*id));
         let ids: Vec<StreamId> = free.take(wanted.min(limit)).collect();
@@ -74,7 +74,7 @@ impl StreamMut<'_, '_> {
         self.read().groups().any(|group| group.last_id < id || group.pending(id).is_some())
     }
 
-    /// No group has these entries pending any more.
+    /// Removes these entries from the pending lists of all groups.
     fn acknowledge_everywhere(&mut self, ids: &[StreamId]) {
         let stream = self.large();
         for group in &mut stream.groups {

@@ -1,9 +1,9 @@
 //! Values sorted by id: the blocks of a stream, or pending entries.
 //!
-//! There are two levels: short runs of values, and a list of the runs. A lookup is two binary searches. Appending fills runs
-//! completely, so a stream that only grows wastes no memory; a full run is split only when a value is inserted into it. Adding or
-//! removing a run moves the others in the list. That happens once for many values, and only moves the runs up to the nearer end;
-//! most are removed at the front.
+//! There are two levels: short runs of values, and a list of the runs. A lookup is two binary searches. Appending fills
+//! runs completely, so a stream that only grows wastes no memory; a full run is split only when a value is inserted
+//! into it. Adding or removing a run moves the others in the list. That happens once for many values, and only moves
+//! the runs up to the nearer end; most are removed at the front.
 
 use super::id::StreamId;
 use crate::keyspace::collections::allocated_bytes;
@@ -72,14 +72,14 @@ impl<T: Keyed> Sequence<T> {
         self.runs.len()
     }
 
-    /// The place of the first value whose id is not below `id`.
+    /// The position of the first value whose id is not below `id`.
     pub(super) fn from(&self, id: StreamId) -> Option<Place> {
         let run = self.runs.partition_point(|run| run.last().is_some_and(|last| last.id() < id));
         let values = self.runs.get(run)?;
         Some(Place { run, at: values.partition_point(|value| value.id() < id) })
     }
 
-    /// The place of the last value whose id is not above `id`.
+    /// The position of the last value whose id is not above `id`.
     pub(super) fn up_to(&self, id: StreamId) -> Option<Place> {
         let run = self.runs.partition_point(|run| run[0].id() <= id).checked_sub(1)?;
         Some(Place { run, at: self.runs[run].partition_point(|value| value.id() <= id) - 1 })
@@ -129,7 +129,7 @@ impl<T: Keyed> Sequence<T> {
         Some(Place { run, at: self.runs[run].len() - 1 })
     }
 
-    /// The values from a place on.
+    /// The values from a position on.
     pub(super) fn iter_from(&self, place: Option<Place>) -> impl Iterator<Item = &T> {
         std::iter::successors(place, |place| self.after(*place)).map(|place| self.at(place))
     }
@@ -138,7 +138,7 @@ impl<T: Keyed> Sequence<T> {
         self.runs.iter().flatten()
     }
 
-    /// Lets `change` change a value; its id must stay.
+    /// Calls `change` to change a value; its id must stay.
     pub(super) fn change<R>(&mut self, place: Place, change: impl FnOnce(&mut T) -> R) -> R {
         let value = &mut self.runs[place.run][place.at];
         self.heap_bytes -= value.heap_bytes();
@@ -174,7 +174,7 @@ impl<T: Keyed> Sequence<T> {
         true
     }
 
-    /// Splits a full run in two, and returns what `place` has become.
+    /// Splits a full run in two, and returns the position that now corresponds to `place`.
     fn split(&mut self, place: Place) -> Place {
         let rest = self.change_run(place.run, |run| {
             let mut rest = Vec::with_capacity(RUN_MAX);
@@ -238,7 +238,7 @@ impl<T: Keyed> Sequence<T> {
         });
     }
 
-    /// Lets `change` change a run, and updates the memory account.
+    /// Calls `change` to change a run, and updates the memory accounting.
     fn change_run<R>(&mut self, number: usize, change: impl FnOnce(&mut Vec<T>) -> R) -> R {
         let run = &mut self.runs[number];
         self.run_bytes -= bytes_of::<T>(run.capacity());

@@ -12,9 +12,10 @@ type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 #[derive(Default)]
 struct GroupModel {
     consumers: BTreeSet<Vec<u8>>,
-    /// The consumer, the time of the last delivery, and the number of deliveries. Released entries have an empty name and the time 0.
+    /// The consumer, the time of the last delivery, and the number of deliveries. Released entries have an empty name
+    /// and the time 0.
     pending: BTreeMap<StreamId, (Vec<u8>, i64, u64)>,
-    /// What was released, in that order. Some of it may have a consumer again.
+    /// The released entries, in the order of their release. Some may have been claimed since.
     released: Vec<StreamId>,
 }
 

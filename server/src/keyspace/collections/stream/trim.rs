@@ -3,7 +3,7 @@
 use super::LargeStream;
 use super::id::StreamId;
 
-/// What remains after trimming.
+/// The trimming threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrimTo {
     /// At most this many entries.
@@ -22,8 +22,8 @@ pub struct Trim {
 }
 
 impl LargeStream {
-    /// Removes whole blocks from the front, and then marks entries of the next one as deleted. Follows Redis's `streamTrim`, so
-    /// that MAXLEN with `~` leaves the same entries.
+    /// Removes whole blocks from the front, and then marks entries of the next one as deleted. Follows Redis's
+    /// `streamTrim`, so that MAXLEN with `~` leaves the same entries.
     pub(super) fn trim(&mut self, trim: &Trim) -> usize {
         let before = self.length;
         while let Some(place) = self.blocks.first_place() {
