@@ -88,7 +88,7 @@ pub(super) fn run(input: &[u8]) {
     }
     one.keyspace.check_invariants();
     two.keyspace.check_invariants();
-    assert_eq!(one.keyspace.digest(), two.keyspace.digest(), "copies differ");
+    assert_eq!(one.keyspace.digest(), two.keyspace.digest(), "replicas differ");
     check_copy(&mut one);
     let garbage = one.keyspace.clear();
     one.keyspace.check_invariants();
@@ -111,7 +111,7 @@ fn call(one: &mut Bench, two: &mut Bench, words: &[Vec<u8>]) {
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let answer = one.raw(spec, &words);
     reply::check(&answer, &shown);
-    assert_eq!(answer, two.raw(spec, &words), "{shown:?} answers differently on another copy");
+    assert_eq!(answer, two.raw(spec, &words), "{shown:?} answers differently on another replica");
 }
 
 /// Whether a word may be an offset that makes a string of hundreds of megabytes, or a count as large.

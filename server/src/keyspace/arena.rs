@@ -149,7 +149,7 @@ impl Class {
         let needed = (begun + 1) as usize * self.chunk_bytes;
         let needed_frames = needed.div_ceil(FRAME_BYTES) as u32;
         if begun > 0 && self.tail.is_empty() {
-            let last = *self.pages.last().expect("a page is begun");
+            let last = *self.pages.last().expect("the class has a partly filled page");
             frames.touch(last + self.touched, needed_frames - self.touched);
             self.touched = needed_frames;
         } else {
@@ -185,7 +185,7 @@ impl Class {
                 resize(&mut self.tail, kept);
             }
         } else if begun > 0 {
-            let last = *self.pages.last().expect("a page is begun");
+            let last = *self.pages.last().expect("the class has a partly filled page");
             let needed_frames = needed.div_ceil(FRAME_BYTES) as u32;
             frames.leave(last + needed_frames, self.touched - needed_frames);
             self.touched = needed_frames;
@@ -338,7 +338,7 @@ impl Arena {
     /// If every class that fits is full, which takes at least 8 million items in each of them.
     pub(super) fn allocate(&mut self, bytes: usize) -> Ref {
         let first = class_of(bytes);
-        let number = (first..CLASSES).find(|&class| !self.classes[class].is_full()).expect("references run out");
+        let number = (first..CLASSES).find(|&class| !self.classes[class].is_full()).expect("out of chunk references");
         let class = &mut self.classes[number];
         let index = class.index(class.count);
         if class.count == class.room {

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 
 /// A snapshot part cannot be decoded, or is inconsistent with the preceding parts.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("malformed snapshot piece")]
+#[error("malformed snapshot part")]
 pub struct MalformedPiece;
 
 /// A keyspace being loaded from a snapshot: the complete items, and the values of which only some fragments have

@@ -160,7 +160,7 @@ impl Items {
                 at
             }
             Content::Large(large) => self.heap.create(shape, key, deadline, || Body::Large(large)),
-            Content::Resized(_) | Content::Kept => unreachable!("these change what is there"),
+            Content::Resized(_) | Content::Kept => unreachable!("this content requires an existing item"),
         }
     }
 

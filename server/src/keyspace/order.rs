@@ -249,7 +249,7 @@ impl Order {
             assert!(mark == NO_MARK || pages.contains(&(mark, page)));
             for (at, chunk) in arena.page(page) {
                 let Some(rank) = rank_of(chunk) else { continue };
-                assert!(mark <= rank || found.contains(&(rank, at)), "an item is in no order");
+                assert!(mark <= rank || found.contains(&(rank, at)), "an item is missing from the order");
             }
         }
     }

@@ -173,7 +173,7 @@ impl OverflowValues {
     /// Removes an entry. If another one was moved into its place, also returns that one's owner, which must be given
     /// the new number, `name`.
     pub(super) fn remove(&mut self, name: u32) -> (OverflowValue, Option<Ref>) {
-        let last_page = self.pages.last_mut().expect("it is there");
+        let last_page = self.pages.last_mut().expect("the list is not empty");
         let last = last_page.pop().expect("pages are not empty");
         if last_page.is_empty() {
             self.pages.pop();

@@ -136,7 +136,7 @@ impl View {
                 self.backlog.push_back(Vec::with_capacity(block_bytes));
                 self.backlog_capacity += block_bytes;
             }
-            let block = self.backlog.back_mut().expect("there is one");
+            let block = self.backlog.back_mut().expect("the backlog has a block");
             let (before, capacity) = (block.len(), block.capacity());
             more = piece::write_item(block, key, items.heap.item(at), &mut position, block_bytes);
             self.backlog_bytes += block.len() - before;

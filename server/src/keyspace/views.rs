@@ -17,7 +17,7 @@ impl Region {
     /// # Panics
     /// If a snapshot reader is open already.
     pub fn open_view(&mut self) {
-        assert!(!self.is_viewed, "one view at a time");
+        assert!(!self.is_viewed, "a snapshot reader is already open");
         self.is_viewed = true;
         self.each_database(|keyspace| keyspace.view = Some(Box::new(View::new(keyspace.database()))));
     }
@@ -29,7 +29,7 @@ impl Region {
     /// # Panics
     /// If no snapshot reader is open.
     pub fn read_view(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
-        assert!(self.is_viewed, "a view is open");
+        assert!(self.is_viewed, "no snapshot reader is open");
         // As with regions, the largest backlog is read first.
         let unread = self.unread_views();
         let Some((next, _)) = unread.iter().max_by_key(|(_, backlog_bytes)| *backlog_bytes) else {

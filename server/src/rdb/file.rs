@@ -91,7 +91,7 @@ pub enum FileError {
     /// A record of an unknown type. Records have no lengths, so the rest of the file cannot be read.
     #[error("it is damaged, or newer than this program, at byte {at}: type {type_byte} is unknown")]
     Unknown { type_byte: u8, at: u64 },
-    #[error("it was written during a slot migration, and has only a part of some slots")]
+    #[error("it was written during a slot migration, so some slots are incomplete")]
     SlotImport,
     /// The file is truncated: a record cannot be read, and there is no end marker.
     #[error("its end is missing after {0} bytes, as if it was not copied completely")]

@@ -118,7 +118,7 @@ impl FileWriter {
 
     /// Adds an item, given its DUMP payload.
     pub fn item(&mut self, key: &[u8], deadline_ms: Option<u64>, payload: &[u8]) -> io::Result<()> {
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "DUMP has told no value");
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "invalid DUMP payload");
         let (value, _checksum) = payload.split_last_chunk::<8>().ok_or_else(malformed)?;
         let (value, version) = value.split_last_chunk::<2>().ok_or_else(malformed)?;
         let translated = match self.reads {

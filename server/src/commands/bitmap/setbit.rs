@@ -14,7 +14,7 @@ pub static SETBIT: CommandSpec = CommandSpec {
     family: Family::Bitmap,
     since: "2.2.0",
     usage: "key offset value",
-    summary: "Set one bit of a string and get what it was.",
+    summary: "Set one bit of a string and return its previous value.",
     pads_to: Some(|args| Some((bit_offset(&args[2], u32::MAX).ok()? / 8) as usize + 1)),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE

@@ -19,7 +19,7 @@ pub static EXPIRE: CommandSpec = CommandSpec {
     id: 69,
     since: "1.0.0",
     usage: "key seconds [NX | XX | GT | LT]",
-    summary: "Let a key expire after the given number of seconds.",
+    summary: "Set the TTL of a key in seconds.",
     handler: Handler::Write(|context, args, reply| apply(context, args, reply, SECONDS, Base::Now, "expire")),
     ..ROW
 };
@@ -29,7 +29,7 @@ pub static PEXPIRE: CommandSpec = CommandSpec {
     id: 70,
     since: "2.6.0",
     usage: "key milliseconds [NX | XX | GT | LT]",
-    summary: "Let a key expire after the given number of milliseconds.",
+    summary: "Set the TTL of a key in milliseconds.",
     event: Event::Named("expire"),
     handler: Handler::Write(|context, args, reply| apply(context, args, reply, MILLISECONDS, Base::Now, "pexpire")),
     ..ROW
@@ -40,7 +40,7 @@ pub static EXPIREAT: CommandSpec = CommandSpec {
     id: 71,
     since: "1.2.0",
     usage: "key unix-time-seconds [NX | XX | GT | LT]",
-    summary: "Let a key expire at a time given in seconds since 1970.",
+    summary: "Set the expiry time of a key as a Unix time in seconds.",
     event: Event::Named("expire"),
     handler: Handler::Write(|context, args, reply| apply(context, args, reply, SECONDS, Base::Epoch, "expireat")),
     ..ROW
@@ -51,7 +51,7 @@ pub static PEXPIREAT: CommandSpec = CommandSpec {
     id: 72,
     since: "2.6.0",
     usage: "key unix-time-milliseconds [NX | XX | GT | LT]",
-    summary: "Let a key expire at a time given in milliseconds since 1970.",
+    summary: "Set the expiry time of a key as a Unix time in milliseconds.",
     event: Event::Named("expire"),
     handler: Handler::Write(|context, args, reply| apply(context, args, reply, MILLISECONDS, Base::Epoch, "pexpireat")),
     ..ROW

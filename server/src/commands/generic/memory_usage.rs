@@ -13,7 +13,7 @@ pub static MEMORY_USAGE: CommandSpec = CommandSpec {
     family: Family::Server,
     since: "4.0.0",
     usage: "key [SAMPLES count]",
-    summary: "Tell how many bytes a key and its value take.",
+    summary: "Get the memory usage of a key and its value, in bytes.",
     differs: "Exact: SAMPLES is checked and has no effect.",
     work: Work::Elements(50),
     handler: Handler::Read(read),

@@ -50,7 +50,7 @@ pub static FREQ: CommandSpec = CommandSpec {
 pub static IDLETIME: CommandSpec = CommandSpec {
     name: "idletime",
     id: 89,
-    summary: "Tell for how many seconds a key has not been used.",
+    summary: "Get the idle time of a key, in seconds.",
     differs: "Recency is kept by the leader and approximate after a failover.",
     handler: Handler::Read(idletime),
     ..ROW

@@ -13,7 +13,7 @@ pub static PERSIST: CommandSpec = CommandSpec {
     family: Family::Generic,
     since: "2.2.0",
     usage: "key",
-    summary: "Remove the expiry time of a key, so that it stays.",
+    summary: "Remove the TTL of a key.",
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };

@@ -18,9 +18,9 @@ pub static SCAN: CommandSpec = CommandSpec {
     family: Family::Generic,
     since: "2.8.0",
     usage: "cursor [MATCH pattern] [COUNT count] [TYPE type]",
-    summary: "Walk through the keys of the database, a few at a time.",
+    summary: "Iterate over the keys of the database with a cursor.",
     complexity: "O(COUNT) per call",
-    differs: "The cursor is a position in the order of the keys' hashes, so it stays valid while nodes come and go. On the cluster port, a node has the keys that it leads, or has led in the last minute.",
+    differs: "The cursor is a position in the order of the keys' hashes, so it stays valid while nodes are added and removed. On the cluster port, a node has the keys that it leads, or has led in the last minute.",
     work: Work::Step,
     handler: Handler::Scan(step),
     ..CommandSpec::BASE

@@ -17,7 +17,7 @@ pub static TTL: CommandSpec = CommandSpec {
     name: "ttl",
     id: 73,
     since: "1.0.0",
-    summary: "Get the number of seconds until a key expires.",
+    summary: "Get the TTL of a key in seconds.",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Read(|context, args, reply| {
         read(context, args, reply, |at, now| in_seconds(at.saturating_sub(now)))
@@ -29,7 +29,7 @@ pub static PTTL: CommandSpec = CommandSpec {
     name: "pttl",
     id: 74,
     since: "2.6.0",
-    summary: "Get the number of milliseconds until a key expires.",
+    summary: "Get the TTL of a key in milliseconds.",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, now| at.saturating_sub(now))),
     ..ROW
@@ -39,7 +39,7 @@ pub static EXPIRETIME: CommandSpec = CommandSpec {
     name: "expiretime",
     id: 75,
     since: "7.0.0",
-    summary: "Get the time at which a key expires, in seconds since 1970.",
+    summary: "Get the expiry time of a key as a Unix time in seconds.",
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, _| in_seconds(at))),
     ..ROW
 };
@@ -48,7 +48,7 @@ pub static PEXPIRETIME: CommandSpec = CommandSpec {
     name: "pexpiretime",
     id: 76,
     since: "7.0.0",
-    summary: "Get the time at which a key expires, in milliseconds since 1970.",
+    summary: "Get the expiry time of a key as a Unix time in milliseconds.",
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, _| at)),
     ..ROW
 };

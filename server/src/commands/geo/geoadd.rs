@@ -18,7 +18,7 @@ pub static GEOADD: CommandSpec = CommandSpec {
     family: Family::Geo,
     since: "3.2.0",
     usage: "key [NX | XX] [CH] <longitude latitude member> ...",
-    summary: "Store places, or move them.",
+    summary: "Add members with their coordinates to a geospatial index, or update them.",
     complexity: "O(N log M), N members given, M stored",
     event: Event::Named("zadd"),
     handler: Handler::Write(apply),

@@ -14,7 +14,7 @@ pub static GEODIST: CommandSpec = CommandSpec {
     family: Family::Geo,
     since: "3.2.0",
     usage: "key member1 member2 [M | KM | FT | MI]",
-    summary: "Get the distance between two places.",
+    summary: "Get the distance between two members of a geospatial index.",
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

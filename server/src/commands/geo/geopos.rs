@@ -14,7 +14,7 @@ pub static GEOHASH: CommandSpec = CommandSpec {
     family: Family::Geo,
     since: "3.2.0",
     usage: "key [member ...]",
-    summary: "Get the Geohashes of places.",
+    summary: "Get the geohashes of members.",
     complexity: "O(N), N members given",
     handler: Handler::Read(geohash),
     ..CommandSpec::BASE
@@ -29,7 +29,7 @@ pub static GEOPOS: CommandSpec = CommandSpec {
     family: Family::Geo,
     since: "3.2.0",
     usage: "key [member ...]",
-    summary: "Get the longitudes and latitudes of places.",
+    summary: "Get the longitudes and latitudes of members.",
     complexity: "O(N), N members given",
     handler: Handler::Read(geopos),
     ..CommandSpec::BASE

@@ -13,7 +13,7 @@ pub static HEXISTS: CommandSpec = CommandSpec {
     family: Family::Hash,
     since: "2.0.0",
     usage: "key field",
-    summary: "Tell whether a hash has a field.",
+    summary: "Check whether a hash has a field.",
     handler: Handler::Read(hexists),
     ..CommandSpec::BASE
 };
@@ -44,7 +44,7 @@ pub static HSTRLEN: CommandSpec = CommandSpec {
     family: Family::Hash,
     since: "3.2.0",
     usage: "key field",
-    summary: "Tell how many bytes the value of a field has.",
+    summary: "Get the length of a field's value in bytes.",
     handler: Handler::Read(hstrlen),
     ..CommandSpec::BASE
 };

@@ -23,7 +23,7 @@ pub static HEXPIRE: CommandSpec = CommandSpec {
     name: "hexpire",
     id: 144,
     usage: "key seconds [NX | XX | GT | LT] FIELDS numfields field ...",
-    summary: "Let fields expire after the given number of seconds.",
+    summary: "Set the TTL of hash fields in seconds.",
     event: Event::Silent,
     handler: Handler::Write(|context, args, reply| apply(IN_SECONDS, "hexpire", context, args, reply)),
     ..ROW
@@ -33,7 +33,7 @@ pub static HPEXPIRE: CommandSpec = CommandSpec {
     name: "hpexpire",
     id: 145,
     usage: "key milliseconds [NX | XX | GT | LT] FIELDS numfields field ...",
-    summary: "Let fields expire after the given number of milliseconds.",
+    summary: "Set the TTL of hash fields in milliseconds.",
     event: Event::Silent,
     handler: Handler::Write(|context, args, reply| apply(IN_MILLISECONDS, "hpexpire", context, args, reply)),
     ..ROW
@@ -43,7 +43,7 @@ pub static HEXPIREAT: CommandSpec = CommandSpec {
     name: "hexpireat",
     id: 146,
     usage: "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field ...",
-    summary: "Let fields expire at a time given in seconds since 1970.",
+    summary: "Set the expiry time of hash fields as a Unix time in seconds.",
     event: Event::Silent,
     handler: Handler::Write(|context, args, reply| apply(AT_SECONDS, "hexpireat", context, args, reply)),
     ..ROW
@@ -53,7 +53,7 @@ pub static HPEXPIREAT: CommandSpec = CommandSpec {
     name: "hpexpireat",
     id: 147,
     usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field ...",
-    summary: "Let fields expire at a time given in milliseconds since 1970.",
+    summary: "Set the expiry time of hash fields as a Unix time in milliseconds.",
     event: Event::Silent,
     handler: Handler::Write(|context, args, reply| apply(AT_MILLISECONDS, "hpexpireat", context, args, reply)),
     ..ROW

@@ -15,7 +15,7 @@ pub static HGETEX: CommandSpec = CommandSpec {
     family: Family::Hash,
     since: "8.0.0",
     usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field ...",
-    summary: "Get the values of fields and change when the fields expire.",
+    summary: "Get the values of fields and set or remove their TTL.",
     complexity: "O(N), N fields given",
     differs: "As in Redis 8.0.",
     event: Event::Silent,

@@ -14,7 +14,7 @@ pub static HPERSIST: CommandSpec = CommandSpec {
     family: Family::Hash,
     since: "7.4.0",
     usage: "key FIELDS numfields field ...",
-    summary: "Remove the deadlines of fields.",
+    summary: "Remove the TTL of hash fields.",
     complexity: "O(N), N fields given",
     handler: Handler::Write(apply),
     ..CommandSpec::BASE

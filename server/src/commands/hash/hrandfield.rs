@@ -15,7 +15,7 @@ pub static HRANDFIELD: CommandSpec = CommandSpec {
     since: "6.2.0",
     usage: "key [count [WITHVALUES]]",
     summary: "Get random fields; with a negative count they may repeat.",
-    complexity: "O(N), N fields in the answer",
+    complexity: "O(N), N fields in the reply",
     differs: "A negative count may ask for 16,777,216 repetitions at most.",
     tips: Some(&[tips::VARIES]),
     work: Work::Number(2),

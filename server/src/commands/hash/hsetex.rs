@@ -17,7 +17,7 @@ pub static HSETEX: CommandSpec = CommandSpec {
     family: Family::Hash,
     since: "8.0.0",
     usage: "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields <field value> ...",
-    summary: "Store fields of a hash, and when they expire.",
+    summary: "Store fields of a hash and set their TTL.",
     complexity: "O(N), N fields given",
     differs: "As in Redis 8.0.",
     event: Event::By(events),

@@ -19,7 +19,7 @@ const ROW: CommandSpec = CommandSpec {
 pub static HTTL: CommandSpec = CommandSpec {
     name: "httl",
     id: 148,
-    summary: "Get the number of seconds until fields expire.",
+    summary: "Get the TTL of hash fields in seconds.",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, now| in_seconds(at - now))),
     ..ROW
@@ -28,7 +28,7 @@ pub static HTTL: CommandSpec = CommandSpec {
 pub static HPTTL: CommandSpec = CommandSpec {
     name: "hpttl",
     id: 149,
-    summary: "Get the number of milliseconds until fields expire.",
+    summary: "Get the TTL of hash fields in milliseconds.",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, now| at - now)),
     ..ROW
@@ -37,7 +37,7 @@ pub static HPTTL: CommandSpec = CommandSpec {
 pub static HEXPIRETIME: CommandSpec = CommandSpec {
     name: "hexpiretime",
     id: 150,
-    summary: "Get the time at which fields expire, in seconds since 1970.",
+    summary: "Get the expiry time of hash fields as a Unix time in seconds.",
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, _| in_seconds(at))),
     ..ROW
 };
@@ -45,7 +45,7 @@ pub static HEXPIRETIME: CommandSpec = CommandSpec {
 pub static HPEXPIRETIME: CommandSpec = CommandSpec {
     name: "hpexpiretime",
     id: 151,
-    summary: "Get the time at which fields expire, in milliseconds since 1970.",
+    summary: "Get the expiry time of hash fields as a Unix time in milliseconds.",
     handler: Handler::Read(|context, args, reply| read(context, args, reply, |at, _| at)),
     ..ROW
 };

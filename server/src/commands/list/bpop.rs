@@ -56,7 +56,7 @@ pub static BLMPOP: CommandSpec = CommandSpec {
     since: "7.0.0",
     usage: "timeout numkeys key ... <LEFT | RIGHT> [COUNT count]",
     summary: "Like LMPOP, but wait if all lists are empty.",
-    complexity: "O(N + M), N keys, M elements in the answer",
+    complexity: "O(N + M), N keys, M elements in the reply",
     waits: Some(&BLMPOP_WAITS),
     event: Event::By(|args, _| (0, popped(args, 2))),
     handler: Handler::Write(many),

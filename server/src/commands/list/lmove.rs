@@ -16,7 +16,7 @@ pub static LMOVE: CommandSpec = CommandSpec {
     family: Family::List,
     since: "6.2.0",
     usage: "source destination <LEFT | RIGHT> <LEFT | RIGHT>",
-    summary: "Take an element off one end of a list and add it to an end of another.",
+    summary: "Pop an element from one list and push it to another.",
     event: Event::By(moved),
     handler: Handler::Write(lmove),
     ..CommandSpec::BASE
@@ -32,7 +32,7 @@ pub static RPOPLPUSH: CommandSpec = CommandSpec {
     family: Family::List,
     since: "1.2.0",
     usage: "source destination",
-    summary: "Take the last element of a list and make it the first of another.",
+    summary: "Pop the last element of a list and push it to the front of another.",
     deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`LMOVE` from `RIGHT` to `LEFT`" }),
     event: Event::By(|args, change| moved_between(End::Right, End::Left, args, change)),
     handler: Handler::Write(|context, args, reply| shift(End::Right, End::Left, context, args, reply)),

@@ -44,7 +44,7 @@ pub static LRANGE: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "key start stop",
     summary: "Get the elements between two positions; -1 is the last.",
-    complexity: "O(N + M), N elements before, M in the answer",
+    complexity: "O(N + M), N elements before, M in the reply",
     work: Work::Positions,
     handler: Handler::Read(lrange),
     ..CommandSpec::BASE

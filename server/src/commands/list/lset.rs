@@ -31,7 +31,7 @@ pub static LINSERT: CommandSpec = CommandSpec {
     family: Family::List,
     since: "2.2.0",
     usage: "key <BEFORE | AFTER> pivot element",
-    summary: "Add an element beside another one.",
+    summary: "Insert an element before or after another one.",
     complexity: "O(N), N elements up to the pivot",
     work: Work::Part,
     handler: Handler::Write(linsert),

@@ -16,8 +16,8 @@ pub static LPOP: CommandSpec = CommandSpec {
     family: Family::List,
     since: "1.0.0",
     usage: "key [count]",
-    summary: "Take elements off the beginning of a list.",
-    complexity: "O(N), N elements in the answer",
+    summary: "Remove and return the first elements of a list.",
+    complexity: "O(N), N elements in the reply",
     work: Work::Number(2),
     handler: Handler::Write(|context, args, reply| pop(End::Left, "lpop", context, args, reply)),
     ..CommandSpec::BASE
@@ -33,8 +33,8 @@ pub static RPOP: CommandSpec = CommandSpec {
     family: Family::List,
     since: "1.0.0",
     usage: "key [count]",
-    summary: "Take elements off the end of a list.",
-    complexity: "O(N), N elements in the answer",
+    summary: "Remove and return the last elements of a list.",
+    complexity: "O(N), N elements in the reply",
     work: Work::Number(2),
     handler: Handler::Write(|context, args, reply| pop(End::Right, "rpop", context, args, reply)),
     ..CommandSpec::BASE
@@ -51,7 +51,7 @@ pub static LMPOP: CommandSpec = CommandSpec {
     since: "7.0.0",
     usage: "numkeys key ... <LEFT | RIGHT> [COUNT count]",
     summary: "Remove and return elements of the first non-empty list.",
-    complexity: "O(N + M), N keys, M elements in the answer",
+    complexity: "O(N + M), N keys, M elements in the reply",
     event: Event::By(|args, _| (0, popped(args, 1))),
     handler: Handler::Write(lmpop),
     ..CommandSpec::BASE

@@ -28,7 +28,7 @@ pub static SISMEMBER: CommandSpec = CommandSpec {
     family: Family::Set,
     since: "1.0.0",
     usage: "key member",
-    summary: "Tell whether a set has a member.",
+    summary: "Check whether a set has a member.",
     handler: Handler::Read(sismember),
     ..CommandSpec::BASE
 };
@@ -59,7 +59,7 @@ pub static SMISMEMBER: CommandSpec = CommandSpec {
     family: Family::Set,
     since: "6.2.0",
     usage: "key member ...",
-    summary: "Tell for each of several members whether a set has it.",
+    summary: "Check for each of several members whether a set has it.",
     complexity: "O(N), N members given",
     handler: Handler::Read(smismember),
     ..CommandSpec::BASE

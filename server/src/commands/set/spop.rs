@@ -15,7 +15,7 @@ pub static SPOP: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "key [count]",
     summary: "Remove and return random members of a set.",
-    complexity: "O(N), N members in the answer",
+    complexity: "O(N), N members in the reply",
     tips: Some(&[tips::VARIES]),
     work: Work::Number(2),
     handler: Handler::Write(apply),

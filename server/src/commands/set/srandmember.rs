@@ -15,7 +15,7 @@ pub static SRANDMEMBER: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "key [count]",
     summary: "Get random members; with a negative count they may repeat.",
-    complexity: "O(N), N members in the answer",
+    complexity: "O(N), N members in the reply",
     differs: "A negative count may ask for 16,777,216 repetitions at most.",
     tips: Some(&[tips::VARIES]),
     work: Work::Number(2),

@@ -14,7 +14,7 @@ pub static SSCAN: CommandSpec = CommandSpec {
     family: Family::Set,
     since: "2.8.0",
     usage: "key cursor [MATCH pattern] [COUNT count]",
-    summary: "Walk through the members of a set, a few at a time.",
+    summary: "Iterate over the members of a set with a cursor.",
     complexity: "O(COUNT) per call",
     differs: "As HSCAN.",
     tips: Some(&[tips::VARIES]),

@@ -53,7 +53,7 @@ pub static ZINTER: CommandSpec = CommandSpec {
     usage: "numkeys key ... [WEIGHTS weight ...] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
     summary: "Get the members that are in all sorted sets, with their scores combined.",
     differs: "COUNT as in Redis 8.8.",
-    complexity: "O(N M + K log K), N members of the smallest set, M sets, K in the answer",
+    complexity: "O(N M + K log K), N members of the smallest set, M sets, K in the reply",
     work: Work::Smallest,
     handler: Handler::Read(|context, args, reply| show(Operation::Intersection, "zinter", context, args, reply)),
     ..CommandSpec::BASE

@@ -55,7 +55,7 @@ pub static BZMPOP: CommandSpec = CommandSpec {
     since: "7.0.0",
     usage: "timeout numkeys key ... <MIN | MAX> [COUNT count]",
     summary: "Like ZMPOP, but wait if all sorted sets are empty.",
-    complexity: "O(N + M log K), N keys, M members in the answer, K stored",
+    complexity: "O(N + M log K), N keys, M members in the reply, K stored",
     waits: Some(&BZMPOP_WAITS),
     event: Event::By(|args, _| (0, popped(args, 2))),
     handler: Handler::Write(many),

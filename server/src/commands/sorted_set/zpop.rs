@@ -17,7 +17,7 @@ pub static ZMPOP: CommandSpec = CommandSpec {
     since: "7.0.0",
     usage: "numkeys key ... <MIN | MAX> [COUNT count]",
     summary: "Remove and return members of the first non-empty sorted set.",
-    complexity: "O(N + M log K), N keys, M members in the answer, K stored",
+    complexity: "O(N + M log K), N keys, M members in the reply, K stored",
     event: Event::By(|args, _| (0, popped(args, 1))),
     handler: Handler::Write(zmpop),
     ..CommandSpec::BASE
@@ -33,8 +33,8 @@ pub static ZPOPMAX: CommandSpec = CommandSpec {
     family: Family::SortedSet,
     since: "5.0.0",
     usage: "key [count]",
-    summary: "Take the members with the highest scores.",
-    complexity: "O(N log M), N members in the answer, M stored",
+    summary: "Remove and return the members with the highest scores.",
+    complexity: "O(N log M), N members in the reply, M stored",
     work: Work::Number(2),
     handler: Handler::Write(|context, args, reply| pop(true, context, args, reply)),
     ..CommandSpec::BASE
@@ -50,8 +50,8 @@ pub static ZPOPMIN: CommandSpec = CommandSpec {
     family: Family::SortedSet,
     since: "5.0.0",
     usage: "key [count]",
-    summary: "Take the members with the lowest scores.",
-    complexity: "O(N log M), N members in the answer, M stored",
+    summary: "Remove and return the members with the lowest scores.",
+    complexity: "O(N log M), N members in the reply, M stored",
     work: Work::Number(2),
     handler: Handler::Write(|context, args, reply| pop(false, context, args, reply)),
     ..CommandSpec::BASE

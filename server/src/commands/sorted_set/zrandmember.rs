@@ -16,7 +16,7 @@ pub static ZRANDMEMBER: CommandSpec = CommandSpec {
     since: "6.2.0",
     usage: "key [count [WITHSCORES]]",
     summary: "Get random members; with a negative count they may repeat.",
-    complexity: "O(N), N members in the answer",
+    complexity: "O(N), N members in the reply",
     differs: "A negative count may ask for 16,777,216 repetitions at most.",
     tips: Some(&[tips::VARIES]),
     work: Work::Number(2),

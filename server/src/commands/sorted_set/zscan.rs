@@ -15,7 +15,7 @@ pub static ZSCAN: CommandSpec = CommandSpec {
     family: Family::SortedSet,
     since: "2.8.0",
     usage: "key cursor [MATCH pattern] [COUNT count]",
-    summary: "Walk through the members of a sorted set, a few at a time.",
+    summary: "Iterate over the members of a sorted set with a cursor.",
     complexity: "O(COUNT) per call",
     differs: "As HSCAN.",
     tips: Some(&[tips::VARIES]),

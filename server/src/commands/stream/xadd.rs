@@ -20,7 +20,7 @@ pub static XADD: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO producer-id | IDMP producer-id idempotent-id] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value> ...",
     summary: "Append an entry to a stream, and optionally remove old ones.",
-    differs: "KEEPREF and its kin as in Redis 8.2, IDMP as in Redis 8.6. DUMP and exports leave out what is remembered of producers, and IDMPAUTO does not recognize what went to another server.",
+    differs: "KEEPREF, DELREF and ACKED as in Redis 8.2, IDMP as in Redis 8.6. DUMP and exports leave out the state of idempotent producers, and IDMPAUTO does not recognize entries that were sent to another server.",
     complexity: "O(1), plus O(N) for N entries removed",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Write(apply),

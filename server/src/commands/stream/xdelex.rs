@@ -19,7 +19,7 @@ pub static XDELEX: CommandSpec = CommandSpec {
     family: Family::Stream,
     since: "8.2.0",
     usage: "key [KEEPREF | DELREF | ACKED] IDS numids id ...",
-    summary: "Delete entries, and say what becomes of groups that have them pending.",
+    summary: "Delete entries, with a policy for consumer groups' references to them.",
     complexity: "O(N), N ids given",
     differs: "As in Redis 8.2.",
     event: Event::Silent,

@@ -19,7 +19,7 @@ pub static XNACK: CommandSpec = CommandSpec {
     family: Family::Stream,
     since: "8.8.0",
     usage: "key group <SILENT | FAIL | FATAL> IDS numids id ... [RETRYCOUNT count] [FORCE]",
-    summary: "Give pending entries back, so that any consumer of the group may claim them at once.",
+    summary: "Release pending entries, so that any consumer of the group may claim them at once.",
     differs: "As in Redis 8.8, but WATCH notices it. DUMP and exports give these entries to a consumer without a name.",
     complexity: "O(N log M), N ids given, M pending",
     work: Work::Pending,

@@ -16,7 +16,7 @@ pub static XPENDING: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "key group [[IDLE min-idle-time] start end count [consumer]]",
     summary: "Summarize or list the pending entries of a group.",
-    complexity: "O(N), N entries in the answer, or pending with IDLE",
+    complexity: "O(N), N entries in the reply, or pending with IDLE",
     tips: Some(&[tips::VARIES]),
     work: Work::Part,
     handler: Handler::Read(read),

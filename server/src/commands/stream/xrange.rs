@@ -10,7 +10,7 @@ pub static XRANGE: CommandSpec = CommandSpec {
     id: 387,
     usage: "key start end [COUNT count]",
     summary: "Get the entries between two ids; - and + are the first and the last.",
-    complexity: "O(log N + M), N entries, M in the answer",
+    complexity: "O(log N + M), N entries, M in the reply",
     work: Work::Part,
     handler: Handler::Read(|context, args, reply| range(false, context, args, reply)),
     ..RANGE
@@ -21,7 +21,7 @@ pub static XREVRANGE: CommandSpec = CommandSpec {
     id: 388,
     usage: "key end start [COUNT count]",
     summary: "Get the entries between two ids, last first.",
-    complexity: "O(log N + M), N entries, M in the answer",
+    complexity: "O(log N + M), N entries, M in the reply",
     work: Work::Part,
     handler: Handler::Read(|context, args, reply| range(true, context, args, reply)),
     ..RANGE

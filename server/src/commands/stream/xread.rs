@@ -20,7 +20,7 @@ pub static XREAD: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "[COUNT count] [BLOCK milliseconds] STREAMS key ... id ...",
     summary: "Get the entries after an id in each stream; BLOCK waits for new ones.",
-    complexity: "O(N), N entries in the answer",
+    complexity: "O(N), N entries in the reply",
     work: Work::Part,
     waits: Some(&XREAD_WAITS),
     handler: Handler::Read(read),

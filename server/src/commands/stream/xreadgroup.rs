@@ -25,7 +25,7 @@ pub static XREADGROUP: CommandSpec = CommandSpec {
     usage: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key ... id ...",
     summary: "Get entries that the group has not delivered yet, or those pending for this consumer.",
     differs: "CLAIM as in Redis 8.4.",
-    complexity: "O(N), N entries in the answer",
+    complexity: "O(N), N entries in the reply",
     work: Work::Part,
     waits: Some(&XREADGROUP_WAITS),
     event: Event::Silent,

@@ -17,7 +17,7 @@ pub static XTRIM: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]",
     summary: "Remove the oldest entries of a stream.",
-    differs: "KEEPREF and its kin as in Redis 8.2.",
+    differs: "KEEPREF, DELREF and ACKED as in Redis 8.2.",
     complexity: "O(N), N entries removed",
     tips: Some(&[tips::VARIES]),
     work: Work::Part,

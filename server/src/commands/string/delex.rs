@@ -18,7 +18,7 @@ pub static DELEX: CommandSpec = CommandSpec {
     family: Family::String,
     since: "8.4.0",
     usage: "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]",
-    summary: "Delete a key if its string is this one or another one, or whatever it holds.",
+    summary: "Delete a key, optionally only if its value or digest equals or differs from a given one.",
     complexity: "O(1), with a digest O(N), N bytes",
     differs: "As in Redis 8.4.",
     handler: Handler::Write(delex),
@@ -36,7 +36,7 @@ pub static DELIFEQ: CommandSpec = CommandSpec {
     family: Family::String,
     since: "9.0.0",
     usage: "key value",
-    summary: "Delete a key if its string is this one.",
+    summary: "Delete a key if its value equals the given string.",
     differs: "As in Valkey 9.0.",
     handler: Handler::Write(delifeq),
     ..CommandSpec::BASE

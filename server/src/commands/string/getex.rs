@@ -17,7 +17,7 @@ pub static GETEX: CommandSpec = CommandSpec {
     family: Family::String,
     since: "6.2.0",
     usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
-    summary: "Get a string and change when its key expires.",
+    summary: "Get a string and set or remove its TTL.",
     reads: Some(&Reading { by: &GET, options: 2, writes: &[] }),
     event: Event::By(|args, change| match change.how {
         // The new deadline has passed already.

@@ -14,7 +14,7 @@ pub static GETRANGE: CommandSpec = CommandSpec {
     since: "2.4.0",
     usage: "key start end",
     summary: "Get the part of a string between two byte positions.",
-    complexity: "O(N), N bytes of the answer",
+    complexity: "O(N), N bytes of the reply",
     returns_value: true,
     handler: Handler::Read(read),
     ..CommandSpec::BASE
@@ -30,7 +30,7 @@ pub static SUBSTR: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "key start end",
     summary: "The old name of GETRANGE.",
-    complexity: "O(N), N bytes of the answer",
+    complexity: "O(N), N bytes of the reply",
     deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "`GETRANGE`" }),
     returns_value: true,
     handler: Handler::Read(read),

@@ -14,7 +14,7 @@ pub static GETSET: CommandSpec = CommandSpec {
     family: Family::String,
     since: "1.0.0",
     usage: "key value",
-    summary: "Store a string and get the one that was there.",
+    summary: "Store a string and return the previous value.",
     deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`SET` with `GET`" }),
     event: Event::Named("set"),
     handler: Handler::Write(apply),

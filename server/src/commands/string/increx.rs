@@ -20,7 +20,7 @@ pub static INCREX: CommandSpec = CommandSpec {
     family: Family::String,
     since: "8.8.0",
     usage: "key [BYFLOAT increment | BYINT increment] [SATURATE] [LBOUND lowest] [UBOUND highest] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]",
-    summary: "Add to a number within bounds, and change when its key expires.",
+    summary: "Increment a number within bounds, and set or remove its TTL.",
     differs: "As in Redis 8.8.",
     event: Event::By(|args, change| match change.how {
         // The new deadline has passed already.

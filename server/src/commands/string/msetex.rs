@@ -23,7 +23,7 @@ pub static MSETEX: CommandSpec = CommandSpec {
     family: Family::String,
     since: "8.4.0",
     usage: "numkeys <key value> ... [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
-    summary: "Store several strings with one deadline, if none or all of the keys exist.",
+    summary: "Store several strings with one TTL, optionally only if none or all of the keys exist.",
     complexity: "O(N), N keys",
     differs: "As in Redis 8.4 and Valkey 9.1.",
     event: Event::By(events),

@@ -19,8 +19,8 @@ pub static SET: CommandSpec = CommandSpec {
     family: Family::String,
     since: "1.0.0",
     usage: "key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
-    summary: "Store a string, whatever the key held before.",
-    differs: "A deadline in the past (EXAT, PXAT) deletes the key at once. IFEQ and its kin as in Redis 8.4.",
+    summary: "Store a string, replacing any existing value.",
+    differs: "An expiry time in the past (EXAT, PXAT) deletes the key at once. IFEQ, IFNE, IFDEQ and IFDNE as in Redis 8.4.",
     event: Event::By(events),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE

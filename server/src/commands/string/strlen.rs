@@ -13,7 +13,7 @@ pub static STRLEN: CommandSpec = CommandSpec {
     family: Family::String,
     since: "2.2.0",
     usage: "key",
-    summary: "Tell how many bytes a string has.",
+    summary: "Get the length of a string in bytes.",
     handler: Handler::Read(read),
     ..CommandSpec::BASE
 };

@@ -41,7 +41,7 @@ pub(in crate::keyspace) struct Dense<E> {
 
 /// The stored hashes, by index.
 #[derive(Default)]
-#[expect(clippy::vec_box, reason = "a page that is there is not moved when others come")]
+#[expect(clippy::vec_box, reason = "existing pages must not move when the vector grows")]
 struct HashPages(Vec<Box<[u32; PAGE]>>);
 
 impl HashPages {
@@ -148,7 +148,7 @@ impl<E: Named> Dense<E> {
     /// # Panics
     /// If there are more than four thousand million elements.
     pub(in crate::keyspace) fn push(&mut self, new: E) -> u32 {
-        let place = u32::try_from(self.len()).ok().filter(|place| *place != u32::MAX).expect("places run out");
+        let place = u32::try_from(self.len()).ok().filter(|place| *place != u32::MAX).expect("out of element indexes");
         let hash_of_new = hash(self.seed, new.name());
         self.heap_bytes += new.heap_bytes();
         if (place as usize).is_multiple_of(PAGE) {

@@ -406,7 +406,7 @@ impl ListMut<'_, '_> {
     pub fn pop<R>(&mut self, end: End, show: impl FnOnce(Element<'_>) -> R) -> R {
         self.0.changed = true;
         let last = self.read().len() - 1;
-        let element = self.read().at(if end == End::Left { 0 } else { last }).expect("there is one");
+        let element = self.read().at(if end == End::Left { 0 } else { last }).expect("list is not empty");
         let shown = show(element);
         match &mut *self.0.stored {
             Stored::Compact(held) => {

@@ -133,7 +133,7 @@ const PURGE_DELAY: mi_option_t = mi_option_use_numa_nodes - 1;
 
 /// Sets the allocator's purge delay, unless `MIMALLOC_PURGE_DELAY` is set. Must be called before other threads are
 /// started.
-#[expect(unsafe_code, reason = "the allocator's function has no safe name")]
+#[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
 pub fn configure_allocator() {
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         // SAFETY: the function stores a number in a table of the allocator, without synchronisation. No other thread is
@@ -146,7 +146,7 @@ pub fn configure_allocator() {
 /// millisecond for every ten megabytes.
 ///
 /// Otherwise the first thread to allocate after the delay would do this work, and that thread serves clients.
-#[expect(unsafe_code, reason = "the allocator's function has no safe name")]
+#[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
 pub fn give_back_freed() {
     // SAFETY: the function takes no address, may be called on any thread at any time, and does not touch memory in use.
     // If the program uses another allocator, this one's heap is empty.
@@ -154,7 +154,7 @@ pub fn give_back_freed() {
 }
 
 /// Frees the empty pages that the allocator caches for this thread.
-#[expect(unsafe_code, reason = "the allocator's function has no safe name")]
+#[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
 pub(in crate::keyspace) fn release_unused() {
     // SAFETY: as above.
     unsafe { libmimalloc_sys::mi_collect(false) }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    #[expect(unsafe_code, reason = "the allocator's function has no safe name")]
+    #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
     fn the_delay_is_the_option_that_is_set() {
         // SAFETY: it reads a number.
         let delay = || unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };

@@ -62,7 +62,7 @@ mod imp {
 
     pub(super) fn new(bytes: usize) -> Area {
         let map = MmapOptions::new().len(bytes + HUGE_BYTES).no_reserve_swap().map_anon();
-        let map = map.unwrap_or_else(|error| panic!("no addresses for {bytes} bytes of items: {error}"));
+        let map = map.unwrap_or_else(|error| panic!("cannot map {bytes} bytes for items: {error}"));
         let begin = map.as_ptr().align_offset(HUGE_BYTES);
         Area { map, begin }
     }
@@ -92,7 +92,7 @@ mod imp {
         let _ = area.map.advise_range(Advice::PopulateWrite, area.begin + range.start, range.len());
     }
 
-    #[expect(unsafe_code, reason = "what is in the range is nobody's any more")]
+    #[expect(unsafe_code, reason = "the range's content is no longer in use")]
     pub(super) fn give_back(area: &mut Area, range: Range<usize>) {
         assert!(range.start <= range.end && area.begin + range.end <= area.map.len());
         // For a range that is not aligned, memmap2 would start at the beginning of the first page, and the kernel stop

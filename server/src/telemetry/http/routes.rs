@@ -109,13 +109,13 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
         _ if !admits(&probe.token(), headers) => {
             // Without `Basic`, browsers leave it to the dashboard to ask for the token.
             let challenge = if path.ends_with(".json") { "Bearer" } else { "Basic realm=\"larder\", Bearer" };
-            Answer::text(401, "this page wants the http-token\n").with(header::WWW_AUTHENTICATE, challenge)
+            Answer::text(401, "this page requires the http-token\n").with(header::WWW_AUTHENTICATE, challenge)
         }
         "/metrics" => Answer::new(200, METRICS, probe.metrics()),
         "/status.json" => Answer::new(200, JSON, probe.overview().await).with(header::CACHE_CONTROL, "no-store"),
         "/keys.json" => match probe.keys() {
             Some(keys) => Answer::new(200, JSON, keys.await).with(header::CACHE_CONTROL, "no-store"),
-            None => Answer::text(503, "this node has no place in a cluster yet\n"),
+            None => Answer::text(503, "this node has not joined a cluster yet\n"),
         },
         _ => Answer::text(404, "try /status, /metrics, /healthz or /readyz\n"),
     }

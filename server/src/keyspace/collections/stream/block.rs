@@ -65,7 +65,7 @@ pub(super) struct Found {
 fn number(bytes: &[u8], at: usize) -> (i64, usize) {
     match listpack::read(bytes, at) {
         (Element::Integer(number), next) => (number, next),
-        (Element::Bytes(_), _) => unreachable!("blocks are checked where they come from outside"),
+        (Element::Bytes(_), _) => unreachable!("untrusted blocks are validated"),
     }
 }
 

@@ -294,7 +294,7 @@ impl<'a> StreamRef<'a> {
         let StreamRef(stream) = *self;
         let mut place = stream.blocks.first_place();
         (0..stream.blocks.len()).map(move |_| {
-            let block = stream.blocks.at(place.expect("as many as there are"));
+            let block = stream.blocks.at(place.expect("the block count is exact"));
             place = place.and_then(|place| stream.blocks.after(place));
             (block.id(), block.bytes())
         })
@@ -324,7 +324,7 @@ impl StreamBuilder {
         self.stream.blocks.insert(block).then_some(())
     }
 
-    #[expect(clippy::len_without_is_empty, reason = "of no use")]
+    #[expect(clippy::len_without_is_empty, reason = "no caller needs it")]
     pub fn len(&self) -> usize {
         self.stream.length
     }

@@ -115,12 +115,12 @@ impl Group {
     }
 
     fn of(&self, number: u32) -> &Consumer {
-        self.consumers[number as usize].as_ref().expect("it is there")
+        self.consumers[number as usize].as_ref().expect("the consumer exists")
     }
 
     /// Calls `change` to change a consumer, and updates the memory accounting.
     fn change<R>(&mut self, number: u32, change: impl FnOnce(&mut Consumer) -> R) -> R {
-        let consumer = self.consumers[number as usize].as_mut().expect("it is there");
+        let consumer = self.consumers[number as usize].as_mut().expect("the consumer exists");
         self.consumer_bytes -= consumer.bytes();
         let result = change(consumer);
         self.consumer_bytes += consumer.bytes();
@@ -143,7 +143,7 @@ impl Group {
 
     /// A consumer's index in the order of names.
     pub(super) fn place_of(&self, of: ConsumerRef) -> usize {
-        self.place(self.of(of.0).name()).expect("it is there")
+        self.place(self.of(of.0).name()).expect("the consumer exists")
     }
 
     pub fn find(&self, name: &[u8]) -> Option<ConsumerRef> {
@@ -180,7 +180,7 @@ impl Group {
                 self.change(found.0, |consumer| consumer.seen_ms = now_ms);
                 found
             }
-            None => self.create(name, now_ms).expect("there is none"),
+            None => self.create(name, now_ms).expect("the name is new"),
         }
     }
 
@@ -191,9 +191,9 @@ impl Group {
 
     /// Deletes a consumer with its pending entries; returns how many these were.
     pub fn delete(&mut self, of: ConsumerRef) -> usize {
-        let place = self.place(self.of(of.0).name()).expect("it is there");
+        let place = self.place(self.of(of.0).name()).expect("the consumer exists");
         self.by_name.remove(place);
-        let consumer = self.consumers[of.0 as usize].take().expect("it is there");
+        let consumer = self.consumers[of.0 as usize].take().expect("the consumer exists");
         self.consumer_bytes -= consumer.bytes();
         self.free.push(of.0);
         if consumer.pending.len() > self.pending.len() / 16 {
@@ -227,7 +227,7 @@ impl Group {
     /// The entries pending for one consumer whose ids are not below `from`.
     pub fn pending_of(&self, of: ConsumerRef, from: StreamId) -> impl Iterator<Item = &Pending> {
         let ids = &self.of(of.0).pending;
-        ids.iter_from(ids.from(from)).map(|id| self.pending.get(*id).expect("pending here, pending there"))
+        ids.iter_from(ids.from(from)).map(|id| self.pending.get(*id).expect("the group has it pending"))
     }
 
     pub fn pending(&self, id: StreamId) -> Option<&Pending> {

@@ -5,8 +5,8 @@ const MOVES_SHOWN = 5;
 function showCluster(cluster) {
   const { nodes, partitions, moves, together, stay_spread: staySpread } = cluster;
   const unserved = partitions.filter((partition) => !partition.served).length;
-  const place = together ? 'Keys are together in one partition' : `Keys are ${staySpread ? 'kept ' : ''}spread`;
-  const writes = unserved === 0 ? 'all take writes' : `${number(unserved)} take no writes`;
+  const place = together ? 'All keys are merged into one partition' : `Keys are ${staySpread ? 'kept ' : ''}split across partitions`;
+  const writes = unserved === 0 ? 'all accept writes' : `${number(unserved)} unavailable for writes`;
   const count = `${plural(nodes.length, 'node')}, ${plural(partitions.length, 'partition')}`;
   write($('keys'), partitions.length > 0 ? `${count}: ${writes}. ${place}.` : '');
   document.querySelector('.legend .moves').hidden = moves.length === 0;
@@ -56,7 +56,7 @@ function showNodes({ nodes, me }) {
     row.dataset.no = node.no;
     const { used_bytes: used, room_bytes: room, busy_percent: busy } = node.load ?? {};
     const figures = [
-      [node.connected ? node.state : 'no connection'],
+      [node.connected ? node.state : 'unreachable'],
       [number(node.leads)],
       [number(node.copies)],
       [used === undefined ? NOTHING : bytes(used), used / room],
@@ -80,14 +80,14 @@ function showMoves({ nodes, moves, moving }) {
   const progress = ({ bytes: size, arrived }) => (arrived < size ? arrived / size : -1);
   const shown = [...moves].sort((one, other) => progress(other) - progress(one)).slice(0, MOVES_SHOWN).map(describe);
   const rest = moves.length - shown.length;
-  const lines = rest > 0 ? [...shown, [`and ${plural(rest, 'other copy', 'other copies')}`]] : shown;
+  const lines = rest > 0 ? [...shown, [`and ${plural(rest, 'other replica', 'other replicas')}`]] : shown;
   each($('moves'), lines, () => element('li', element('span'), element('span')), (line, [text, share]) => {
     write(line.firstElementChild, text);
     gauge(line.lastElementChild, share);
   });
   const { copies, bytes_left: left, seconds_left: seconds } = moving ?? {};
-  const when = seconds === null ? 'once all nodes that get some are within reach' : `in about ${age(Math.max(seconds, 1))}`;
-  write($('moving'), moving ? `${plural(copies, 'copy', 'copies')} to come, ${bytes(left)}, ${when}` : '');
+  const when = seconds === null ? 'once all target nodes are reachable' : `in about ${age(Math.max(seconds, 1))}`;
+  write($('moving'), moving ? `Rebalancing: ${plural(copies, 'replica', 'replicas')} to move, ${bytes(left)}, ${when}` : '');
 }
 
 /** There may be thousands of them, so they are written only while somebody looks. */

@@ -57,7 +57,7 @@ function chart(rates) {
   svg.querySelector('.line').setAttribute('d', line);
   svg.querySelector('.area').setAttribute('d', line && `${line}V100H${right - rates.length + 1}Z`);
   const label = `The last ${age(rates.length)}: ${number(Math.min(...rates))} to ${number(Math.max(...rates))}`;
-  svg.setAttribute('aria-label', rates.length > 0 ? label : 'Nothing is known yet');
+  svg.setAttribute('aria-label', rates.length > 0 ? label : 'No data yet');
   write($('chart-top'), number(top));
   showPoint(rates);
 }

@@ -22,24 +22,24 @@ function showKeys({ hot, big, slots, prefixes, slow, sizes_age_seconds: found, s
   const name = ({ key, database }) => (database === 0 ? visible(key) : `${visible(key)} (database ${database})`);
   const perSecond = (value) => number(value, (value < 1 && 2) || (value < 10 && 1) || 0);
   table($('hot'), hot.map((key) => [name(key), perSecond(key.per_second)]));
-  write($('hot-rest'), hot.length > 0 ? 'Commands of the last minute or so, estimated from samples.' : 'None lately.');
+  write($('hot-rest'), hot.length > 0 ? 'Commands of about the last minute, estimated from samples.' : 'None recently.');
 
   const holds = ({ type, elements }) => (type === 'string' ? 'a string' : `${number(elements)} in a ${type}`);
   table($('big'), big.map((key) => [name(key), holds(key), bytes(key.bytes)]));
-  const partial = 'Some partitions are not counted yet, or out of reach.';
-  const counted = found === null ? 'They are being counted.' : (isComplete && `Counted ${age(found)} ago.`) || partial;
+  const partial = 'Some partitions are not counted yet, or are unreachable.';
+  const counted = found === null ? 'Counting keys.' : (isComplete && `Counted ${age(found)} ago.`) || partial;
   write($('big-rest'), counted);
 
   table($('slots'), slots.map((one) => [one.slot, number(one.keys), bytes(one.bytes)]));
-  write($('slots-rest'), slots.length > 0 || found === null ? `${counted} CLUSTER SLOT-STATS counts any slot now.` : 'No keys.');
+  write($('slots-rest'), slots.length > 0 || found === null ? `${counted} CLUSTER SLOT-STATS reports current counts for any slot.` : 'No keys.');
 
   table($('slow'), slow.map((one) => [one.command, duration(one.microseconds * 1000), `${age(one.age_seconds)} ago`]));
-  write($('slow-rest'), slow.length > 0 ? 'The latest of those that took longer than slowlog-log-slower-than. SLOWLOG GET shows them whole.' : 'None.');
+  write($('slow-rest'), slow.length > 0 ? 'The latest commands that took longer than slowlog-log-slower-than. SLOWLOG GET shows them in full.' : 'None.');
 
   const titles = { none: 'no prefix', others: 'all others' };
   const row = ({ kind, prefix, keys, bytes: size, hits, misses, evicted }) => [
     titles[kind] ?? prefix, number(keys), bytes(size), percent(hits / (hits + misses)), number(evicted),
   ];
   table($('prefixes'), prefixes.map(row));
-  write($('prefixes-rest'), prefixes.length > 0 ? `${counted} Hit ratio and evictions are those since the start, from samples.` : 'No keys.');
+  write($('prefixes-rest'), prefixes.length > 0 ? `${counted} Hit ratio and evictions are estimated from samples since startup.` : 'No keys.');
 }

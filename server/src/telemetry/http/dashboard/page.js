@@ -33,7 +33,7 @@ function showNode({ cluster, version, uptime_seconds: uptime, warnings, notes, c
   const address = me?.client ?? location.host;
   document.title = `${address} – Larder`;
   write($('address'), address);
-  const facts = [me?.no ? `Node ${me.no}` : 'No place in a cluster yet', `version ${version}`, `up for ${age(uptime)}`];
+  const facts = [me?.no ? `Node ${me.no}` : 'Not in a cluster yet', `version ${version}`, `up for ${age(uptime)}`];
   write($('facts'), `${facts.join(', ')}, ${cluster.ready ? 'ready' : 'not ready'}`);
   list($('warnings'), warnings);
   list($('notes'), notes);
@@ -43,15 +43,15 @@ function showNode({ cluster, version, uptime_seconds: uptime, warnings, notes, c
 
 function showFigures({ counters, memory, clients, saves }, always, lately) {
   const time = (share) => (lately ? duration(percentile(lately.commands, share)) : NOTHING);
-  const sinceStart = (value, text) => (Number.isFinite(value) ? `${text(value)} since the start` : 'nothing since the start');
+  const sinceStart = (value, text) => (Number.isFinite(value) ? `${text(value)} since startup` : 'none since startup');
   const timeSinceStart = (share) => sinceStart(percentile(always.commands, share), duration);
   const limited = memory.max > 0;
   const share = memory.used / memory.max;
   const figures = [
     { name: 'Hit ratio', value: percent(lately?.hitRatio()), note: sinceStart(always.hitRatio(), percent) },
-    { name: 'Median time', value: time(0.5), note: timeSinceStart(0.5) },
-    { name: '99 % take at most', value: time(0.99), note: timeSinceStart(0.99) },
-    { name: 'Clients', value: number(clients.connected), note: `${number(clients.max)} at most` },
+    { name: 'p50 latency', value: time(0.5), note: timeSinceStart(0.5) },
+    { name: 'p99 latency', value: time(0.99), note: timeSinceStart(0.99) },
+    { name: 'Clients', value: number(clients.connected), note: `limit ${number(clients.max)}` },
     {
       name: 'Memory',
       value: bytes(memory.used),
@@ -59,11 +59,11 @@ function showFigures({ counters, memory, clients, saves }, always, lately) {
       alarm: limited && share >= 1 && memory.policy === 'noeviction',
       note: limited ? `${percent(share)} of ${bytes(memory.max)}, ${memory.policy}` : 'no limit',
     },
-    { name: 'Saved', ...saved(saves) },
+    { name: 'Last checkpoint', ...saved(saves) },
     ...[['Evicted', 'evicted'], ['Expired', 'expired']].map(([name, counter]) => ({
       name,
       value: lately ? `${rate(lately.perSecond(counter))} / s` : NOTHING,
-      note: `${number(counters[counter])} since the start`,
+      note: `${number(counters[counter])} since startup`,
     })),
   ];
   const create = () => element('div', element('dt'), element('dd'), element('dd', element('span'), element('span')));
@@ -82,7 +82,7 @@ function showFigures({ counters, memory, clients, saves }, always, lately) {
 function saved({ on, under_way: underWay, seconds_ago: ago, failed, changes, loaded_percent: loaded }) {
   const unsaved = `${plural(changes, 'change')} ${ago === null ? 'so far' : 'since'}`;
   if (loaded !== null) {
-    return { value: 'Loading', note: `${loaded} % of what was saved` };
+    return { value: 'Loading', note: `${loaded} % loaded` };
   }
   if (failed) {
     return { value: 'Failed', note: `${unsaved}; see the log`, alarm: true };
@@ -91,7 +91,7 @@ function saved({ on, under_way: underWay, seconds_ago: ago, failed, changes, loa
     return { value: 'Saving', note: unsaved };
   }
   const value = ago === null ? 'Not yet' : `${age(ago)} ago`;
-  return { value: on || ago !== null ? value : 'Off', note: on ? unsaved : 'kept in memory alone' };
+  return { value: on || ago !== null ? value : 'Off', note: on ? unsaved : 'in memory only' };
 }
 
 function showDatabases({ databases, cluster }) {
@@ -134,7 +134,7 @@ async function ask(path) {
     return null;
   }
   if (!answer.ok) {
-    throw new Error(`it answers ${answer.status}`);
+    throw new Error(`HTTP status ${answer.status}`);
   }
   return answer.json();
 }
@@ -158,7 +158,7 @@ async function look() {
   if (overview === undefined) {
     lostAt ??= new Date();
     document.title = document.title.replace(/^(Lost: )?/, 'Lost: ');
-    turn('lost', `No answer since ${lostAt.toLocaleTimeString()}, trying again`);
+    turn('lost', `No answer since ${lostAt.toLocaleTimeString()}, retrying`);
     return;
   }
   lostAt = null;
@@ -173,7 +173,7 @@ function askForToken() {
   document.querySelector('main').hidden = true;
   form.hidden = false;
   turn('', 'Waiting for the token');
-  write($('token-wrong'), wasWrong ? 'That is not the token of this node.' : '');
+  write($('token-wrong'), wasWrong ? 'Wrong token for this node.' : '');
   $('token-text').focus();
 }
 
