@@ -239,8 +239,8 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// Visits up to `count` members from rank `from` on. With `reverse`, ranks count from the highest score, and
-    /// members are visited downwards.
+    /// Visits up to `count` members, starting at rank `from`. With `reverse`, they are visited in descending order;
+    /// `from` still counts from the lowest score.
     pub fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(Element<'a>, f64)) {
         match *self {
             Self::Compact(bytes) if !reverse => {

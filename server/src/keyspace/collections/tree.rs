@@ -304,8 +304,8 @@ impl Tree {
         }
     }
 
-    /// Visits `count` entries from rank `from` on. With `reverse`, ranks count from the end, and entries are visited
-    /// downwards.
+    /// Visits up to `count` entries, starting at rank `from`. With `reverse`, they are visited in descending order;
+    /// `from` still counts from the lowest score.
     pub(super) fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(Entry)) {
         fn walk(node: &Node, skip: &mut usize, left: &mut usize, reverse: bool, visit: &mut dyn FnMut(Entry)) {
             match node {
