@@ -2,12 +2,12 @@
 
 use bytes::BytesMut;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use larder::clock::{tick_of, unix_ms};
-use larder::commands::block::{BlockReader, CommandOptions, encode};
-use larder::commands::{Context, Handler};
 use larder::dispatch::Lookup;
-use larder::keyspace::{HashSeed, Keyspace};
-use larder::level::Level;
+use larder_base::clock::{tick_of, unix_ms};
+use larder_base::level::Level;
+use larder_engine::exec::block::{BlockReader, CommandOptions, encode};
+use larder_engine::{Context, Handler};
+use larder_keyspace::{HashSeed, Keyspace};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
 use std::hint::black_box;
 
@@ -48,6 +48,7 @@ fn encode_block(criterion: &mut Criterion) {
 }
 
 fn apply_block(criterion: &mut Criterion) {
+    larder_commands::install();
     let (buffer, batch) = requests();
     let mut block = BytesMut::new();
     encode_all(&buffer, &batch, &mut block);

@@ -1,8 +1,8 @@
 //! Measures what the store itself costs, for random keys among a million.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use larder::clock::{tick_of, unix_ms};
-use larder::keyspace::{Deadline, EvictionPolicy, HashSeed, Keyspace, Policies};
+use larder_base::clock::{tick_of, unix_ms};
+use larder_keyspace::{Deadline, EvictionPolicy, HashSeed, Keyspace, Policies};
 use std::hint::black_box;
 
 #[global_allocator]

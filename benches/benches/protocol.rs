@@ -2,7 +2,7 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use larder::dispatch::Lookup;
-use larder::ids::PartitionId;
+use larder_base::ids::PartitionId;
 use larder_protocol::{CommandBatch, RequestDecoder, slot_of};
 use std::hint::black_box;
 

@@ -7,9 +7,8 @@ use crate::memory::{self, fill};
 use crate::plot::{self, Chart};
 use crate::target::Target;
 use std::error::Error;
-use std::fmt;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 /// A kind of run: one row of the table for each server.
 #[derive(Clone, Copy, Debug, serde::Serialize)]

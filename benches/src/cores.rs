@@ -9,8 +9,7 @@ use crate::generator::{Mix, Plan, Requests};
 use crate::machine::Machine;
 use crate::memory::fill;
 use crate::target::{Counters, Target};
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 const KEYS: u32 = 1_000_000;
 const VALUE_BYTES: usize = 64;

@@ -1,8 +1,7 @@
 //! CPU time and memory of processes, from /proc.
 
-use std::fs;
-use std::io;
 use std::time::Duration;
+use std::{fs, io};
 
 /// User and system time of a process with all of its threads, including those that have ended.
 ///

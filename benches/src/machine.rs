@@ -1,7 +1,6 @@
 //! Describes the machine that ran a benchmark.
 
-use std::fmt;
-use std::fs;
+use std::{fmt, fs};
 
 /// The properties of the machine that are needed to interpret the results.
 #[derive(Clone, Debug, serde::Serialize)]

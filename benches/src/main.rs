@@ -3,19 +3,11 @@
 #![allow(clippy::print_stdout, reason = "its results are what it prints")]
 
 use benches::compare::{self, ClusterReport, Effort, Kind};
-use benches::cores;
 use benches::generator::Mix;
 use benches::hitratio::trace::{Synthetic, Trace};
 use benches::hitratio::{self, Contestant};
-use benches::load;
-use benches::memory;
-use benches::messages;
-use benches::near;
-use benches::operate;
-use benches::reconnect;
-use benches::scale;
 use benches::target::{Target, resolve};
-use benches::{stream, together, types};
+use benches::{cores, load, memory, messages, near, operate, reconnect, scale, stream, together, types};
 use clap::{Args, Parser, Subcommand};
 use std::error::Error;
 use std::fmt::Display;

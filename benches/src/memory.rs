@@ -4,8 +4,7 @@ use crate::cpu::resident_bytes;
 use crate::generator::{self, Mix, Plan, Requests};
 use crate::machine::Machine;
 use crate::target::Target;
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 /// Number of keys by default.
 pub const KEYS: u32 = 1_000_000;

@@ -3,9 +3,8 @@
 use crate::cpu::cpu_time;
 use crate::target::Target;
 use larder_client::{Address, Client, NearCache, Options};
-use std::fmt;
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 use tokio::task::JoinSet;
 
 const READERS: usize = 16;

@@ -13,10 +13,9 @@ use crate::target::Target;
 use cluster_tests::process::Security;
 use larder_client::{Address, Connection, Error, Options, Tls};
 use std::cell::Cell;
-use std::fmt;
-use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 use tokio::task::LocalSet;
 
 /// Number of keys used by the clients that stay connected.

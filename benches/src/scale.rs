@@ -8,8 +8,7 @@ use crate::generator::{Mix, Plan, Requests};
 use crate::machine::Machine;
 use crate::memory::fill;
 use crate::target::Target;
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 /// Bytes of every value; keys have 16.
 const VALUE_BYTES: usize = 64;

@@ -10,9 +10,8 @@ use crate::messages::Subscribers;
 use crate::target::Target;
 use crate::types::Effort;
 use cluster_tests::process::Client;
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 const CONNECTIONS: usize = 50;
 /// Number of keys.

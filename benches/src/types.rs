@@ -10,9 +10,8 @@ use crate::machine::Machine;
 use crate::memory::fill;
 use crate::target::Target;
 use cluster_tests::process::Client;
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 const PIPELINE: usize = 16;
 const CONNECTIONS: usize = 50;

@@ -5,7 +5,7 @@
 use clap::{Parser, Subcommand};
 use cluster_tests::simulation::{DISK_FAULTS, FAULTS, Fault, Kind, RESTART_FAULTS, Run, runner, simulate};
 use cluster_tests::soak;
-use larder::planted::Bug;
+use larder_base::planted::Bug;
 use std::ops::Range;
 use std::process::ExitCode;
 
@@ -72,7 +72,7 @@ fn fault(name: &str) -> Result<Fault, String> {
 
 fn main() -> ExitCode {
     if let Ok(level) = std::env::var("LARDER_LOG") {
-        larder::telemetry::init_logs(false, &level);
+        larder_telemetry::init_logs(false, &level);
     }
     match Arguments::parse().command {
         Command::Bugs => {

@@ -1,8 +1,10 @@
 //! Trouble on the machine of a node: its terminal closes, its disk is full, its clock is changed, or all connections
 //! are taken.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, SmallDisk, Value, WallClock};
-use cluster_tests::process::{free_ports, larder_binary, leave_out, miss, run_larder, wait_until};
+use cluster_tests::process::{
+    Client, Cluster, Node, NodeOptions, Place, SmallDisk, Value, WallClock, free_ports, larder_binary, leave_out, miss,
+    run_larder, wait_until,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};

@@ -1,10 +1,9 @@
 //! The memory limit of one and of three nodes, under loads that would exceed it many times over.
 
 use cluster_tests::process::{Client, Cluster, Value};
-use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::{io, thread};
 
 /// The limit of each node.
 const LIMIT_BYTES: u64 = 6 * 1024 * 1024;

@@ -7,7 +7,7 @@ use cluster_tests::simulation::Fault::{
     UnfinishedUpgrade,
 };
 use cluster_tests::simulation::{Kind, runner};
-use larder::planted::Bug;
+use larder_base::planted::Bug;
 
 /// Each bug, the kinds of faults that are used to find it (none means all), and the number of seeds within which it
 /// must be found.

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: larder::keyspace::Allocator = larder::keyspace::Allocator;
+static ALLOCATOR: larder_keyspace::Allocator = larder_keyspace::Allocator;
 
 fn main() -> ExitCode {
     larder::app::run()

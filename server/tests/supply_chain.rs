@@ -10,9 +10,9 @@ const UNSAFE: [&str; 6] = [
     "server/lua/src/stack.rs",
     "server/lua/src/stack/guards.rs",
     "server/lua/src/stack/tests.rs",
-    "server/src/keyspace/memory/allocator.rs",
-    "server/src/keyspace/memory/area.rs",
-    "server/src/keyspace/memory/prefetch.rs",
+    "server/keyspace/src/memory/allocator.rs",
+    "server/keyspace/src/memory/area.rs",
+    "server/keyspace/src/memory/prefetch.rs",
 ];
 
 fn root() -> PathBuf {

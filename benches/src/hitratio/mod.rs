@@ -12,9 +12,8 @@ use crate::machine::Machine;
 use crate::target::Target;
 use cluster_tests::process::Client;
 use replay::{Replayed, replay};
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 use trace::Trace;
 
 /// Maximum number of limits that are tried.

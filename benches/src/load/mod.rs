@@ -10,10 +10,9 @@ use crate::generator::{Mix, Pace, Paced, Requests, Seen};
 use crate::machine::Machine;
 use crate::memory::fill;
 use crate::target::Target;
-use std::fmt;
-use std::io;
 use std::net::TcpStream;
 use std::time::Duration;
+use std::{fmt, io};
 pub use trouble::Trouble;
 
 /// Bytes of the values that busy connections read and write.

@@ -10,10 +10,9 @@ use crate::figures::median;
 use crate::machine::Machine;
 use clients::{Clients, Seen};
 use cluster_tests::process::{Client, Cluster, RedisServer, run_larder};
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 /// Timeout of each step.
 const LIMIT: Duration = Duration::from_secs(900);

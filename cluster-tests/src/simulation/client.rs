@@ -7,7 +7,7 @@ use super::node::Connection;
 use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use bytes::Bytes;
-use larder::commands::session::PortKind;
+use larder_engine::client::session::PortKind;
 use openraft::AsyncRuntime;
 use std::fmt;
 use std::sync::Arc;

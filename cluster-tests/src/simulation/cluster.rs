@@ -12,14 +12,14 @@ use crate::linearizability::{
     History, Operation, Outcome, PairInput, PairOutput, QueueInput, QueueOutput, StringInput,
 };
 use crate::serializability::{Fate, Transaction};
-use larder::clock::Judgement;
-use larder::cluster::directory::{DirectoryCommand, DirectoryState};
-use larder::ids::{CopyId, NodeName, NodeNo, PartitionId};
-use larder::layout::Layout;
-use larder::level::Level;
-use larder::partition::Role;
-use larder::planted::{Bug, planted};
-use larder::topology::NodeState;
+use larder_base::clock::Judgement;
+use larder_base::ids::{CopyId, NodeName, NodeNo, PartitionId};
+use larder_base::layout::Layout;
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use larder_base::topology::NodeState;
+use larder_cluster::directory::{DirectoryCommand, DirectoryState};
+use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,6 +70,7 @@ impl Cluster {
         repair_after: u64,
         persistence: Option<Persistence>,
     ) -> Arc<Self> {
+        larder_commands::install();
         let directory = Directory::new(&network, create, repair_after);
         spawn_on(WORLD, Arc::clone(&directory).run());
         let cluster = Arc::new(Self {

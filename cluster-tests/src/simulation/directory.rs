@@ -9,10 +9,10 @@ use super::network::{Network, below, chance};
 use super::runtime::{current, ms, sleep};
 use super::statistics::Counters;
 use futures::future::BoxFuture;
-use larder::cluster::directory::{Applied, DirectoryCommand, DirectoryError, DirectoryPort, DirectoryState};
-use larder::ids::NodeNo;
-use larder::level::Level;
-use larder::topology::NodeState;
+use larder_base::ids::NodeNo;
+use larder_base::level::Level;
+use larder_base::topology::NodeState;
+use larder_cluster::directory::{Applied, DirectoryCommand, DirectoryError, DirectoryPort, DirectoryState};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -161,11 +161,7 @@ impl Directory {
         }
     }
 
-    fn decide(
-        &self,
-        leader: NodeNo,
-        command: DirectoryCommand,
-    ) -> Result<Applied, larder::cluster::directory::Refused> {
+    fn decide(&self, leader: NodeNo, command: DirectoryCommand) -> Result<Applied, larder_cluster::directory::Refused> {
         let response = {
             let mut inner = self.inner.lock();
             let before = Arc::clone(&inner.state);

@@ -9,9 +9,9 @@ use super::extras::ask;
 use super::node::Connection;
 use super::runtime::{Sim, ms, sleep};
 use crate::process::{Value, encode, read_value};
-use larder::ids::{NodeNo, PartitionId};
-use larder::partition::{Partition, Role};
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_protocol::slot_of;
+use larder_replication::partition::{Partition, Role};
 use openraft::AsyncRuntime;
 use std::sync::Arc;
 

@@ -5,12 +5,12 @@ use super::network::Network;
 use super::runtime::{Sim, ms, sleep, spawn};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder::cluster::forwarding::ForwardLinks;
-use larder::cluster::member_addresses::{PeerLinks, Place};
-use larder::cluster::service;
-use larder::ids::NodeNo;
-use larder::links::CallError;
-use larder::raft::{GroupRpc, PeerUnreachable};
+use larder_base::ids::NodeNo;
+use larder_cluster::forwarding::ForwardLinks;
+use larder_cluster::member_addresses::{PeerLinks, Place};
+use larder_cluster::service;
+use larder_peer::CallError;
+use larder_replication::raft::{GroupRpc, PeerUnreachable};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 

@@ -3,20 +3,20 @@
 use super::runtime::{Sim, world};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder::cluster::directory::{Applied, DirectoryCommand, DirectoryError};
-use larder::cluster::member::Member;
-use larder::commands::observers::Observers;
-use larder::commands::port::{
+use larder_base::ids::DatabaseNo;
+use larder_base::layout::{KeyOrder, KeyPlan, Layout};
+use larder_base::topology::{HostPort, Topology};
+use larder_base::world::World;
+use larder_cluster::directory::{Applied, DirectoryCommand, DirectoryError};
+use larder_cluster::member::Member;
+use larder_config::Settings;
+use larder_engine::client::session::Clients;
+use larder_engine::exec::observers::Observers;
+use larder_engine::node::{
     ClusterStatus, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder,
     ShutdownMode, SlotKeys,
 };
-use larder::commands::session::Clients;
-use larder::config::Settings;
-use larder::ids::DatabaseNo;
-use larder::layout::{KeyOrder, KeyPlan, Layout};
-use larder::telemetry::Stats;
-use larder::topology::{HostPort, Topology};
-use larder::world::World;
+use larder_telemetry::Stats;
 use std::sync::Arc;
 
 pub struct Port {

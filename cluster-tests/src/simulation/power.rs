@@ -7,7 +7,7 @@ use super::faults::{crash, tell};
 use super::judge::Event;
 use super::network::{below, chance};
 use super::runtime::{WORLD, ms, sleep, spawn_on};
-use larder::ids::NodeNo;
+use larder_base::ids::NodeNo;
 use std::sync::Arc;
 
 /// Longer than the other nodes wait for a node that they do not need for a quorum.

@@ -1,7 +1,7 @@
 //! Runs many seeds on several threads.
 
 use super::{Counters, Kind, Run, simulate};
-use larder::planted::Bug;
+use larder_base::planted::Bug;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,5 +57,5 @@ pub fn run(seeds: Range<u64>, kind: Kind<'_>, threads: usize, bug: Option<Bug>, 
 
 /// Plants a bug on this thread, or none.
 pub fn plant(bug: Option<Bug>) {
-    larder::planted::plant(bug);
+    larder_base::planted::plant(bug);
 }

@@ -9,9 +9,8 @@ mod sample;
 
 use crate::process::{Cluster, Load, Node, Value, run_larder, wait_until};
 pub use sample::{Findings, Sample};
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 /// Number of nodes, except while one is being replaced.
 const NODES: usize = 3;

@@ -1,10 +1,8 @@
 //! Measurements of a node, and the conclusions from many of them.
 
 use crate::process::{Node, Value};
-use std::fmt;
-use std::fs;
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fmt, fs, io};
 
 /// Number of commands that are timed.
 const TIMED: usize = 300;

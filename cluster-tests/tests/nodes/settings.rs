@@ -1,7 +1,7 @@
 //! Cluster-wide settings: CONFIG SET at any node, restarts with the same and with edited flags, and what status says.
 
 use cluster_tests::process::{Cluster, run_larder, wait_until};
-use larder::config::{Change, SETTINGS};
+use larder_config::{Change, SETTINGS};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);

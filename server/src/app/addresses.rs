@@ -1,10 +1,9 @@
 //! The addresses where a node listens, and those that it advertises.
 
 use super::{Failure, failed, misconfigured};
-use crate::config::{SettingName, Settings, parse_host_port};
 use crate::net;
-use crate::setting;
-use crate::topology::HostPort;
+use larder_base::topology::HostPort;
+use larder_config::{SettingName, Settings, parse_host_port, setting};
 use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};

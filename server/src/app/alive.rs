@@ -2,8 +2,8 @@
 //! block its peer port.
 
 use super::asking::{Access, status};
-use crate::ids::NodeName;
-use crate::topology::{HostPort, Topology};
+use larder_base::ids::NodeName;
+use larder_base::topology::{HostPort, Topology};
 use larder_client::Error;
 use std::io;
 use std::time::Duration;
@@ -57,7 +57,7 @@ async fn ask(client: &HostPort, access: &Access) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::port_stub;
+    use larder_commands::stub_node;
     use std::io::{Read, Write};
 
     #[tokio::test]
@@ -69,7 +69,7 @@ mod tests {
             ("-ERR unknown command 'LARDER'\r\n", true),
         ] {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let mut topology = port_stub::topology(2, &[1]);
+            let mut topology = stub_node::topology(2, &[1]);
             topology.nodes[1].client.port = listener.local_addr().unwrap().port();
             let answering = std::thread::spawn(move || {
                 let mut stream = listener.accept().unwrap().0;

@@ -1,10 +1,9 @@
 //! Reloads the node's TLS certificates at run time, and warns before they expire.
 
-use crate::clock;
-use crate::cluster::Waiting;
-use crate::config::Settings;
 use crate::net::Certificates;
-use crate::setting;
+use larder_base::clock;
+use larder_cluster::Waiting;
+use larder_config::{Settings, setting};
 use std::sync::Arc;
 use std::time::Duration;
 

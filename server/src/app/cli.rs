@@ -1,8 +1,8 @@
 //! The command line.
 
-use crate::config::{parse_bytes, serve_flags};
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, Command, value_parser};
+use larder_config::{parse_bytes, serve_flags};
 
 const EXIT_CODES: &str = "Exit codes:
   0  done
@@ -295,7 +295,7 @@ mod tests {
     fn the_command_line_is_consistent() {
         command().debug_assert();
         let matches = command().get_matches_from(["larder", "serve", "--join", "a:1", "--join", "b:2", "--bind=-::1"]);
-        let explicit = crate::config::explicit(matches.subcommand_matches("serve").unwrap());
+        let explicit = larder_config::explicit(matches.subcommand_matches("serve").unwrap());
         assert_eq!(
             explicit.unwrap(),
             [("bind".to_string(), "-::1".to_string()), ("join".to_string(), "a:1 b:2".to_string())]

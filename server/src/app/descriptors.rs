@@ -1,7 +1,7 @@
 //! Limits clients so that they leave enough file descriptors to peers, the metadata group and the listeners. Each
 //! connection takes one.
 
-use crate::config::Settings;
+use larder_config::Settings;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors that clients cannot have: for links and handshakes of peers, the HTTP port, operators, the metadata

@@ -1,9 +1,8 @@
 //! `larder dev`: a cluster of child processes on this machine.
 
 use super::{Outcome, addresses, failed, misconfigured, say, serve};
-use crate::config::Settings;
-use crate::setting;
 use clap::ArgMatches;
+use larder_config::{Settings, setting};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};

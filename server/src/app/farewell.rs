@@ -4,11 +4,11 @@
 //! its own waits for the replies first.
 
 use super::node::Node;
-use crate::clock;
-use crate::commands::port::NodePort;
-use crate::commands::session::{Client, Farewell};
-use crate::topology::{HostPort, NodeInfo, NodeState, Topology};
 use bytes::Bytes;
+use larder_base::clock;
+use larder_base::topology::{HostPort, NodeInfo, NodeState, Topology};
+use larder_engine::client::session::{Client, Farewell};
+use larder_engine::node::NodePort;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;
 use std::time::Duration;

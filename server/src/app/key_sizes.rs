@@ -3,14 +3,14 @@
 //! The scan takes less than 1 % of a core, and runs only if the data has changed.
 
 use super::node::Node;
-use crate::clock;
-use crate::commands::generic::type_::type_name;
-use crate::commands::port::NodePort;
-use crate::commands::server::save::writes;
-use crate::keyspace::ValueRef;
-use crate::partition::{Partition, PartitionState, Role};
-use crate::setting;
-use crate::telemetry::{Item, KeyUse, Sizes};
+use larder_base::clock;
+use larder_commands::server::save::writes;
+use larder_config::setting;
+use larder_engine::exec::context::type_name;
+use larder_engine::node::NodePort;
+use larder_keyspace::ValueRef;
+use larder_replication::partition::{Partition, PartitionState, Role};
+use larder_telemetry::{Item, KeyUse, Sizes};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -97,8 +97,8 @@ fn elements(value: ValueRef<'_>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{DatabaseNo, PartitionId};
-    use crate::keyspace::{Deadline, HashSeed};
+    use larder_base::ids::{DatabaseNo, PartitionId};
+    use larder_keyspace::{Deadline, HashSeed};
 
     #[tokio::test]
     async fn what_a_leader_has_is_found() {

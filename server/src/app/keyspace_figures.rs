@@ -1,19 +1,20 @@
 //! Key counts for INFO. On the client port these are the items of the whole cluster, as for DBSIZE. On the cluster port
 //! they are those that this node leads, so that a client that adds up the stats of all nodes counts each item once.
 
-use crate::clock;
-use crate::cluster::routes::{Forward, ForwardKind, Routes};
-use crate::commands::block::{self, CommandOptions};
-use crate::commands::generic::dbsize::DBSIZE;
-use crate::commands::port::KeyspaceFigures;
-use crate::commands::session::PortKind;
-use crate::ids::{DatabaseNo, NodeNo};
-use crate::keyspace::DatabaseFigures;
-use crate::partition::{Replies, Role, ShareOutcome};
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
+use larder_base::clock;
+use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_cluster::routes::{Forward, ForwardKind, Routes};
+use larder_commands::generic::dbsize::DBSIZE;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::block;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::node::KeyspaceFigures;
+use larder_keyspace::DatabaseFigures;
 use larder_protocol::Args;
+use larder_replication::partition::{Replies, Role, ShareOutcome};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -143,7 +144,7 @@ fn complete(sum: &mut Databases, elsewhere: &[Elsewhere]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::block::BlockReader;
+    use larder_engine::exec::block::BlockReader;
 
     fn figures(keys: u64, expires: u64) -> DatabaseFigures {
         DatabaseFigures { keys, expires, subexpiry: 0, ttl_sum_ms: u128::from(expires) * 1000 }

@@ -1,7 +1,7 @@
 //! Whether a node that has started is still loading its data, so that PING answers LOADING.
 
-use crate::cluster::node::ClusterNode;
-use crate::partition::{Partition, Role};
+use larder_cluster::node::ClusterNode;
+use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -3,14 +3,15 @@
 
 use super::node::Node;
 use super::overview;
-use crate::clock;
-use crate::cluster::moves::moves;
-use crate::cluster::scaling::advise;
-use crate::commands::cluster::larder::top;
-use crate::commands::port::{DatabaseMemory, FollowState, Followed, NodePort};
-use crate::commands::{Family, Handler, table};
-use crate::partition::{Contention, Role};
-use crate::telemetry::{KeyReport, PrefixFigures};
+use larder_base::clock;
+use larder_cluster::moves::moves;
+use larder_cluster::scaling::advise;
+use larder_commands::cluster::larder::top;
+use larder_engine::node::{DatabaseMemory, FollowState, Followed, NodePort};
+use larder_engine::spec::table;
+use larder_engine::{Family, Handler};
+use larder_replication::partition::{Contention, Role};
+use larder_telemetry::{KeyReport, PrefixFigures};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};

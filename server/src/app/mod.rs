@@ -34,8 +34,8 @@ mod unloaded;
 mod unlock;
 mod waiting;
 
-use crate::config::with_joined_values;
-use crate::text::printable_lines;
+use larder_base::text::printable_lines;
+use larder_config::with_joined_values;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -60,6 +60,7 @@ impl From<Failure> for ExitCode {
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
+    larder_commands::install();
     let matches = cli::command().get_matches_from(with_joined_values(std::env::args_os()));
     let result = match matches.subcommand() {
         Some(("serve", matches)) => serve::run(matches),

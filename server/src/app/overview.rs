@@ -4,13 +4,12 @@
 //! It names no keys, no clients and no arguments. Hot and big keys are at `/keys.json`, where [`names_keys`] allows
 //! that.
 
-use crate::clock;
-use crate::commands::cluster::larder::Status;
-use crate::commands::port::{KeyspaceFigures, MemoryFigures, NodePort, SaveFigures};
-use crate::commands::table;
-use crate::config::{SavePoints, Settings};
-use crate::setting;
-use crate::telemetry::CommandCounters;
+use larder_base::clock;
+use larder_commands::cluster::larder::Status;
+use larder_config::{SavePoints, Settings, setting};
+use larder_engine::node::{KeyspaceFigures, MemoryFigures, NodePort, SaveFigures};
+use larder_engine::spec::table;
+use larder_telemetry::CommandCounters;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -118,9 +117,9 @@ fn commands(node: &dyn NodePort) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::port_stub::{StubNode, topology};
-    use crate::commands::session::PortKind;
     use futures::FutureExt;
+    use larder_commands::stub_node::{StubNode, topology};
+    use larder_engine::client::session::PortKind;
 
     fn overview(node: &Arc<StubNode>) -> Value {
         let text = render(Arc::clone(node) as _).now_or_never().expect("the stub answers at once");

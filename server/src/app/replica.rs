@@ -7,12 +7,11 @@
 use super::node::Node;
 use super::system::random_hex;
 use super::takeover::{ADVICE, Evictions, Follower, HOLDING, Hold, Origin, Phase, RELEASING, Server, Status};
-use crate::commands::port::{FollowState, Followed, NodePort};
-use crate::commands::pubsub::subscriptions::Topic;
-use crate::config::Settings;
-use crate::setting;
-use crate::telemetry::Stats;
 use larder_client::{Address, Options, Tls};
+use larder_config::{Settings, setting};
+use larder_engine::node::{FollowState, Followed, NodePort};
+use larder_engine::pubsub::subscriptions::Topic;
+use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::fs;
 use std::path::PathBuf;

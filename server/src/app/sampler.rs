@@ -1,11 +1,10 @@
 //! Periodic measurements: command rate, peak memory and resident memory.
 
-use super::huge_pages;
 use super::node::Node;
-use super::system;
-use crate::clock;
-use crate::commands::figures::Figures;
-use crate::keyspace::reclaim;
+use super::{huge_pages, system};
+use larder_base::clock;
+use larder_engine::node::figures::Figures;
+use larder_keyspace::reclaim;
 use std::sync::Arc;
 use std::time::Duration;
 

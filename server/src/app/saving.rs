@@ -1,14 +1,14 @@
 //! Schedules checkpoints: at the save points of `save`, on client request, after FLUSHALL, and at shutdown.
 
 use super::node::Node;
-use crate::clock::{self, UnixMs};
-use crate::cluster::keeping::Pace;
-use crate::commands::generic::flush::{flushes, until_flushed};
-use crate::commands::port::{LogFigures, NodePort, SaveFigures};
-use crate::config::SavePoints;
-use crate::journal::{SyncMode, segments};
-use crate::saves::{FILE_NAME, SaveError, SaveFile};
-use crate::setting;
+use larder_base::clock;
+use larder_base::clock::UnixMs;
+use larder_cluster::keeping::Pace;
+use larder_commands::generic::flush::{flushes, until_flushed};
+use larder_config::{SavePoints, setting};
+use larder_engine::node::{LogFigures, NodePort, SaveFigures};
+use larder_persist::checkpoint::{FILE_NAME, SaveError, SaveFile};
+use larder_persist::wal::{SyncMode, segments};
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

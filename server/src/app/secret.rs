@@ -1,9 +1,8 @@
 //! Loads the cluster secret from a file or the environment.
 
-use crate::commands::access::user::digest;
-use crate::config::{SETTINGS, SettingName, Settings, decode_text, read_text};
-use crate::links::ClusterSecret;
-use crate::setting;
+use larder_config::{SETTINGS, SettingName, Settings, decode_text, read_text, setting};
+use larder_engine::acl::user::digest;
+use larder_peer::ClusterSecret;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 

@@ -12,45 +12,43 @@ use super::loading::StartupLoad;
 use super::node::Node;
 use super::replica::Replica;
 use super::saving::{self, Saver};
-use super::secret;
 use super::sending::Sending;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::unloaded::{self, DEFAULT_DIRECTORY, Unloaded};
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, ending, failed, huge_pages, key_sizes, misconfigured, overview, sampler, system, unlock,
+    Outcome, descriptors, ending, failed, huge_pages, key_sizes, misconfigured, overview, sampler, secret, system,
+    unlock,
 };
-use crate::clock;
-use crate::cluster::Waiting;
-use crate::cluster::directory::Directory;
-use crate::cluster::identity::DataDir;
-use crate::cluster::keeping::Pace;
-use crate::cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
-use crate::cluster::routes::Forward;
-use crate::commands::access;
-use crate::commands::port::{NodeFacts, NodePort, SaveOrder};
-use crate::commands::scripting::sharing;
-use crate::commands::server::acl;
-use crate::commands::session::{Clients, PortKind};
-use crate::commands::table;
-use crate::commands::tracking::vigil;
-use crate::commands::{busy, pause};
-use crate::config::{SettingName, Settings, explicit, parse_host_port};
 use crate::dispatch::Dispatcher;
-use crate::ids::NodeNo;
-use crate::journal::SyncMode;
-use crate::keyspace::{HashSeed, Keyspace, configure_allocator};
-use crate::links::{ClusterSecret, PeerCertificates};
 use crate::net::{Certificates, Cores, Listener, Server};
-use crate::partition::ShareOutcome;
-use crate::partition::upkeep::Upkeep;
-use crate::saves::FILE_NAME as SAVED_ITEMS;
-use crate::setting;
-use crate::telemetry::{Probe, Stats, init_logs, serve_http};
-use crate::topology::HostPort;
 use clap::ArgMatches;
 use futures::future::BoxFuture;
+use larder_base::clock;
+use larder_base::ids::NodeNo;
+use larder_base::topology::HostPort;
+use larder_cluster::Waiting;
+use larder_cluster::directory::Directory;
+use larder_cluster::identity::DataDir;
+use larder_cluster::keeping::Pace;
+use larder_cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
+use larder_cluster::routes::Forward;
+use larder_commands::server::acl;
+use larder_config::{SettingName, Settings, explicit, parse_host_port, setting};
+use larder_engine::client::session::{Clients, PortKind};
+use larder_engine::client::{busy, pause};
+use larder_engine::node::{NodeFacts, NodePort, SaveOrder};
+use larder_engine::scripting::sharing;
+use larder_engine::spec::table;
+use larder_engine::tracking::vigil;
+use larder_keyspace::{HashSeed, Keyspace, configure_allocator};
+use larder_peer::{ClusterSecret, PeerCertificates};
+use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
+use larder_persist::wal::SyncMode;
+use larder_replication::partition::ShareOutcome;
+use larder_replication::partition::upkeep::Upkeep;
+use larder_telemetry::{Probe, Stats, init_logs, serve_http};
 use rustls::ServerConfig;
 use std::net::{IpAddr, TcpListener as StdListener};
 use std::path::{Path, PathBuf};
@@ -264,7 +262,7 @@ async fn serve(
     core.spawn(vigil::run(Arc::downgrade(&port)));
     let scripts = Arc::clone(&node.clients.scripts);
     // Before any client is let in.
-    access::hear(&*port, &port.users());
+    larder_engine::acl::hear(&*port, &port.users());
     acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
     acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
     acl::administrators::warn_if_none(&*port);
@@ -272,7 +270,7 @@ async fn serve(
     core.spawn(Arc::clone(&cluster).follow_shared(move |state| {
         scripts.hear(&state.libraries);
         if let Some(node) = hearing.upgrade() {
-            access::hear(&*node, &state.users);
+            larder_engine::acl::hear(&*node, &state.users);
             if node.settings().adopt(&state.shared_settings) {
                 node.settings_changed();
             }

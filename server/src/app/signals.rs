@@ -1,8 +1,7 @@
 //! The signals that stop a node.
 
-use crate::commands::port::ShutdownMode;
-use crate::config::Settings;
-use crate::setting;
+use larder_config::{Settings, setting};
+use larder_engine::node::ShutdownMode;
 use std::io;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};

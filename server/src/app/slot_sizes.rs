@@ -1,11 +1,11 @@
 //! Counts the keys of slots, and the memory that they take (CLUSTER SLOT-STATS), and lists the keys of one slot.
 
-use crate::clock;
-use crate::cluster::routes::Routes;
-use crate::commands::port::{SlotKeys, SlotSize};
-use crate::ids::DatabaseNo;
-use crate::partition::Partition;
+use larder_base::clock;
+use larder_base::ids::DatabaseNo;
+use larder_cluster::routes::Routes;
+use larder_engine::node::{SlotKeys, SlotSize};
 use larder_protocol::{SLOTS, slot_of};
+use larder_replication::partition::Partition;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

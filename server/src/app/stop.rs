@@ -1,6 +1,6 @@
 //! Coordinates the shutdown: SHUTDOWN requests it here, and the main task executes it.
 
-use crate::commands::port::ShutdownMode;
+use larder_engine::node::ShutdownMode;
 use tokio::sync::watch;
 
 /// The stages of a shutdown.

@@ -2,12 +2,11 @@
 //! log and in `larder status`, with the command that loads it.
 
 use super::backup::is_checkpoint;
-use crate::clock;
-use crate::config::Settings;
-use crate::journal::segments;
-use crate::saves::FILE_NAME;
-use crate::setting;
-use crate::topology::HostPort;
+use larder_base::clock;
+use larder_base::topology::HostPort;
+use larder_config::{Settings, setting};
+use larder_persist::checkpoint::FILE_NAME;
+use larder_persist::wal::segments;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs;

@@ -9,13 +9,13 @@
 
 use super::node::Node;
 use super::{Failure, Outcome, failed, say};
-use crate::clock;
-use crate::commands::access::user::digest;
-use crate::commands::port::NodePort;
-use crate::commands::server::acl::administrators;
-use crate::commands::server::acl::genpass::random;
-use crate::setting;
 use clap::ArgMatches;
+use larder_base::clock;
+use larder_commands::server::acl::administrators;
+use larder_commands::server::acl::genpass::random;
+use larder_config::setting;
+use larder_engine::acl::user::digest;
+use larder_engine::node::NodePort;
 use rustix::fs::{FlockOperation, OFlags, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

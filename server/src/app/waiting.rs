@@ -11,27 +11,26 @@ use super::certificates::CertificateFiles;
 use super::ending::CONNECTIONS_GRACE;
 use super::stop::{self, StopSwitch};
 use super::system;
-use crate::cluster::Waiting;
-use crate::cluster::routes::Routes;
-use crate::commands::port::{
+use crate::dispatch::{Dispatcher, Unlimited};
+use crate::net::{Cores, Listener, Server};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
+use larder_base::libraries::Libraries;
+use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
+use larder_base::users::Users;
+use larder_cluster::Waiting;
+use larder_cluster::routes::Routes;
+use larder_commands::server::acl;
+use larder_config::{Settings, setting};
+use larder_engine::client::session::Clients;
+use larder_engine::node::{
     ClusterStatus, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder, ShutdownMode,
     SlotKeys, Unset, resolve_node,
 };
-use crate::commands::server::acl;
-use crate::commands::session::Clients;
-use crate::config::Settings;
-use crate::dispatch::{Dispatcher, Unlimited};
-use crate::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
-use crate::keyspace::HashSeed;
-use crate::libraries::Libraries;
-use crate::net::{Cores, Listener, Server};
-use crate::partition::{Partition, Role};
-use crate::setting;
-use crate::telemetry::{Stats, set_level};
-use crate::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
-use crate::users::Users;
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use larder_keyspace::HashSeed;
+use larder_replication::partition::{Partition, Role};
+use larder_telemetry::{Stats, set_level};
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;

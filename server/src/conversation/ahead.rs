@@ -6,9 +6,9 @@
 
 use super::Conversation;
 use super::keyed::Cursor;
-use crate::commands::Family;
-use crate::commands::lookup::Entry;
-use crate::keyspace::Keyspace;
+use larder_engine::Family;
+use larder_engine::spec::lookup::Entry;
+use larder_keyspace::Keyspace;
 use larder_protocol::{CommandBatch, Slot, slot_of};
 
 /// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough

@@ -1,6 +1,6 @@
 //! The pipeline limit: how many commands of a connection may wait at once for replies from other tasks or nodes.
 
-use crate::limits::{BATCH_COMMANDS_MAX, OUTPUT_BATCH_BYTES_MAX};
+use larder_base::limits::{BATCH_COMMANDS_MAX, OUTPUT_BATCH_BYTES_MAX};
 
 /// An adaptive pipeline limit. The size of pending replies is unknown until all have arrived, so a connection starts
 /// with a few commands and gets more while replies are small.

@@ -2,11 +2,11 @@
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
-use crate::commands::generic::flush::is_flushall;
-use crate::commands::pause;
-use crate::commands::{Control, Handler};
 use crate::dispatch::busy::is_busy_reply;
 use crate::dispatch::rejection::Rejection;
+use larder_commands::generic::flush::is_flushall;
+use larder_engine::client::pause;
+use larder_engine::{Control, Handler};
 use larder_protocol::{Flags, ReplyBuffer};
 use std::sync::Arc;
 

@@ -2,20 +2,20 @@
 
 use super::Conversation;
 use super::gates::Candidate;
-use crate::commands::block;
-use crate::commands::blocking::is_null;
-use crate::commands::lookup::Entry;
-use crate::commands::server::logged_commands::Reason;
-use crate::commands::session::{Client, Unblock};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::blocking::{Wait, Waited};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Settled;
-use crate::partition::Wanted;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use larder_engine::client::logged_commands::Reason;
+use larder_engine::client::session::{Client, Unblock};
+use larder_engine::exec::block;
+use larder_engine::spec::blocking::is_null;
+use larder_engine::spec::lookup::Entry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::Wanted;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,9 +2,9 @@
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
-use crate::commands::busy;
-use crate::commands::session::PortKind;
-use crate::commands::{Control, Family};
+use larder_engine::client::busy;
+use larder_engine::client::session::PortKind;
+use larder_engine::{Control, Family};
 use larder_protocol::Flags;
 
 impl Conversation {

@@ -1,9 +1,9 @@
 //! Commands that work on the connection or its node, not on items.
 
 use super::{Conversation, Next};
-use crate::commands::lookup::Entry;
-use crate::commands::port::{ConnectionContext, Flow};
-use crate::commands::spec::ConnectionFn;
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::spec::ConnectionFn;
+use larder_engine::spec::lookup::Entry;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 
 impl Conversation {

@@ -3,21 +3,21 @@
 
 use super::Conversation;
 use super::scan_cursor::ScanCursor;
-use crate::commands::lookup::Entry;
-use crate::commands::session::PortKind;
-use crate::commands::spec::DataFn;
-use crate::commands::{Fanout, Handler};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::merge::is_null;
 use crate::dispatch::pieces::Piece;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
-use crate::ids::PartitionId;
-use crate::keyspace::Keyspace;
-use crate::limits::SCAN_COUNT_MAX;
-use crate::partition::{Partition, Role};
 use bytes::Bytes;
+use larder_base::ids::PartitionId;
+use larder_base::limits::SCAN_COUNT_MAX;
+use larder_engine::client::session::PortKind;
+use larder_engine::spec::DataFn;
+use larder_engine::spec::lookup::Entry;
+use larder_engine::{Fanout, Handler};
+use larder_keyspace::Keyspace;
 use larder_protocol::{Args, ReplyBuffer, scan};
+use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 
 /// SCAN's default for COUNT.

@@ -7,18 +7,17 @@
 
 use super::runs_inside_multi;
 use super::transaction::Transaction;
-use crate::commands::access::denials::Origin;
-use crate::commands::access::{self, Call, Refused, User};
-use crate::commands::client_memory::LARGE_BYTES;
-use crate::commands::lookup::Entry;
-use crate::commands::session::PortKind;
-use crate::commands::session::Session;
-use crate::commands::{Control, Family, Handler};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::{Dispatcher, key_positions};
-use crate::ids::PartitionId;
-use crate::partition::{Partition, Role};
+use larder_base::ids::PartitionId;
+use larder_engine::acl::denials::Origin;
+use larder_engine::acl::{Call, Refused, User};
+use larder_engine::client::client_memory::LARGE_BYTES;
+use larder_engine::client::session::{PortKind, Session};
+use larder_engine::spec::lookup::Entry;
+use larder_engine::{Control, Family, Handler, acl};
 use larder_protocol::{Args, Flags, KeySpec, Slot, slot_of};
+use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 
 /// A command on its way through the gates.
@@ -139,7 +138,7 @@ pub(super) fn check(
     origin: Origin,
 ) -> Result<(), Rejection> {
     user.check(call).map_err(|refused| {
-        access::note(&*dispatcher.node, refused.denial(call, &user.name, origin), Some(&session.client));
+        acl::note(&*dispatcher.node, refused.denial(call, &user.name, origin), Some(&session.client));
         let prefix: &[u8] = if refused == Refused::AnyKey { b"ERR " } else { b"NOPERM " };
         Rejection::Denied([prefix, &refused.text(call, &user.name, false)].concat())
     })

@@ -3,17 +3,18 @@
 use super::gates::Candidate;
 use super::pending::Part;
 use super::{Conversation, Next};
-use crate::commands::effort::{self, LONG};
-use crate::commands::lookup::Entry;
-use crate::commands::run::{Run, run_one};
-use crate::commands::server::monitor;
-use crate::commands::session::PortKind;
 use crate::dispatch::route::Failure;
 use crate::dispatch::run::{self, answers_alone};
-use crate::ids::PartitionId;
-use crate::limits;
-use crate::partition::Role;
+use larder_base::ids::PartitionId;
+use larder_base::limits;
+use larder_engine::client::monitors;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::effort;
+use larder_engine::exec::effort::LONG;
+use larder_engine::exec::run::{Run, run_one};
+use larder_engine::spec::lookup::Entry;
 use larder_protocol::{Args, CommandBatch, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::Role;
 
 /// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
 const HOLD_ARGUMENTS_MAX: usize = 128;
@@ -71,7 +72,7 @@ impl Conversation {
                 context.by = self.by;
                 let begun = self.dispatcher.stats.timing.begin(entry.spec.runs_scripts || entry.needs_estimate(args));
                 let ran = run_one(entry.spec, handler, context, args, out, room);
-                let calls = entry.spec.runs_scripts.then(monitor::take_calls);
+                let calls = entry.spec.runs_scripts.then(monitors::take_calls);
                 if ran.again || ran.cut && !writes {
                     out.truncate(mark);
                     if ran.cut {

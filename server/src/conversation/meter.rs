@@ -1,9 +1,9 @@
 //! Command statistics of one connection. A run of equal commands is counted together: the clock is read, and the
 //! counters that connections share are updated, only when the command changes.
 
-use crate::commands::lookup::Entry;
-use crate::commands::run::Ran;
-use crate::telemetry::Stats;
+use larder_engine::exec::run::Ran;
+use larder_engine::spec::lookup::Entry;
+use larder_telemetry::Stats;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 

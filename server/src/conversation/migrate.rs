@@ -11,23 +11,25 @@
 use super::Conversation;
 use super::gates::Candidate;
 use super::target::{Fault, Target};
-use crate::clock::UnixMs;
-use crate::commands::block::{self, CommandOptions};
-use crate::commands::generic::dump;
-use crate::commands::generic::migrate::Order;
-use crate::commands::generic::{dump::DUMP, ttl::PEXPIRETIME};
-use crate::commands::maintenance::migrated::MIGRATED;
-use crate::commands::number::parse_i64;
-use crate::commands::session::PortKind;
-use crate::commands::spec::CommandSpec;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{RoutedBlock, Settled};
 use crate::dispatch::run::Block;
-use crate::partition::Replies;
 use bytes::{Bytes, BytesMut};
 use futures::future::join_all;
+use larder_base::clock::UnixMs;
+use larder_commands::generic::dump;
+use larder_commands::generic::dump::DUMP;
+use larder_commands::generic::migrate::Order;
+use larder_commands::generic::migrated::MIGRATED;
+use larder_commands::generic::ttl::PEXPIRETIME;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::block;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::number::parse_i64;
+use larder_engine::spec::CommandSpec;
 use larder_protocol::scan::{self, Body, Header};
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer, Slot, slot_of};
+use larder_replication::partition::Replies;
 use std::sync::Arc;
 
 /// Keys that are sent before the answers are read.

@@ -42,31 +42,30 @@ mod transaction;
 mod wait;
 mod watching;
 
-use crate::commands::access;
-use crate::commands::block::CommandOptions;
-use crate::commands::blocking::{Blocking, WaitFor};
-use crate::commands::lookup::{Entry, Lookup, Unknown};
-use crate::commands::scripting::eval::unknown_digest;
-use crate::commands::scripting::sharing;
-use crate::commands::session::{PortKind, Session};
-use crate::commands::spec::Prepares;
-use crate::commands::tracking::OwnChanges;
-use crate::commands::{Control, Handler};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::watch::Watch;
 use crate::dispatch::{Dispatcher, Moment, splitmix};
-use crate::keyspace::Scope;
-use crate::limits;
-use crate::planted::{Bug, planted};
-use crate::telemetry::WarningLimiter;
 use ahead::Ahead;
 use blocking::Parked;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use gates::{Candidate, GateState, Keys};
 use keyed::Cursor;
+use larder_base::limits;
+use larder_base::planted::{Bug, planted};
+use larder_commands::scripting::eval::unknown_digest;
+use larder_engine::client::session::{PortKind, Session};
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::scripting::sharing;
+use larder_engine::spec::Prepares;
+use larder_engine::spec::blocking::{Blocking, WaitFor};
+use larder_engine::spec::lookup::{Entry, Lookup, Unknown};
+use larder_engine::tracking::OwnChanges;
+use larder_engine::{Control, Handler, acl};
+use larder_keyspace::Scope;
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
+use larder_telemetry::WarningLimiter;
 use meter::Meter;
 use observed::Logging;
 use outstanding::Outstanding;
@@ -103,7 +102,7 @@ pub struct Conversation {
     /// Whether memory was full when its last script came.
     is_full: bool,
     dice: Dice,
-    /// See [`Context::by`](crate::commands::Context::by).
+    /// See [`Context::by`](larder_engine::Context::by).
     by: u64,
     closing: bool,
 }
@@ -199,7 +198,7 @@ impl Conversation {
     /// Authenticates the client as the user that its certificate names, if there is one.
     pub fn take_certificate(&mut self, name: Option<Vec<u8>>) {
         let client = &self.session.client;
-        if let Some(user) = name.and_then(|name| access::certified(&*self.dispatcher.node, name, client)) {
+        if let Some(user) = name.and_then(|name| acl::certified(&*self.dispatcher.node, name, client)) {
             self.session.log_in(user);
         }
     }

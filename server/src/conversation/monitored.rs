@@ -3,11 +3,11 @@
 
 use super::Conversation;
 use super::pending::ReplyPlace;
-use crate::commands::lookup::Entry;
-use crate::commands::server::monitor;
 use crate::dispatch::busy::is_busy_reply;
 use crate::dispatch::route::Settled;
 use bytes::Bytes;
+use larder_engine::client::monitors;
+use larder_engine::spec::lookup::Entry;
 use larder_protocol::Args;
 
 /// A command that is shown when the pending commands of its batch are answered.
@@ -19,7 +19,7 @@ pub(super) struct Unshown {
 
 impl Conversation {
     fn describe(&self, entry: &Entry, args: Args<'_>) -> Option<Bytes> {
-        monitor::describe(self.session.client.address, self.session.database, entry, args)
+        monitors::describe(self.session.client.address, self.session.database, entry, args)
     }
 
     /// Shows a command that has run.

@@ -7,12 +7,12 @@
 
 use super::Conversation;
 use super::gates::Candidate;
-use crate::commands::run::Ran;
 use crate::dispatch::run::answers_alone;
-use crate::ids::PartitionId;
-use crate::keyspace::{Deadline, Scope};
-use crate::partition::{Partition, PartitionGuard};
+use larder_base::ids::PartitionId;
+use larder_engine::exec::run::Ran;
+use larder_keyspace::{Deadline, Scope};
 use larder_protocol::{ReplyBuffer, slot_of};
+use larder_replication::partition::{Partition, PartitionGuard};
 use smallvec::SmallVec;
 use std::sync::Arc;
 

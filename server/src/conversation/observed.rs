@@ -3,18 +3,19 @@
 
 use super::Conversation;
 use super::pending::ReplyPlace;
-use crate::commands::block::BlockReader;
-use crate::commands::key_positions::can_find_keys;
-use crate::commands::lookup::{Entry, Lookup};
-use crate::commands::server::logged_commands::{Reason, request_bytes};
-use crate::commands::session::Clients;
-use crate::commands::tracking::Mode;
-use crate::commands::{Control, Handler, table};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::key_positions;
 use crate::dispatch::run::Block;
-use crate::partition::Replies;
+use larder_engine::client::logged_commands::{Reason, request_bytes};
+use larder_engine::client::session::Clients;
+use larder_engine::exec::block::BlockReader;
+use larder_engine::spec::key_positions::can_find_keys;
+use larder_engine::spec::lookup::{Entry, Lookup};
+use larder_engine::spec::table;
+use larder_engine::tracking::Mode;
+use larder_engine::{Control, Handler};
 use larder_protocol::{Args, Flags, slot_of};
+use larder_replication::partition::Replies;
 use std::time::Instant;
 
 /// Which commands of a batch must be logged or monitored.
@@ -114,7 +115,7 @@ impl Conversation {
         }
     }
 
-    /// Ends the measurement that [`Timing::begin`](crate::telemetry::Timing::begin) started, and logs the command if it
+    /// Ends the measurement that [`Timing::begin`](larder_telemetry::Timing::begin) started, and logs the command if it
     /// was slow or has a large reply.
     #[inline]
     pub(super) fn look_back(&self, begun: Option<Instant>, entry: &Entry, args: Args<'_>, reply_bytes: usize) {

@@ -2,9 +2,9 @@
 
 use super::blocking::{Mark, Parked};
 use super::{Conversation, runs_inside_multi};
-use crate::commands::Control;
-use crate::commands::lookup::Entry;
-use crate::commands::read_only_scripts;
+use larder_engine::Control;
+use larder_engine::spec::lookup::Entry;
+use larder_engine::spec::read_only_scripts;
 use larder_protocol::{Args, Flags, KeySpec};
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -1,13 +1,14 @@
 //! The commands of a batch that could not be answered at once: a sub-batch per partition, and placeholders for their
 //! replies in the output.
 
-use crate::commands::block::{self, CommandOptions};
-use crate::commands::lookup::Entry;
 use crate::dispatch::run::Block;
-use crate::ids::PartitionId;
-use crate::partition::ANY_TERM;
 use bytes::BytesMut;
+use larder_base::ids::PartitionId;
+use larder_engine::exec::block;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::spec::lookup::Entry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::ANY_TERM;
 use smallvec::SmallVec;
 
 /// The sub-batch of one partition, while it is being built.

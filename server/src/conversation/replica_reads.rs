@@ -3,15 +3,14 @@
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
-use crate::commands::lookup::Entry;
-use crate::commands::read_only_scripts;
-use crate::commands::session::PortKind;
-use crate::commands::table;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
-use crate::partition::{Partition, Role};
+use larder_engine::client::session::PortKind;
+use larder_engine::spec::lookup::Entry;
+use larder_engine::spec::{read_only_scripts, table};
 use larder_protocol::{Flags, Slot};
+use larder_replication::partition::{Partition, Role};
 
 impl Conversation {
     /// The port whose routing rules apply to commands for a partition.

@@ -1,9 +1,9 @@
 //! Completes commands: writes and counts their errors, and applies CLIENT REPLY.
 
 use super::Conversation;
-use crate::commands::lookup::Entry;
-use crate::commands::spec::Prepares;
 use crate::dispatch::rejection::Rejection;
+use larder_engine::spec::Prepares;
+use larder_engine::spec::lookup::Entry;
 use larder_protocol::{Args, ReplyBuffer};
 
 impl Conversation {

@@ -3,10 +3,10 @@
 use super::Conversation;
 use super::gates::check;
 use super::transaction::{Transaction, selected_after};
-use crate::commands::access::Call;
-use crate::commands::access::denials::Origin;
-use crate::commands::access::user::DEFAULT;
 use crate::dispatch::rejection::Rejection;
+use larder_engine::acl::Call;
+use larder_engine::acl::denials::Origin;
+use larder_engine::acl::user::DEFAULT;
 
 impl Conversation {
     /// Reloads the connection's user. A deleted user is logged out; `access::hear` closes its connections.

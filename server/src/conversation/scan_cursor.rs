@@ -14,8 +14,8 @@
 //! first partition, at or before the position that it holds. So a scan that meets nodes of both versions, in whatever
 //! order, starts over at most once and misses nothing.
 
-use crate::ids::PartitionId;
-use crate::keyspace::Keyspace;
+use larder_base::ids::PartitionId;
+use larder_keyspace::Keyspace;
 use larder_protocol::SLOTS;
 
 /// Low bits of a position that current cursors leave out. Keys that agree in all other bits, one in tens of billions,

@@ -9,10 +9,10 @@
 use super::Conversation;
 use super::pending::{Part, Piece, ReplyPlace};
 use super::transaction::Transaction;
-use crate::commands::client_memory::ClientMemoryKind;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::route::{Failure, RoutedBlock, Settled};
 use crate::dispatch::run::Block;
+use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

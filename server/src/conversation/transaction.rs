@@ -15,29 +15,30 @@ pub(super) use queue::Transaction;
 use super::Conversation;
 use super::gates::{Candidate, Keys};
 use super::replica_reads::redirection;
-use crate::commands::block::CommandOptions;
-use crate::commands::budget::{self, ReplyBudget};
-use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES};
-use crate::commands::effort::{self, LONG};
-use crate::commands::lookup::Entry;
-use crate::commands::run::run_one;
-use crate::commands::server::monitor;
-use crate::commands::session::PortKind;
-use crate::commands::spec::Prepares;
-use crate::commands::{Control, Handler, block, number};
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{Failure, RoutedBlock, Settled};
 use crate::dispatch::run::{Block, answers_alone};
 use crate::dispatch::watch::{Place, Watch};
-use crate::ids::DatabaseNo;
-use crate::keyspace::reclaim;
-use crate::level::Level;
-use crate::limits;
-use crate::partition::{ANY_TERM, Replies, Role};
-use crate::planted::{Bug, planted};
 use bytes::BytesMut;
+use larder_base::ids::DatabaseNo;
+use larder_base::level::Level;
+use larder_base::limits;
+use larder_base::planted::{Bug, planted};
+use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
+use larder_engine::client::monitors;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::budget::ReplyBudget;
+use larder_engine::exec::effort::LONG;
+use larder_engine::exec::run::run_one;
+use larder_engine::exec::{block, budget, effort, number};
+use larder_engine::spec::Prepares;
+use larder_engine::spec::lookup::Entry;
+use larder_engine::{Control, Handler};
+use larder_keyspace::reclaim;
 use larder_protocol::{Args, Flags, ReplyBuffer};
+use larder_replication::partition::{ANY_TERM, Replies, Role};
 use queue::Queued;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -318,7 +319,7 @@ impl Conversation {
             budget.spend(out.len() - mark);
             if entry.spec.runs_scripts {
                 // No client ran MONITOR when the batch began.
-                drop(monitor::take_calls());
+                drop(monitors::take_calls());
             }
             if ran.cut && !transaction.writes {
                 out.truncate(start);

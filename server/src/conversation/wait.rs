@@ -1,16 +1,15 @@
 //! WAIT and WAITAOF: tracks the partitions that the connection has written to, and queries their leaders.
 
 use super::Conversation;
-use crate::commands::CommandError;
-use crate::commands::Control;
-use crate::commands::generic::wait::{read_wait, read_waitaof};
-use crate::commands::session::Unblock;
 use crate::dispatch::blocking::Waited;
 use crate::dispatch::followers::{FollowerQuery, one_reply};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Settled;
-use crate::ids::PartitionId;
 use futures::future::BoxFuture;
+use larder_base::ids::PartitionId;
+use larder_commands::generic::wait::{read_wait, read_waitaof};
+use larder_engine::client::session::Unblock;
+use larder_engine::{CommandError, Control};
 use larder_protocol::{Args, ReplyBuffer};
 use smallvec::SmallVec;
 use std::sync::Arc;

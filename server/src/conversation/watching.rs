@@ -2,18 +2,18 @@
 
 use super::Conversation;
 use super::gates::{Candidate, Keys};
-use crate::cluster::routes::{Forward, ForwardKind};
-use crate::commands::block;
-use crate::commands::session::PortKind;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{Failure, LeaderSearch, Settled};
 use crate::dispatch::run::{Block, Sent};
 use crate::dispatch::watch::{Place, REAP_PAUSE, REAP_PAUSES_MAX, Watch, WatchRefusal, Watched};
-use crate::ids::NodeNo;
-use crate::partition::{Fate, Refusal, Role, ShareOutcome};
 use bytes::BytesMut;
+use larder_base::ids::NodeNo;
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::block;
 use larder_protocol::{Args, Slot};
+use larder_replication::partition::{Fate, Refusal, Role, ShareOutcome};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

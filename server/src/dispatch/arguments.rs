@@ -1,6 +1,6 @@
 //! Owned arguments, of commands that outlive the buffer they arrived in or that dispatch itself puts together.
 
-use crate::limits;
+use larder_base::limits;
 use larder_protocol::Args;
 
 /// Commands with their arguments, stored one after another.

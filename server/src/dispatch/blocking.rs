@@ -10,14 +10,17 @@ use super::followers::FollowerQuery;
 use super::route::{Failure, LeaderSearch, RoutedBlock, Settled};
 use super::run::Block;
 use super::serve::unreadable;
-use crate::clock::UnixMs;
-use crate::cluster::routes::{Forward, ForwardKind};
-use crate::commands::block;
-use crate::commands::blocking::{self, WaitFor};
-use crate::commands::session::{Client, PortKind, Unblock};
-use crate::ids::{NodeNo, PartitionId};
-use crate::partition::{AskNode, Begun, Fate, Partition, Refusal, Replies, Role, ShareOutcome, Trace, Wanted};
 use bytes::Bytes;
+use larder_base::clock::UnixMs;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_engine::client::session::{Client, PortKind, Unblock};
+use larder_engine::exec::block;
+use larder_engine::spec::blocking;
+use larder_engine::spec::blocking::WaitFor;
+use larder_replication::partition::{
+    AskNode, Begun, Fate, Partition, Refusal, Replies, Role, ShareOutcome, Trace, Wanted,
+};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

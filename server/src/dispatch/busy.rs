@@ -2,8 +2,8 @@
 
 use super::Dispatcher;
 use super::serve::every_reply;
-use crate::partition::{Partition, Replies};
-use crate::setting;
+use larder_config::setting;
+use larder_replication::partition::{Partition, Replies};
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 

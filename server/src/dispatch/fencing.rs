@@ -9,11 +9,11 @@
 
 use super::Dispatcher;
 use super::progress::Progress;
-use crate::cluster::routes::{Forward, ForwardKind};
-use crate::commands::maintenance::receipt::{Answer, Receipt};
-use crate::keyspace::Scope;
-use crate::partition::{Fence, Partition, Refusal, Role, Share, ShareOutcome, Trace};
 use bytes::{Bytes, BytesMut};
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_engine::internal::receipt::{Answer, Receipt};
+use larder_keyspace::Scope;
+use larder_replication::partition::{Fence, Partition, Refusal, Role, Share, ShareOutcome, Trace};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,14 +9,14 @@
 
 use super::Dispatcher;
 use super::route::{Failure, LeaderSearch};
-use crate::cluster::routes::ForwardKind;
-use crate::commands::number::parse_i64;
-use crate::commands::session::PortKind;
-use crate::ids::{NodeNo, PartitionId};
-use crate::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
 use bytes::Bytes;
 use futures::future::join_all;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_cluster::routes::ForwardKind;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::number::parse_i64;
 use larder_protocol::ReplyBuffer;
+use larder_replication::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -4,11 +4,11 @@
 //! be found.
 
 use super::Moment;
-use crate::commands::CommandError;
-use crate::commands::block::CommandOptions;
-use crate::commands::generic::keys::KeyFilter;
-use crate::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
+use larder_commands::generic::keys::KeyFilter;
+use larder_engine::CommandError;
+use larder_engine::exec::block::CommandOptions;
 use larder_protocol::ReplyBuffer;
+use larder_replication::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
 use std::sync::Arc;
 
 /// Items that are visited under one lock hold: some tens of microseconds.

@@ -1,8 +1,8 @@
 //! Admission of commands by memory and disk space.
 
-use crate::ids::DatabaseNo;
-use crate::partition::upkeep::{Admission, Upkeep};
-use crate::partition::{Partition, Role};
+use larder_base::ids::DatabaseNo;
+use larder_replication::partition::upkeep::{Admission, Upkeep};
+use larder_replication::partition::{Partition, Role};
 
 /// Decides whether there is memory for a command.
 pub trait MemoryGate: Send + Sync + 'static {
@@ -10,7 +10,7 @@ pub trait MemoryGate: Send + Sync + 'static {
     /// the partition's lock. True for a partition that is led elsewhere: its leader decides.
     fn admit(&self, partition: &Partition) -> bool;
 
-    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](crate::commands::client_memory::LARGE_BYTES) or
+    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](larder_engine::client::client_memory::LARGE_BYTES) or
     /// more: there must be room for these bytes, too.
     fn admit_long(&self, partition: &Partition, _bytes: usize) -> bool {
         self.admit(partition)

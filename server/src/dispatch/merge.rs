@@ -1,10 +1,9 @@
 //! Merges the replies to a command that was split over partitions.
 
 use super::Rejection;
-use crate::commands::Fanout;
 use bytes::Bytes;
-use larder_protocol::ReplyBuffer;
-use larder_protocol::scan;
+use larder_engine::Fanout;
+use larder_protocol::{ReplyBuffer, scan};
 
 /// The reply of one partition.
 #[derive(Debug)]

@@ -28,19 +28,20 @@ pub(crate) mod run;
 mod serve;
 pub(crate) mod watch;
 
-pub(crate) use crate::commands::key_positions::key_positions;
-pub use crate::commands::lookup::{Entry, Lookup, Unknown};
+pub(crate) use larder_engine::spec::key_positions::key_positions;
+pub use larder_engine::spec::lookup::{Entry, Lookup, Unknown};
 pub use memory_gate::{MemoryGate, Unlimited};
 pub use rejection::Rejection;
 
-use crate::clock::{self, Tick, UnixMs};
-use crate::cluster::routes::Routes;
-use crate::commands::effort;
-use crate::commands::port::NodePort;
-use crate::telemetry::Stats;
-use crate::world::World;
 use blocking::RemoteWaits;
+use larder_base::clock;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::world::World;
+use larder_cluster::routes::Routes;
+use larder_engine::exec::effort;
+use larder_engine::node::NodePort;
 use larder_protocol::ReplyBuffer;
+use larder_telemetry::Stats;
 use serve::RemoteWatches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

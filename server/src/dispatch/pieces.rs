@@ -4,9 +4,9 @@ use super::arguments::Commands;
 use super::merge::{Part, merge};
 use super::route::{Failure, Settled};
 use super::{Dispatcher, Rejection, key_positions};
-use crate::commands::{CommandSpec, Fanout};
-use crate::ids::PartitionId;
 use bytes::Bytes;
+use larder_base::ids::PartitionId;
+use larder_engine::{CommandSpec, Fanout};
 use larder_protocol::{Args, KeySpec, ReplyBuffer, Slot, slot_of};
 
 /// The part of a command for one partition.

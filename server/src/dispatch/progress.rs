@@ -1,6 +1,6 @@
 //! The applied log position that a partition's leader reports to another node.
 
-use crate::partition::{Partition, PartitionState, Replies};
+use larder_replication::partition::{Partition, PartitionState, Replies};
 
 /// A leader's position at the time of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

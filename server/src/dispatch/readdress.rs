@@ -4,15 +4,16 @@ use super::Dispatcher;
 use super::pieces::Piece;
 use super::route::{Failure, RoutedBlock, Settled};
 use super::run::Block;
-use crate::commands::block::{self, BlockReader};
-use crate::commands::key_positions::key_positions;
-use crate::commands::pubsub::transactional::is_message;
-use crate::commands::{CommandSpec, Handler};
-use crate::ids::PartitionId;
-use crate::keyspace::Scope;
-use crate::partition::{Partition, Replies};
 use bytes::{Bytes, BytesMut};
+use larder_base::ids::PartitionId;
+use larder_engine::exec::block;
+use larder_engine::exec::block::BlockReader;
+use larder_engine::pubsub::transactional::is_message;
+use larder_engine::spec::key_positions::key_positions;
+use larder_engine::{CommandSpec, Handler};
+use larder_keyspace::Scope;
 use larder_protocol::{Args, ReplyBuffer, Slot, slot_of};
+use larder_replication::partition::{Partition, Replies};
 use std::sync::Arc;
 
 /// Consecutive commands of an encoded batch that have the same destination.

@@ -6,9 +6,9 @@
 
 use super::Dispatcher;
 use super::route::RoutedBlock;
-use crate::commands::maintenance::receipt::Receipt;
-use crate::partition::{Fate, Partition, Replies, Trace};
-use crate::planted::{Bug, planted};
+use larder_base::planted::{Bug, planted};
+use larder_engine::internal::receipt::Receipt;
+use larder_replication::partition::{Fate, Partition, Replies, Trace};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

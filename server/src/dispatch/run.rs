@@ -4,24 +4,25 @@ use super::busy::{ScriptRuns, busy};
 use super::keys::Keys;
 use super::watch::Watched;
 use super::{Dispatcher, Moment, splitmix};
-use crate::commands::CommandSpec;
-use crate::commands::block::{self, BlockError, BlockReader, CommandOptions};
-use crate::commands::budget::ReplyBudget;
-use crate::commands::effort::{self, Effort, LONG};
-use crate::commands::maintenance::arrange::layout_of;
-use crate::commands::maintenance::receipt::Receipt;
-use crate::commands::run::{Ran, run_one};
-use crate::ids::NodeNo;
-use crate::keyspace::{HashSeed, Scope};
-use crate::layout::Layout;
-use crate::limits::REPLY_BYTES_MAX;
-use crate::partition::{
+use bytes::{Bytes, BytesMut};
+use larder_base::ids::NodeNo;
+use larder_base::layout::Layout;
+use larder_base::limits::REPLY_BYTES_MAX;
+use larder_base::planted::{Bug, planted};
+use larder_engine::CommandSpec;
+use larder_engine::exec::block::{BlockError, BlockReader, CommandOptions};
+use larder_engine::exec::budget::ReplyBudget;
+use larder_engine::exec::effort::{Effort, LONG};
+use larder_engine::exec::run::{Ran, run_one};
+use larder_engine::exec::{block, effort};
+use larder_engine::internal::arrange::layout_of;
+use larder_engine::internal::receipt::Receipt;
+use larder_keyspace::{HashSeed, Scope};
+use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
+use larder_replication::partition::{
     ANY_TERM, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, Share, ShareOutcome, Trace,
 };
-use crate::planted::{Bug, planted};
-use crate::telemetry::Timing;
-use bytes::{Bytes, BytesMut};
-use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
+use larder_telemetry::Timing;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -73,7 +74,7 @@ pub(crate) struct Block {
     pub is_full: bool,
     /// Whether their cost has to be estimated before they run.
     pub needs_estimate: bool,
-    /// The client that has sent them ([`Context::by`](crate::commands::Context::by)).
+    /// The client that has sent them ([`Context::by`](larder_engine::Context::by)).
     pub by: u64,
     /// The last term in which they may be appended to the log ([`Share::term_max`]).
     pub term_max: u64,
@@ -383,8 +384,8 @@ impl Dispatcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::block::CommandOptions;
-    use crate::commands::string;
+    use larder_commands::string;
+    use larder_engine::exec::block::CommandOptions;
 
     #[test]
     fn what_needs_no_memory_is_told_apart() {

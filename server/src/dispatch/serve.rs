@@ -1,23 +1,25 @@
 //! Serves requests that other nodes forward for their connections, since this node leads the partition.
 
-use super::fencing;
 use super::progress::Progress;
 use super::run::Block;
 use super::watch::{REAP_PAUSE, REAP_PAUSES_MAX, WatchRefusal, Watched};
-use super::{Dispatcher, Moment};
-use crate::cluster::routes::{Forward, ForwardKind};
-use crate::commands::block::BlockReader;
-use crate::commands::pubsub::transactional::has_message;
-use crate::commands::scripting::eval::unknown_digest;
-use crate::commands::scripting::sharing;
-use crate::commands::{maintenance, read_only_scripts};
-use crate::ids::NodeNo;
-use crate::keyspace::Keyspace;
-use crate::level::Level;
-use crate::limits;
-use crate::partition::{Fence, Lookups, Partition, Refusal, Replies, Role, ShareOutcome, growing_databases};
+use super::{Dispatcher, Moment, fencing};
 use futures::future::join_all;
+use larder_base::ids::NodeNo;
+use larder_base::level::Level;
+use larder_base::limits;
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_commands::scripting::eval::unknown_digest;
+use larder_engine::exec::block::BlockReader;
+use larder_engine::internal;
+use larder_engine::pubsub::transactional::has_message;
+use larder_engine::scripting::sharing;
+use larder_engine::spec::read_only_scripts;
+use larder_keyspace::Keyspace;
 use larder_protocol::Slot;
+use larder_replication::partition::{
+    Fence, Lookups, Partition, Refusal, Replies, Role, ShareOutcome, growing_databases,
+};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -155,7 +157,7 @@ impl Dispatcher {
         while let Ok(Some(command)) = reader.next_command() {
             let writes = command.spec.handler.data().is_some_and(|(_, writes)| writes);
             if writes
-                && command.spec.id < maintenance::FIRST_ID
+                && command.spec.id < internal::FIRST_ID
                 && !read_only_scripts::is_declared(&clients.scripts, command.spec, command.args)
             {
                 return true;
@@ -227,7 +229,7 @@ impl Dispatcher {
         &self,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        command: &crate::commands::block::BlockCommand<'_>,
+        command: &larder_engine::exec::block::BlockCommand<'_>,
         even_due: bool,
     ) -> Result<(), WatchRefusal> {
         let mut open = self.remote_watches.open.lock();

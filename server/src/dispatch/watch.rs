@@ -1,15 +1,15 @@
 //! WATCH: the keys that a connection watches, at this node or at another.
 
 use super::Dispatcher;
-use crate::clock::UnixMs;
-use crate::cluster::routes::{Forward, ForwardKind};
-use crate::commands::block::CommandOptions;
-use crate::commands::maintenance::reap::REAP;
-use crate::ids::{DatabaseNo, NodeNo, PartitionId};
-use crate::keyspace::{Keyspace, WatchToken};
-use crate::partition::{Partition, PartitionGuard, Role};
 use bytes::Bytes;
+use larder_base::clock::UnixMs;
+use larder_base::ids::{DatabaseNo, NodeNo, PartitionId};
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::internal::reap::REAP;
+use larder_keyspace::{Keyspace, WatchToken};
 use larder_protocol::{Args, Slot};
+use larder_replication::partition::{Partition, PartitionGuard, Role};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -5,11 +5,10 @@
 use super::reply;
 use super::shapes::SHAPES;
 use super::source::Source;
-use crate::commands::spec::{CommandSpec, Handler};
-use crate::commands::table;
-use crate::commands::testing::Bench;
-use crate::keyspace::collections::limits::Limits;
-use crate::level::Level;
+use larder_base::level::Level;
+use larder_commands::testing::Bench;
+use larder_engine::spec::{CommandSpec, Handler, table};
+use larder_keyspace::collections::limits::Limits;
 use larder_protocol::ProtocolVersion;
 
 /// The maximum number of commands of one sequence.
@@ -131,7 +130,7 @@ fn spec_of(words: &[Vec<u8>]) -> Option<&'static CommandSpec> {
         let name = words.get(1)?.to_ascii_lowercase();
         spec = table::subcommands(spec).find(|spec| spec.name.as_bytes() == name)?;
     }
-    crate::commands::testing::data_fn(spec).map(|_| spec)
+    larder_commands::testing::data_fn(spec).map(|_| spec)
 }
 
 /// Commands that add enough elements for a large collection.
@@ -214,7 +213,7 @@ fn word(token: &str, source: &mut Source<'_>) -> Vec<u8> {
 }
 
 fn payload(source: &mut Source<'_>) -> Vec<u8> {
-    let mut writer = crate::rdb::Writer::new(source.byte() % 26);
+    let mut writer = larder_rdb::Writer::new(source.byte() % 26);
     writer.raw(source.bytes(200));
-    crate::rdb::seal(writer)
+    larder_rdb::seal(writer)
 }

@@ -2,18 +2,17 @@
 //!
 //! Only nodes that know the cluster's secret can send it, but a newer or faulty node must not cause harm either.
 
-use crate::cluster::forwarding;
-use crate::commands::block::BlockReader;
-use crate::links;
-use crate::raft::codec::Reader;
 use bytes::Bytes;
+use larder_cluster::forwarding;
+use larder_engine::exec::block::BlockReader;
+use larder_replication::raft::codec::Reader;
 use openraft::impls::TokioRuntime;
 
 /// The first byte determines how the stream is split.
 pub(super) fn run(input: &[u8]) {
     let [cut, wire @ ..] = input else { return };
-    let whole = links::frames_of(wire, wire.len().max(1));
-    let halved = links::frames_of(wire, usize::from(*cut) % 64 + 1);
+    let whole = larder_peer::frames_of(wire, wire.len().max(1));
+    let halved = larder_peer::frames_of(wire, usize::from(*cut) % 64 + 1);
     assert_eq!(whole, halved);
     for body in whole.into_iter().chain([Bytes::copy_from_slice(wire)]) {
         messages(&body);

@@ -2,9 +2,8 @@
 //! returns again.
 
 use super::reply;
-use crate::commands::table;
-use crate::commands::testing::Bench;
-use crate::rdb;
+use larder_commands::testing::Bench;
+use larder_engine::spec::table;
 
 /// Commands that read the restored key; those below change it.
 #[rustfmt::skip]
@@ -94,9 +93,9 @@ fn sealed(body: &[u8]) -> Vec<u8> {
     let Some((kind, rest)) = body.split_first() else { return Vec::new() };
     // In Valkey's versions, some type bytes stand for other types.
     let (kind, version) = if *kind < 128 { (*kind, 15) } else { (*kind - 128, 80) };
-    let mut writer = rdb::Writer::new(kind);
+    let mut writer = larder_rdb::Writer::new(kind);
     writer.raw(rest);
-    rdb::seal_as(version, writer)
+    larder_rdb::seal_as(version, writer)
 }
 
 fn restore(bench: &mut Bench, key: &str, payload: &[u8]) -> Vec<u8> {
@@ -111,7 +110,7 @@ fn ask(bench: &mut Bench, line: &str) -> Vec<u8> {
 fn call(bench: &mut Bench, words: &[&[u8]]) -> Vec<u8> {
     let mut name = String::from_utf8_lossy(words[0]).to_ascii_lowercase();
     if let Some((_, spec)) = table::named().iter().find(|(full, _)| *full == name)
-        && matches!(spec.handler, crate::commands::Handler::Container(_))
+        && matches!(spec.handler, larder_engine::Handler::Container(_))
     {
         name = format!("{name}|{}", String::from_utf8_lossy(words[1]).to_ascii_lowercase());
     }

@@ -1,8 +1,8 @@
 //! Snapshot parts: any input is either refused, or loads into a consistent keyspace that survives another snapshot
 //! unchanged.
 
-use crate::keyspace::{Arriving, HashSeed, Keyspace};
 use bytes::BytesMut;
+use larder_keyspace::{Arriving, HashSeed, Keyspace};
 
 const SEED: HashSeed = HashSeed([3; 16]);
 

@@ -1,8 +1,8 @@
 //! The Lua libraries that scripts can call: any bytes are decoded or refused.
 
 use super::source::Source;
-use crate::commands::table;
-use crate::commands::testing::Bench;
+use larder_commands::testing::Bench;
+use larder_engine::spec::table;
 
 const SCRIPT: &[u8] = b"
     local text, format = ARGV[1], ARGV[2]

@@ -1,7 +1,7 @@
 //! The configuration file: any content is either refused or accepted, and accepted settings survive a rewrite
 //! unchanged.
 
-use crate::config::{SETTINGS, Settings};
+use larder_config::{SETTINGS, Settings};
 
 pub(super) fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);

@@ -1,8 +1,8 @@
 //! Checks strings and their deadlines against a naive model.
 
 use super::source::Source;
-use crate::commands::table;
-use crate::commands::testing::Bench;
+use larder_commands::testing::Bench;
+use larder_engine::spec::table;
 use std::collections::BTreeMap;
 
 #[derive(Default)]

@@ -5,9 +5,9 @@ use super::door::Door;
 use super::server::Shared;
 use super::socket::Socket;
 use super::{operators, proxied};
-use crate::commands::access;
-use crate::commands::session::PortKind;
-use crate::telemetry::WarningLimiter;
+use larder_engine::acl;
+use larder_engine::client::session::PortKind;
+use larder_telemetry::WarningLimiter;
 use socket2::{Domain, Protocol, SockRef, TcpKeepalive, Type};
 use std::io;
 use std::net::SocketAddr;
@@ -206,7 +206,7 @@ fn admit(
         let _ = stream.try_write(TOO_MANY);
         return Ok(());
     }
-    if live.protected_mode() && !access::wants_login(&**node) && !peer.ip().to_canonical().is_loopback() {
+    if live.protected_mode() && !acl::wants_login(&**node) && !peer.ip().to_canonical().is_loopback() {
         stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
         let _ = stream.try_write(PROTECTED);
         return Ok(());

@@ -1,11 +1,11 @@
 //! A connection's input and output buffers. They are borrowed from a per-core pool while there is input, so idle
 //! connections hold none.
 
-use crate::commands::client_memory::{ClientMemoryKind, LONG_BYTES, RunningCommandMemory};
-use crate::commands::port::NodePort;
-use crate::commands::session::Client;
-use crate::keyspace::reclaim;
 use bytes::BytesMut;
+use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES, RunningCommandMemory};
+use larder_engine::client::session::Client;
+use larder_engine::node::NodePort;
+use larder_keyspace::reclaim;
 use larder_protocol::{CommandBatch, ReplyBuffer};
 use std::cell::RefCell;
 

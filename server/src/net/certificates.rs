@@ -2,11 +2,11 @@
 
 use super::client_certificates::NotingVerifier;
 use super::tls::Tls;
-use crate::clock::{self, UnixMs};
-use crate::config::{SettingName, Settings};
-use crate::links::{PeerCertificates, Wanted};
-use crate::setting;
+use larder_base::clock;
+use larder_base::clock::UnixMs;
 use larder_client::{AnyName, crypto_provider};
+use larder_config::{SettingName, Settings, setting};
+use larder_peer::{PeerCertificates, Wanted};
 use parking_lot::RwLock;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;

@@ -6,16 +6,16 @@ use super::core_balancer::Place;
 use super::door::Door;
 use super::gathering::after_others;
 use super::socket::Socket;
-use crate::commands::budget::request_bytes_max;
-use crate::commands::client_memory::{
+use crate::conversation::Conversation;
+use bytes::{Buf, BytesMut};
+use larder_base::limits;
+use larder_engine::client::client_memory::{
     ClientMemoryKind, LARGE_BYTES, LONG_BYTES, UNAUTHENTICATED_COMMAND_BYTES_MAX, UnauthenticatedInput,
 };
-use crate::commands::port::NodePort;
-use crate::commands::pubsub::inbox::Inbox;
-use crate::commands::session::{Activity, Client};
-use crate::conversation::Conversation;
-use crate::limits;
-use bytes::{Buf, BytesMut};
+use larder_engine::client::session::{Activity, Client};
+use larder_engine::exec::budget::request_bytes_max;
+use larder_engine::node::NodePort;
+use larder_engine::pubsub::inbox::Inbox;
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
 use std::future::{Future, poll_fn};
 use std::io;

@@ -135,7 +135,7 @@ impl CoreBalancer {
         let (mut looked, mut lock_waits_ns) = (Instant::now(), 0);
         let mut period = PERIOD;
         loop {
-            crate::clock::beat(period).await;
+            larder_base::clock::beat(period).await;
             let elapsed_ns = looked.elapsed().as_nanos().max(1) as f64;
             looked = Instant::now();
             let share = |now: u64, last: u64| now.saturating_sub(last) as f64 / elapsed_ns;

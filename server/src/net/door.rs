@@ -3,9 +3,9 @@
 use super::certificates::Certificates;
 use super::handshakes::Handshakes;
 use super::socket::Socket;
-use crate::commands::port::NodePort;
-use crate::commands::session::Client;
-use crate::setting;
+use larder_config::setting;
+use larder_engine::client::session::Client;
+use larder_engine::node::NodePort;
 use std::io;
 use std::sync::Arc;
 

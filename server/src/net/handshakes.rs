@@ -11,8 +11,8 @@
 use super::certificates::Certificates;
 use super::client_certificates::take_refused;
 use super::tls::Tls;
-use crate::telemetry::{Stats, WarningLimiter};
 use futures::FutureExt;
+use larder_telemetry::{Stats, WarningLimiter};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use std::future::poll_fn;

@@ -7,8 +7,8 @@
 use super::accept::{TOO_MANY, prepare};
 use super::server::Shared;
 use super::socket::Socket;
-use crate::clock;
-use crate::commands::session::{Activity, PortKind};
+use larder_base::clock;
+use larder_engine::client::session::{Activity, PortKind};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;

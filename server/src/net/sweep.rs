@@ -1,10 +1,10 @@
 //! Once a second, closes connections that have been idle for too long, or have read too slowly for too long, and
 //! enforces the limit on replies and messages that wait for all clients together.
 
-use crate::clock;
-use crate::commands::port::NodePort;
-use crate::commands::session::Activity;
-use crate::telemetry::WarningLimiter;
+use larder_base::clock;
+use larder_engine::client::session::Activity;
+use larder_engine::node::NodePort;
+use larder_telemetry::WarningLimiter;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;

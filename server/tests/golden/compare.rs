@@ -1,7 +1,6 @@
 //! Compares two replies.
 
-use crate::Command;
-use crate::reply;
+use crate::{Command, reply};
 
 /// What may differ between two replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

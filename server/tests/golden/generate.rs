@@ -3,7 +3,7 @@
 use crate::Command;
 use crate::compare::{Mask, STALL_MS};
 use crate::shapes::{self, Family};
-use larder::clock;
+use larder_base::clock;
 use std::collections::HashSet;
 
 /// Commands, each with the shape of its arguments: `k` key, `v` value, `i` integer, `r` index, `f` float, `s`/`m` TTL

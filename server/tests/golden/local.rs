@@ -1,16 +1,17 @@
 //! A minimal executor of commands: lookup by name, a check of the arity, and one keyspace.
 
-use larder::clock;
-use larder::commands::number;
-use larder::commands::scripting::scripts::Scripts;
-use larder::commands::spec::{CommandSpec, DataFn};
-use larder::commands::{Context, Handler, generic, table};
-use larder::config::Settings;
-use larder::ids::DatabaseNo;
-use larder::keyspace::collections::limits::Limits;
-use larder::keyspace::{HashSeed, Keyspace, Shape};
-use larder::layout::Layout;
-use larder::limits::DATABASES_DEFAULT;
+use larder_base::clock;
+use larder_base::ids::DatabaseNo;
+use larder_base::layout::Layout;
+use larder_base::limits::DATABASES_DEFAULT;
+use larder_commands::generic;
+use larder_config::Settings;
+use larder_engine::exec::number;
+use larder_engine::scripting::scripts::Scripts;
+use larder_engine::spec::{CommandSpec, DataFn, table};
+use larder_engine::{Context, Handler};
+use larder_keyspace::collections::limits::Limits;
+use larder_keyspace::{HashSeed, Keyspace, Shape};
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
 
 /// One keyspace, which uses the wall clock.

@@ -3,11 +3,9 @@
 //! After entries were deleted, Redis 7.4 counts the entries read by a group differently from 7.0; these counters are
 //! compared only in rounds without deletions. 7.4 also reports more about consumers, which is left out.
 
-use crate::Command;
-use crate::compare::STALL_MS;
-use crate::compare::says_the_same;
+use crate::compare::{STALL_MS, says_the_same};
 use crate::generate::Generator;
-use crate::reply;
+use crate::{Command, reply};
 
 /// A parsed reply.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,8 +3,8 @@
 use super::events::Dice;
 use super::harness::{Node, Wire, array, until};
 use super::redis::Redis;
-use larder::commands::session::PortKind;
-use larder::commands::table;
+use larder_engine::client::session::PortKind;
+use larder_engine::spec::table;
 use larder_protocol::Flags;
 use std::hash::{BuildHasher, RandomState};
 

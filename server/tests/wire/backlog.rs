@@ -1,9 +1,9 @@
 //! Clients that send more than they read, for a while or forever.
 
 use super::harness::{Node, Wire, array, until};
-use larder::commands::client_memory::ClientMemoryKind;
-use larder::commands::port::NodePort;
-use larder::commands::session::{Activity, Client};
+use larder_engine::client::client_memory::ClientMemoryKind;
+use larder_engine::client::session::{Activity, Client};
+use larder_engine::node::NodePort;
 use std::net::Shutdown;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,12 +1,13 @@
 //! Blocking commands.
 
 use super::harness::{Node, Wire, array, until};
-use larder::cluster::routes::{Forward, ForwardKind};
-use larder::commands::block::{self, CommandOptions};
-use larder::commands::table;
-use larder::ids::NodeNo;
-use larder::partition::{Refusal, Role, ShareOutcome};
+use larder_base::ids::NodeNo;
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_engine::exec::block;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::spec::table;
 use larder_protocol::Args;
+use larder_replication::partition::{Refusal, Role, ShareOutcome};
 use std::time::{Duration, Instant};
 
 /// Sends a blocking command, and waits until it is blocked.
@@ -219,7 +220,7 @@ fn waits_are_ended_from_outside() {
     until("nobody waits", || waiting(&node) == 0);
     let mut last = node.connect();
     park(&node, &mut last, b"blpop a 0\r\n");
-    for client in larder::commands::port::NodePort::clients(&*node.node).list() {
+    for client in larder_engine::node::NodePort::clients(&*node.node).list() {
         client.close_when_idle();
     }
     assert_eq!(last.rest(), b"");

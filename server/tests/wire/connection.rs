@@ -1,10 +1,10 @@
 //! Which clients are accepted, which are disconnected, and how a node stops.
 
 use super::harness::{Node, array, until};
-use larder::commands::port::NodePort;
-use larder::commands::session::PortKind;
-use larder::ids::NodeNo;
-use larder::partition::Role;
+use larder_base::ids::NodeNo;
+use larder_engine::client::session::PortKind;
+use larder_engine::node::NodePort;
+use larder_replication::partition::Role;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! SELECT and its effects on a single node.
 
 use super::harness::{Node, array, until};
-use larder::ids::DatabaseNo;
+use larder_base::ids::DatabaseNo;
 use larder_protocol::slot_of;
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 
 use super::harness::{Node, Wire, array};
 use super::redis::Redis;
-use larder::commands::session::PortKind;
+use larder_engine::client::session::PortKind;
 use std::hash::{BuildHasher, RandomState};
 
 /// Commands in which `%` is a key, and `#` a small number.

@@ -2,12 +2,13 @@
 
 use super::harness::Node;
 use bytes::{Bytes, BytesMut};
-use larder::cluster::routes::{Forward, ForwardKind};
-use larder::commands::block::{self, CommandOptions};
-use larder::commands::table;
-use larder::ids::{NodeNo, PartitionId};
-use larder::partition::{Refusal, Role, ShareOutcome};
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_cluster::routes::{Forward, ForwardKind};
+use larder_engine::exec::block;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::spec::table;
 use larder_protocol::Args;
+use larder_replication::partition::{Refusal, Role, ShareOutcome};
 use std::sync::atomic::Ordering;
 
 /// Encodes `commands`, which are separated by semicolons, as an encoded batch; all keys must be in the slot of `a`.

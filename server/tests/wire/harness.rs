@@ -2,25 +2,24 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder::cluster::routes::Routes;
-use larder::commands::observers::Observers;
-use larder::commands::port::{
+use larder::dispatch::{Dispatcher, MemoryGate};
+use larder::net::{Certificates, Cores, Listener, Server, bind};
+use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
+use larder_base::level::Level;
+use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
+use larder_base::users::Users;
+use larder_cluster::routes::Routes;
+use larder_config::{Settings, setting};
+use larder_engine::client::session::{Clients, PortKind};
+use larder_engine::exec::observers::Observers;
+use larder_engine::node::{
     ClusterStatus, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder, ShutdownMode,
     SlotKeys, Unset,
 };
-use larder::commands::session::{Clients, PortKind};
-use larder::commands::table;
-use larder::config::Settings;
-use larder::dispatch::{Dispatcher, MemoryGate};
-use larder::ids::{Incarnation, NodeName, NodeNo, PartitionId};
-use larder::keyspace::HashSeed;
-use larder::level::Level;
-use larder::net::{Certificates, Cores, Listener, Server, bind};
-use larder::partition::{Partition, Role};
-use larder::setting;
-use larder::telemetry::Stats;
-use larder::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
-use larder::users::Users;
+use larder_engine::spec::table;
+use larder_keyspace::HashSeed;
+use larder_replication::partition::{Partition, Role};
+use larder_telemetry::Stats;
 use parking_lot::RwLock;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -87,7 +86,7 @@ impl NodePort for StubNode {
     fn abort_shutdown(&self) -> bool {
         false
     }
-    fn slot_keys(&self, _: larder::ids::DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
+    fn slot_keys(&self, _: larder_base::ids::DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
         Box::pin(async { SlotKeys::default() })
     }
     fn links(&self) -> Vec<Link> {
@@ -164,6 +163,7 @@ fn node_info(no: u32, port: u16) -> NodeInfo {
 impl Node {
     /// A solo node with these settings.
     pub fn start(settings: &[(&str, &str)]) -> Self {
+        larder_commands::install();
         Self::with_roles(settings, |_| Role::Solo)
     }
 

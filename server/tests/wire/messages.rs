@@ -1,7 +1,7 @@
 //! Pub/sub, as subscribers see it.
 
 use super::harness::{Node, Wire, array, until};
-use larder::commands::port::NodePort;
+use larder_engine::node::NodePort;
 
 /// The bytes of a message or confirmation in RESP2; a number is written as `:1`.
 fn frame(words: &[&str]) -> Vec<u8> {

@@ -1,8 +1,8 @@
 //! Commands on several partitions.
 
 use super::harness::{Node, Wire, array};
-use larder::ids::NodeNo;
-use larder::partition::Role;
+use larder_base::ids::NodeNo;
+use larder_replication::partition::Role;
 use std::collections::BTreeSet;
 
 const CROSSSLOT: &[u8] = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n";

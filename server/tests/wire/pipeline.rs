@@ -86,8 +86,8 @@ fn gates_refuse_in_redis_words() {
 
 #[test]
 fn counters_count() {
-    use larder::commands::port::NodePort;
-    use larder::commands::table;
+    use larder_engine::node::NodePort;
+    use larder_engine::spec::table;
     let node = Node::start(&[]);
     let mut wire = node.connect();
     wire.ask(
@@ -105,8 +105,8 @@ fn counters_count() {
 
 #[test]
 fn each_of_many_equal_commands_in_a_row_is_judged_by_itself() {
-    use larder::commands::port::NodePort;
-    use larder::commands::table;
+    use larder_engine::node::NodePort;
+    use larder_engine::spec::table;
     let node = Node::start(&[]);
     let mut wire = node.connect();
     // The row includes commands that are refused before they run, one that fails, and one on another key of the same

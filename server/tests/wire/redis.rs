@@ -2,8 +2,8 @@
 
 use super::harness::{Node, Wire, array, until};
 use super::ports::free_ports;
-use larder::commands::session::PortKind;
-use larder::config::{Change, SETTINGS};
+use larder_config::{Change, SETTINGS};
+use larder_engine::client::session::PortKind;
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 

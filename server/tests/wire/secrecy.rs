@@ -2,8 +2,10 @@
 
 use super::events::Dice;
 use super::harness::{Node, Wire, array};
-use larder::commands::usage::{self, Argument, Kind};
-use larder::commands::{CommandSpec, table};
+use larder_commands::usage;
+use larder_commands::usage::{Argument, Kind};
+use larder_engine::CommandSpec;
+use larder_engine::spec::table;
 use larder_protocol::KeySpec;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};

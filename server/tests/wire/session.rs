@@ -1,7 +1,7 @@
 //! How commands about the connection affect the commands after them.
 
 use super::harness::{Node, until};
-use larder::commands::port::NodePort;
+use larder_engine::node::NodePort;
 
 #[test]
 fn hello_switches_the_protocol_for_what_follows() {

@@ -73,6 +73,6 @@ fn a_watch_is_forgotten_with_its_connection() {
     let mut wire = node.connect();
     wire.ask(b"watch a {a}b\r\n", b"+OK\r\n");
     drop(wire);
-    use larder::commands::port::NodePort;
+    use larder_engine::node::NodePort;
     super::harness::until("the connection is gone", || node.node.clients().is_empty());
 }

@@ -1,7 +1,7 @@
 //! Replicas that have applied the same entry hold the same items.
 
 use super::{Invariant, Scene};
-use larder::ids::{CopyId, PartitionId};
+use larder_base::ids::{CopyId, PartitionId};
 use std::collections::BTreeMap;
 
 /// Digests are compared once in this many inspections.

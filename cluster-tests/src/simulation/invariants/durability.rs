@@ -7,11 +7,11 @@
 
 use super::{Event, Evidence, Invariant, Scene};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
-use larder::cluster::directory::{Applied, DirectoryCommand, DirectoryState};
-use larder::ids::{CopyId, PartitionId};
-use larder::keyspace::Shape;
-use larder::level::Level;
-use larder::topology::NodeState;
+use larder_base::ids::{CopyId, PartitionId};
+use larder_base::level::Level;
+use larder_base::topology::NodeState;
+use larder_cluster::directory::{Applied, DirectoryCommand, DirectoryState};
+use larder_keyspace::Shape;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

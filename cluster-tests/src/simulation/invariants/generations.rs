@@ -8,9 +8,9 @@
 
 use super::{Event, Invariant, Scene};
 use crate::simulation::node::Node;
-use larder::cluster::directory::{DirectoryCommand, DirectoryState, PartitionRecord};
-use larder::ids::{CopyId, PartitionId};
-use larder::topology::NodeState;
+use larder_base::ids::{CopyId, PartitionId};
+use larder_base::topology::NodeState;
+use larder_cluster::directory::{DirectoryCommand, DirectoryState, PartitionRecord};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 

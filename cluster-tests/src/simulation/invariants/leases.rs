@@ -2,7 +2,7 @@
 
 use super::{Invariant, Scene};
 use crate::simulation::runtime::{MachineClock, current};
-use larder::partition::Role;
+use larder_replication::partition::Role;
 
 pub struct Leases;
 

@@ -24,8 +24,8 @@ mod transactions;
 use super::client::{Command, KeyKind};
 use super::judge::{Event, Evidence, Scene};
 use crate::linearizability::{Model, Operation, StringInput, StringOutput, Verdict, check};
-use larder::cluster::directory::DirectoryState;
-use larder::ids::PartitionId;
+use larder_base::ids::PartitionId;
+use larder_cluster::directory::DirectoryState;
 use larder_protocol::slot_of;
 use std::collections::BTreeMap;
 

@@ -13,10 +13,10 @@
 
 use super::{Event, Invariant};
 use crate::simulation::runtime::Sim;
-use larder::ids::{CopyId, PartitionId};
-use larder::partition::entry::{LeaderId, LogId, Payload};
-use larder::raft::codec::Reader;
-use larder::raft::read_address;
+use larder_base::ids::{CopyId, PartitionId};
+use larder_replication::partition::entry::{LeaderId, LogId, Payload};
+use larder_replication::raft::codec::Reader;
+use larder_replication::raft::read_address;
 use std::collections::BTreeMap;
 
 /// The kind of message that carries entries; heartbeats are of this kind, too.

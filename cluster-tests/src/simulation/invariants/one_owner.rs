@@ -2,8 +2,8 @@
 //! replicas for it.
 
 use super::{Event, Invariant, Scene};
-use larder::cluster::directory::DirectoryState;
-use larder::ids::NodeNo;
+use larder_base::ids::NodeNo;
+use larder_cluster::directory::DirectoryState;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

@@ -4,8 +4,8 @@
 use super::{Evidence, Invariant, holder_of};
 use crate::linearizability::{Outcome, StringOutput};
 use crate::simulation::client::KeyKind;
-use larder::keyspace::{EvictionPolicy, Lot};
-use larder::partition::Role;
+use larder_keyspace::{EvictionPolicy, Lot};
+use larder_replication::partition::Role;
 
 pub struct Recency;
 

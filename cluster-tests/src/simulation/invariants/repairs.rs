@@ -3,10 +3,10 @@
 
 use super::{Event, Invariant, Scene};
 use crate::simulation::runtime::current;
-use larder::cluster::directory::{DirectoryCommand, DirectoryState};
-use larder::ids::NodeNo;
-use larder::setting;
-use larder::topology::NodeState;
+use larder_base::ids::NodeNo;
+use larder_base::topology::NodeState;
+use larder_cluster::directory::{DirectoryCommand, DirectoryState};
+use larder_config::setting;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Clocks may run wrong by up to 5 %, and links are sampled every few milliseconds.
@@ -33,7 +33,7 @@ pub struct Repairs {
 impl Repairs {
     fn targets(&self, state: &DirectoryState) -> Result<(), String> {
         let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
-        let is_thinner = |(record, before): (&larder::cluster::directory::PartitionRecord, &usize)| {
+        let is_thinner = |(record, before): (&larder_cluster::directory::PartitionRecord, &usize)| {
             record.target.len() < state.replicas().min(up).min(*before)
         };
         match state.partitions.iter().zip(&self.copies).position(is_thinner) {

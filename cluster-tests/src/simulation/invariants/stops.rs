@@ -5,9 +5,9 @@
 //! it has registered again, a moment before it serves; a node that serves is not a full member until its replicas vote.
 
 use super::{Event, Invariant};
-use larder::cluster::directory::DirectoryState;
-use larder::ids::{CopyId, NodeNo};
-use larder::topology::NodeState;
+use larder_base::ids::{CopyId, NodeNo};
+use larder_base::topology::NodeState;
+use larder_cluster::directory::DirectoryState;
 use std::sync::Arc;
 
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! The clocks of one simulated machine: they run at a rate of their own, and may stop or jump.
 
-use larder::clock::Judgement;
+use larder_base::clock::Judgement;
 use std::time::Duration;
 
 /// Wall time at the beginning of a run, milliseconds since 1970.

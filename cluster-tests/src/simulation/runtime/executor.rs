@@ -6,7 +6,7 @@
 //! next timer.
 
 use super::clock::MachineClock;
-use larder::clock::Judgement;
+use larder_base::clock::Judgement;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

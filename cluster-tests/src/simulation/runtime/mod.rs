@@ -9,16 +9,15 @@ pub mod executor;
 pub use clock::{MachineClock, SimInstant};
 pub use executor::{Pid, WORLD, current};
 
-use larder::world::World;
+use larder_base::world::World;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 use tokio::sync::oneshot;
 
 #[derive(Debug)]
@@ -48,7 +47,7 @@ pub fn wall_ms() -> u64 {
 
 /// The same in ticks, with a resolution of a millisecond.
 pub fn tick() -> u64 {
-    larder::clock::tick_of(wall_ms())
+    larder_base::clock::tick_of(wall_ms())
 }
 
 /// Boot time of the current process.

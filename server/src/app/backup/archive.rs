@@ -3,9 +3,9 @@
 use super::super::failed;
 use super::manifest::Manifest;
 use super::{Fault, checkpoint};
-use crate::ids::PartitionId;
-use crate::rdb::file::{FileItem, FileReader, FileValue, Record};
-use crate::saves::SaveFile;
+use larder_base::ids::PartitionId;
+use larder_persist::checkpoint::SaveFile;
+use larder_rdb::file::{FileItem, FileReader, FileValue, Record};
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{Read, Seek};

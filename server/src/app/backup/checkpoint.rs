@@ -1,11 +1,11 @@
 //! Reads the keys of a node's checkpoint. One partition is in memory at a time.
 
 use super::archive::{Entries, Entry, Key};
-use crate::clock;
-use crate::commands::generic::dump::payload;
-use crate::ids::{DatabaseNo, PartitionId};
-use crate::keyspace::{Extent, HashSeed, Keyspace};
-use crate::saves::SaveFile;
+use larder_base::clock;
+use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_commands::generic::dump::payload;
+use larder_keyspace::{Extent, HashSeed, Keyspace};
+use larder_persist::checkpoint::SaveFile;
 use larder_protocol::{SLOTS, slot_of};
 use std::collections::BTreeMap;
 

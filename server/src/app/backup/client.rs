@@ -3,9 +3,9 @@
 use super::super::takeover::Server;
 use super::super::{Failure, failed};
 use super::Fault;
-use crate::commands::cluster::larder::Status;
 use futures::future::join_all;
 use larder_client::{Connection, Error, Value};
+use larder_commands::cluster::larder::Status;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -7,9 +7,9 @@
 use super::super::failed;
 use super::Fault;
 use super::client::{ClusterClient, Reply};
-use crate::rdb::file_writer::FileWriter;
 use bytes::Bytes;
 use larder_client::Value;
+use larder_rdb::file_writer::FileWriter;
 use std::collections::HashSet;
 
 /// The COUNT of SCAN.

@@ -4,7 +4,6 @@ use super::super::failed;
 use super::archive::Key;
 use super::client::ClusterClient;
 use super::{Archive, Fault};
-use crate::rdb;
 use std::iter::Peekable;
 
 /// Maximum keys and bytes per batch.
@@ -90,8 +89,8 @@ pub(in crate::app) async fn count_missing(
 fn may_have_expired(key: &Key, now_ms: u64) -> bool {
     // A hash expires with its last field. Its payload begins with the earliest expiry time of a field.
     let first_field_ms = match key.payload.split_first() {
-        Some((&(rdb::TYPE_HASH_METADATA | rdb::TYPE_HASH_LISTPACK_EX), rest)) => {
-            rdb::Reader::new(rest).milliseconds().ok()
+        Some((&(larder_rdb::TYPE_HASH_METADATA | larder_rdb::TYPE_HASH_LISTPACK_EX), rest)) => {
+            larder_rdb::Reader::new(rest).milliseconds().ok()
         }
         _ => None,
     };

@@ -4,11 +4,11 @@
 use super::super::failed;
 use super::Fault;
 use super::client::ClusterClient;
-use crate::clock;
-use crate::commands::cluster::larder::Status;
-use crate::config::{Change, SETTINGS, Setting};
-use crate::rdb::file_writer::{FileWriter, first_aux_field};
-use crate::text::Text;
+use larder_base::clock;
+use larder_base::text::Text;
+use larder_commands::cluster::larder::Status;
+use larder_config::{Change, SETTINGS, Setting};
+use larder_rdb::file_writer::{FileWriter, first_aux_field};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read};

@@ -5,8 +5,8 @@ use super::super::unloaded::shown;
 use super::super::{Outcome, failed, say};
 use super::signals::Signals;
 use super::{Progress, Remote};
-use crate::rdb::file_writer::FileWriter;
 use clap::ArgMatches;
+use larder_rdb::file_writer::FileWriter;
 use serde_json::json;
 use std::path::Path;
 

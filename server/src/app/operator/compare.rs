@@ -4,9 +4,9 @@ use super::super::takeover::info::{self, Database};
 use super::super::takeover::{Sample, Sampled, Server};
 use super::super::{Failure, failed};
 use super::remote_keys::libraries;
-use crate::clock;
-use crate::commands::generic::is_same_value;
+use larder_base::clock;
 use larder_client::{Connection, Value};
+use larder_commands::generic::is_same_value;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -4,8 +4,8 @@ use super::super::{Failure, Outcome, failed, say};
 use super::import::complain;
 use super::remote_keys::{Dumped, Source};
 use super::{Progress, Remote};
-use crate::rdb::file_writer::{FileWriter, Reads};
 use clap::ArgMatches;
+use larder_rdb::file_writer::{FileWriter, Reads};
 use serde_json::json;
 use std::path::Path;
 

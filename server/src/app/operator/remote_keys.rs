@@ -2,7 +2,7 @@
 
 use super::super::takeover::{Server, info};
 use super::super::{Failure, failed};
-use crate::clock;
+use larder_base::clock;
 use larder_client::{Address, Connection, Error, Value};
 
 /// How many keys are asked for at once.

@@ -1,7 +1,7 @@
 //! Terminal output that is redrawn while a command runs: status screens and progress bars.
 
-use crate::commands::cluster::larder::time;
-use crate::text::printable_lines;
+use larder_base::text::printable_lines;
+use larder_engine::node::plan::time;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};

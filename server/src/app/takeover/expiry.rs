@@ -6,9 +6,9 @@
 //! LT and `volatile-ttl`. Any process can take the offset away again (`release`), also after the one that added it was
 //! killed.
 
-use crate::limits::HELD_EXPIRY_MS;
-use crate::rdb::rewrite;
 use bytes::Bytes;
+use larder_base::limits::HELD_EXPIRY_MS;
+use larder_rdb::rewrite;
 
 /// The stored (held) form of an expiry time. Times after the year 2527 need no hold; they are only kept out of the
 /// range of held ones.

@@ -4,8 +4,8 @@
 use super::expiry::released;
 use super::hold::HOLDING;
 use super::info;
-use crate::clock;
 use bytes::Bytes;
+use larder_base::clock;
 use larder_client::{Connection, Error, Value};
 use std::time::{Duration, Instant};
 

@@ -3,9 +3,9 @@
 
 use super::Target;
 use super::follower::Stopped;
-use crate::commands::cluster::larder::Status;
 use bytes::Bytes;
 use larder_client::{Address, Connection, Error};
+use larder_commands::cluster::larder::Status;
 use std::time::{Duration, Instant};
 
 /// Requests a notification before shutdown. Older nodes do not support it.

@@ -1,7 +1,7 @@
 //! Translates replicated writes into commands that Larder supports.
 
-use crate::rdb::rewrite;
 use bytes::Bytes;
+use larder_rdb::rewrite;
 
 /// The commands to execute for a write; none if it has no effect here.
 pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {

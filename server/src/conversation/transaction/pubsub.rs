@@ -1,11 +1,11 @@
 //! Transactions that publish or subscribe.
 
 use super::{Conversation, Queued, Transaction};
-use crate::commands::pubsub::reservation::Reservation;
-use crate::commands::pubsub::transactional;
-use crate::commands::session::PortKind;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::watch::Watch;
+use larder_engine::client::session::PortKind;
+use larder_engine::pubsub::reservation::Reservation;
+use larder_engine::pubsub::transactional;
 use larder_protocol::ReplyBuffer;
 
 impl Transaction {

@@ -1,19 +1,20 @@
 //! The queue of commands between MULTI and EXEC, and its summary flags.
 
-use crate::commands::block::CommandOptions;
-use crate::commands::effort::{self, Effort};
-use crate::commands::generic::flush::is_flushall;
-use crate::commands::lookup::Entry;
-use crate::commands::pubsub::transactional;
-use crate::commands::session::PortKind;
-use crate::commands::spec::Prepares;
-use crate::commands::{CommandSpec, Family, number};
 use crate::conversation::gates::{Candidate, Keys};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::{key_positions, run};
-use crate::ids::DatabaseNo;
-use crate::partition::PartitionState;
+use larder_base::ids::DatabaseNo;
+use larder_commands::generic::flush::is_flushall;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::effort::Effort;
+use larder_engine::exec::{effort, number};
+use larder_engine::pubsub::transactional;
+use larder_engine::spec::Prepares;
+use larder_engine::spec::lookup::Entry;
+use larder_engine::{CommandSpec, Family};
 use larder_protocol::{Args, Flags, Slot, slot_of};
+use larder_replication::partition::PartitionState;
 
 /// A queued command.
 #[derive(Clone, Copy)]

@@ -1,0 +1,249 @@
+//! A cluster member, shared by real and simulated nodes: its components, its background tasks, and the peer requests
+//! that it answers itself.
+//!
+//! ```text
+//! other members --GROUP, ORDER--> `Copies` --> groups
+//!               --LEADERS-------> Routes
+//!               --CLOCK---------> Skew, Reach
+//! metadata state --> follow: links; run_replicas: replicas
+//!                    topology, rebalancing throttle, replica renewal
+//! metadata leader -> reconciler
+//! ```
+//!
+//! External dependencies are injected through [`Surroundings`].
+
+use super::assignment::Assignment;
+use super::copies::{Copies, Spawn};
+use super::directory::DirectoryPort;
+use super::figures::AllFigures;
+use super::member_addresses::PeerLinks;
+use super::messages::Messages;
+use super::orders::{Order, OrderReply};
+use super::picture::{label, topology};
+use super::reach::Reach;
+use super::reconciler::Away;
+use super::routes::{Forwarder, Routes};
+use super::skew::Skew;
+use super::{moves, reconciler, renewal, service, skew};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use larder_base::ids::{CopyId, Incarnation, NodeNo, PartitionId};
+use larder_base::topology::NodeState;
+use larder_base::world::World;
+use larder_engine::node::News;
+use larder_keyspace::HashSeed;
+use larder_replication::partition::{Partition, Role, Room};
+use larder_replication::raft::{BeatRuntime, GroupHost, GroupRpc, Pace, Timing};
+use openraft::AsyncRuntime;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore};
+
+/// Interval at which the topology is refreshed from the known leaders.
+const TOPOLOGY_PERIOD: Duration = Duration::from_millis(25);
+/// How long a node may take to execute an order.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(130);
+
+/// The external dependencies of a member.
+pub struct Surroundings {
+    pub world: World,
+    pub directory: Arc<dyn DirectoryPort>,
+    pub links: Arc<dyn PeerLinks>,
+    /// Forwards commands to replicas on other nodes.
+    pub forwarder: Arc<dyn Forwarder>,
+    /// Carries the messages of the partitions' groups.
+    pub rpc: Arc<dyn GroupRpc>,
+    /// Spawners for the cores that groups run on.
+    pub cores: Vec<Spawn>,
+    /// Memory of the machine; 0 if that is not known.
+    pub machine_bytes: u64,
+}
+
+pub struct Member<RT: AsyncRuntime = BeatRuntime> {
+    pub me: CopyId,
+    pub copies: Arc<Copies<RT>>,
+    pub routes: Arc<Routes>,
+    pub room: Arc<Room>,
+    pub directory: Arc<dyn DirectoryPort>,
+    pub links: Arc<dyn PeerLinks>,
+    pub messages: Arc<Messages>,
+    pub(super) world: World,
+    /// Partitions whose voters are being changed on this node's orders.
+    pub(super) work: Mutex<BTreeSet<PartitionId>>,
+    /// Tracks how long nodes have been unreachable.
+    pub(super) away: Away,
+    /// What is known of the peers' clocks.
+    pub(super) skew: Mutex<Skew>,
+    /// Which nodes reach each other, as far as known.
+    pub(super) reach: Mutex<Reach>,
+    /// Memory of the machine; 0 if that is not known.
+    pub(super) machine_bytes: u64,
+    /// Moving average of CPU utilization, in hundredths of a percent.
+    pub(super) busy_average: AtomicU64,
+    pub(super) news: Mutex<News>,
+    /// The latest stats of the other nodes.
+    pub(super) others: Mutex<AllFigures>,
+}
+
+impl<RT: AsyncRuntime> Member<RT> {
+    /// Creates the member for the incarnation `me`, with no replicas. `None` if the cluster has no settings yet.
+    pub fn new(me: CopyId, surroundings: Surroundings) -> Option<Arc<Self>> {
+        let Surroundings { world, directory, links, forwarder, rpc, cores, machine_bytes } = surroundings;
+        let state = directory.state();
+        let settings = &state.cluster.as_ref()?.settings;
+        let seed = HashSeed(settings.hash_seed);
+        let partition = |index| Arc::new(Partition::within(world, PartitionId(index), seed, Role::Absent));
+        let partitions: Arc<[_]> = (0..settings.partitions).map(partition).collect();
+        let topology = topology(&state, me.node, &|_| None, &|_| false, false);
+        let routes = Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder));
+        // Otherwise the node would split commands on merged keys until a leader has announced itself.
+        routes.hear_layout(state.keys.settled(), (world.boot_ns)());
+        let room = Room::new(routes.partitions());
+        let host = Arc::new(GroupHost {
+            world,
+            rpc,
+            timing: Timing::default(),
+            snapshot_permits: Arc::new(Semaphore::new(1)),
+            roles_changed: Notify::new(),
+            journal: OnceLock::new(),
+            saves_at_stop: false.into(),
+            full_disks: Default::default(),
+            diverged: Default::default(),
+            room: Arc::clone(&room),
+            pace: Pace::default(),
+        });
+        Some(Arc::new(Self {
+            me,
+            copies: Copies::new(me, host, Arc::clone(&routes), cores),
+            routes,
+            room,
+            directory,
+            world,
+            messages: Messages::new(Arc::clone(&links), world),
+            links,
+            work: Mutex::default(),
+            away: Away::default(),
+            skew: Mutex::default(),
+            reach: Mutex::default(),
+            machine_bytes,
+            busy_average: AtomicU64::new(0),
+            news: Mutex::default(),
+            others: Mutex::default(),
+        }))
+    }
+
+    /// Spawns the member's background tasks. `take_number` allocates the next number of the incarnation sequence, for
+    /// replicas that need a new id.
+    pub fn run(self: &Arc<Self>, take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static) {
+        let links = Arc::clone(&self.links);
+        self.copies.run(Arc::new(move |hints: &Bytes| links.tell_all(service::LEADERS, hints)));
+        let spawn = self.world.spawn;
+        spawn(Box::pin(Arc::clone(self).follow()));
+        spawn(Box::pin(Arc::clone(self).run_replicas()));
+        spawn(Box::pin(Arc::clone(self).report_resumed()));
+        spawn(Box::pin(Arc::clone(self).refresh_topology()));
+        spawn(Box::pin(reconciler::run(Arc::clone(self))));
+        spawn(Box::pin(skew::run(Arc::clone(self))));
+        spawn(Box::pin(moves::keep_pace(Arc::clone(self))));
+        spawn(Box::pin(renewal::run(Arc::clone(self), take_number)));
+    }
+
+    /// Keeps the peer links in sync with the metadata state.
+    async fn follow(self: Arc<Self>) {
+        let mut was = None;
+        loop {
+            let state = self.directory.state();
+            self.links.link();
+            let now = state.nodes.get(&self.me.node).map(|node| node.state);
+            if now != was {
+                match now {
+                    Some(NodeState::Draining) => {
+                        tracing::info!("this node is being drained: its replicas move to other nodes")
+                    }
+                    Some(NodeState::Left) => {
+                        tracing::info!("this node was drained: it holds nothing any more and may be stopped");
+                    }
+                    Some(NodeState::Up) if was == Some(NodeState::Draining) => {
+                        tracing::info!("the drain of this node was cancelled")
+                    }
+                    _ => {}
+                }
+                was = now;
+            }
+            self.directory.changed(&state).await;
+        }
+    }
+
+    /// Resumes the replicas of the previous run, then keeps all replicas in sync with the metadata state.
+    async fn run_replicas(self: Arc<Self>) {
+        self.copies.resume_all(&self.directory.state()).await;
+        loop {
+            let state = self.directory.state();
+            for (id, assignment) in Assignment::all(&state, self.me) {
+                self.copies.follow(id, &assignment).await;
+            }
+            self.directory.changed(&state).await;
+        }
+    }
+
+    async fn refresh_topology(self: Arc<Self>) {
+        loop {
+            let state = self.directory.state();
+            let (leader, together) = (|id| self.routes.leader(id), self.routes.is_together());
+            let next = topology(&state, self.me.node, &leader, &|no| self.is_heard(no), together);
+            if *self.routes.topology() != next {
+                self.routes.set_topology(next);
+            }
+            self.world.beat(TOPOLOGY_PERIOD).await;
+        }
+    }
+
+    /// Answers a request of another member: GROUP, ORDER or CLOCK.
+    pub fn answer(self: &Arc<Self>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+        let member = Arc::clone(self);
+        match number {
+            service::GROUP => Box::pin(async move { member.copies.handle(body).await }),
+            service::ORDER => Box::pin(async move {
+                let reply = match serde_json::from_slice::<Order>(&body) {
+                    Ok(order) => Arc::clone(&member.copies).order(order).await,
+                    Err(error) => OrderReply::Refused(error.to_string()),
+                };
+                serde_json::to_vec(&reply).unwrap_or_default().into()
+            }),
+            service::CLOCK => Box::pin(async move { member.reading().encode() }),
+            _ => Box::pin(async { Bytes::new() }),
+        }
+    }
+
+    /// Handles a one-way message of another member: LEADERS.
+    pub fn hear(&self, from: NodeNo, number: u8, body: Bytes) {
+        if number == service::LEADERS {
+            self.copies.hear(from, body);
+        }
+    }
+
+    /// Sends an order to a node and waits for the outcome.
+    pub(super) async fn give(&self, to: NodeNo, order: Order) -> OrderReply {
+        if to == self.me.node {
+            return Arc::clone(&self.copies).order(order).await;
+        }
+        let body = serde_json::to_vec(&order).expect("orders are numbers, which JSON can write");
+        match self.links.call(to, service::ORDER, body.into(), ORDER_TIMEOUT).await {
+            Ok(answer) => serde_json::from_slice(&answer).unwrap_or(OrderReply::Again("garbled answer".into())),
+            Err(error) => OrderReply::Again(error.to_string()),
+        }
+    }
+
+    /// Whether a peer is connected and responsive.
+    pub(super) fn is_heard(&self, no: NodeNo) -> bool {
+        self.links.is_connected(no) && !self.skew.lock().is_silent(no, (self.world.boot_ns)())
+    }
+
+    /// How log and error messages name a node.
+    pub(super) fn label(&self, no: NodeNo) -> String {
+        label(&self.directory.state(), no)
+    }
+}

@@ -1,0 +1,323 @@
+//! A real cluster node: a [`Member`] with its metadata replica, its peer links, and the operations that operators and
+//! clients request.
+//!
+//! ```text
+//! peers --frames--> Gate --GROUP, ORDER, CLOCK, LEADERS--> Member
+//!                     |----DIRECTORY---------------------> metadata group
+//!                     |----FORWARD, READS, WAIT----------> dispatch (ForwardServer)
+//!                     |----MESSAGES----------------------> commands::pubsub (ForwardServer)
+//!                     \----CONTROL-----------------------> ClusterNode
+//! ```
+
+use super::control::{ControlReply, ControlRequest};
+use super::copies::Copies;
+use super::directory::{
+    ClusterId, Directory, DirectoryError, DirectoryState, PeerRpc, PeerUnreachable as DirectoryPeerUnreachable,
+};
+use super::figures::AllFigures;
+use super::identity::{DataDir, DataDirError};
+use super::keeping::Pace;
+use super::member::Member;
+use super::member_addresses::MemberAddresses;
+use super::routes::{Forward, Routes};
+use super::service;
+use super::waiting::Waiting;
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use larder_base::ids::NodeNo;
+use larder_base::topology::{HostPort, NodeState};
+use larder_peer::{ClusterSecret, PeerCertificates, Peers};
+use larder_persist::checkpoint::{FILE_NAME, SaveError, SaveWriter};
+use larder_persist::wal::SyncMode;
+use larder_replication::partition::{Room, ShareOutcome};
+use larder_replication::raft::{GroupRpc, Lane, PeerUnreachable};
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+/// How long other nodes may take to complete a checkpoint, and to start one.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
+const SAVE_BEGINS_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct ClusterConfig {
+    /// The data directory, locked.
+    pub data_dir: DataDir,
+    /// Advertised address for clients that know nothing of clusters.
+    pub client: HostPort,
+    /// Advertised address for cluster clients (MOVED).
+    pub cluster: HostPort,
+    pub peer: HostPort,
+    /// Peer addresses of nodes whose cluster this one joins if it has none yet.
+    pub join: Vec<HostPort>,
+    /// Number of partitions, if this node founds a cluster.
+    pub partitions: u16,
+    /// Replicas of each partition, if this node founds a cluster.
+    pub replicas: u8,
+    /// Bytes of memory that the node offers: its weight in placement.
+    pub weight: u64,
+    pub zone: Option<String>,
+    pub secret: ClusterSecret,
+    /// The sync mode of the write-ahead log; `None` if there is no WAL.
+    pub log: Option<SyncMode>,
+    /// Memory of the machine; 0 if that is not known.
+    pub machine_bytes: u64,
+    /// For links over TLS.
+    pub certificates: Option<PeerCertificates>,
+    /// The startup status that clients and operators see until the node has joined its cluster.
+    pub waiting: Arc<Waiting>,
+    /// The runtimes of the cores that groups live on. Links and the metadata group live on the first.
+    pub cores: Vec<Handle>,
+}
+
+/// Advice for an operator whose checkpoint cannot be read.
+fn advice(error: &SaveError) -> &'static str {
+    match error {
+        SaveError::Damaged { .. } | SaveError::Later { .. } => {
+            ". Put an intact copy in its place, or move the file away to start without its contents; `larder \
+             restore` then loads a file of `larder backup`"
+        }
+        SaveError::Io { .. } | SaveError::NoRoom { .. } | SaveError::Missing { .. } | SaveError::GaveWay => "",
+    }
+}
+
+/// Why a node cannot start or join a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
+    #[error("the cluster refuses this node: {0}")]
+    Refused(String),
+    /// The node at an address that this one was given belongs to another cluster, or is no Larder node.
+    #[error("{at} cannot be joined: {reason}")]
+    NotOurCluster { at: HostPort, reason: String },
+    /// Another process runs with the same identity.
+    #[error(
+        "this data directory is a copy: {at} is the peer address of a running node with the same identity. Empty the data \
+         directory to join as a new node; to move the node here, stop the other one first"
+    )]
+    Copied {
+        /// The peer address of that process.
+        at: HostPort,
+    },
+    /// The checkpoint or WAL cannot be read. A node that holds the only replicas does not start without them.
+    #[error("{0}{advice}", advice = advice(.0))]
+    Saved(#[from] SaveError),
+    /// The system gives no random numbers.
+    #[error("no random numbers: {0}")]
+    Random(std::io::Error),
+}
+
+/// Runs the commands that other nodes forward.
+pub trait ForwardServer: Send + Sync + 'static {
+    /// Executes a sub-batch on this node's replica.
+    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, ShareOutcome>;
+
+    /// Executes several read-only sub-batches of one message. Returns their outcomes in the same order.
+    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<ShareOutcome>>;
+
+    /// Writes a checkpoint. Resolves when it is on disk if `wait` is set, otherwise when it has started.
+    fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Called when the link to a node is lost: forgets what that node's connections watch.
+    fn link_lost(&self, node: NodeNo);
+}
+
+pub struct ClusterNode {
+    /// The part that is shared with simulated nodes.
+    pub(super) member: Arc<Member>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) directory: Directory,
+    pub(super) cluster: ClusterId,
+    pub(super) forward: OnceLock<Arc<dyn ForwardServer>>,
+    /// Called when the node is asked to join another cluster. The application decides how: it restarts the node.
+    pub(super) rejoin: OnceLock<Box<dyn Fn(HostPort) + Send + Sync>>,
+    pub(super) stopping: AtomicBool,
+    /// The addresses of the other members.
+    pub(super) addresses: Arc<MemberAddresses>,
+    /// Whether the node has joined the cluster since it started and has not been ready yet.
+    pub(super) is_new: AtomicBool,
+    /// Whether the node has been ready since it started.
+    pub(super) was_ready: AtomicBool,
+    pub(super) data_dir: PathBuf,
+    /// The metadata revision whose settings, users and libraries this node has applied.
+    pub(super) in_force: tokio::sync::watch::Sender<u64>,
+}
+
+/// Carries the messages of the metadata group.
+pub(super) struct DirectoryLink(pub Arc<Peers>);
+
+impl PeerRpc for DirectoryLink {
+    fn call(
+        &self,
+        to: NodeNo,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, DirectoryPeerUnreachable>> {
+        let peers = Arc::clone(&self.0);
+        Box::pin(async move {
+            let answer = peers.call(to, service::DIRECTORY, body, timeout).await;
+            answer.map_err(|error| DirectoryPeerUnreachable { to, reason: error.to_string() })
+        })
+    }
+}
+
+/// Carries the messages of the partitions' Raft groups.
+pub(super) struct GroupLink(pub Arc<Peers>);
+
+impl GroupRpc for GroupLink {
+    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+        let peers = Arc::clone(&self.0);
+        Box::pin(async move {
+            let answer = peers.call(to, service::GROUP, body, timeout).await;
+            answer.map_err(|error| PeerUnreachable(error.to_string()))
+        })
+    }
+
+    fn call_batched(
+        &self,
+        to: NodeNo,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+        let peers = Arc::clone(&self.0);
+        Box::pin(async move {
+            let answer = peers.call_batched(to, service::GROUP, body, timeout).await;
+            answer.map_err(|error| PeerUnreachable(error.to_string()))
+        })
+    }
+
+    fn call_in_order(
+        &self,
+        to: NodeNo,
+        lane: Lane,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+        let peers = Arc::clone(&self.0);
+        Box::pin(async move {
+            let lane = (lane.partition.0, lane.unanswered_bytes);
+            let answer = peers.call_in_order(to, service::GROUP, lane, body, timeout).await;
+            answer.map_err(|error| PeerUnreachable(error.to_string()))
+        })
+    }
+}
+
+impl ClusterNode {
+    pub fn member(&self) -> &Member {
+        &self.member
+    }
+
+    pub fn routes(&self) -> &Arc<Routes> {
+        &self.member.routes
+    }
+
+    pub fn copies(&self) -> &Arc<Copies> {
+        &self.member.copies
+    }
+
+    pub fn room(&self) -> &Arc<Room> {
+        &self.member.room
+    }
+
+    pub fn peers(&self) -> &Arc<Peers> {
+        &self.peers
+    }
+
+    /// The local metadata state.
+    pub fn state(&self) -> Arc<DirectoryState> {
+        self.directory.state()
+    }
+
+    pub fn directory_leader(&self) -> Option<NodeNo> {
+        self.directory.leader()
+    }
+
+    pub fn no(&self) -> NodeNo {
+        self.member.me.node
+    }
+
+    /// Sets the handler of forwarded commands.
+    pub fn set_forward_server(&self, server: Arc<dyn ForwardServer>) {
+        let _ = self.forward.set(server);
+    }
+
+    /// Sets the function that restarts this node as a member of the cluster at a peer address.
+    pub fn set_rejoin(&self, rejoin: Box<dyn Fn(HostPort) + Send + Sync>) {
+        let _ = self.rejoin.set(rejoin);
+    }
+
+    /// Whether a peer is connected and responsive.
+    pub fn is_heard(&self, no: NodeNo) -> bool {
+        self.member.is_heard(no)
+    }
+
+    /// The latest stats of all nodes that answer.
+    pub fn all_figures(&self) -> AllFigures {
+        self.member.all_figures()
+    }
+
+    /// Writes a checkpoint. Blocks, so it must not run on a core.
+    pub fn save(&self, pace: Pace) -> Result<u64, SaveError> {
+        self.member.copies.save(&self.data_dir, &self.directory.state(), pace)
+    }
+
+    /// The size of the checkpoint file.
+    pub fn saved_bytes(&self) -> u64 {
+        fs::metadata(self.data_dir.join(FILE_NAME)).map_or(0, |file| file.len())
+    }
+
+    /// Updates whether this node has the only WAL of the cluster. If so, it refuses writes while its disk is full.
+    pub fn mind_the_disk(&self) {
+        self.member.room.set_logs_alone(self.is_alone());
+    }
+
+    /// Whether no other node belongs to the cluster.
+    pub fn is_alone(&self) -> bool {
+        let is_member = |state| !matches!(state, NodeState::Down | NodeState::Left);
+        !self.state().nodes.values().any(|node| node.no != self.no() && is_member(node.state))
+    }
+
+    /// Checks in advance whether a checkpoint of `bytes` bytes of items could be written.
+    pub fn can_save(&self, bytes: u64) -> Result<(), SaveError> {
+        SaveWriter::create(&self.data_dir.join(FILE_NAME), self.cluster)?.look_for_room(bytes)
+    }
+
+    /// Asks all other nodes to write a checkpoint.
+    pub async fn save_elsewhere(&self, wait: bool) -> Result<(), String> {
+        let asked = self.peers.connected().into_iter().map(|no| async move {
+            let timeout = if wait { SAVE_TIMEOUT } else { SAVE_BEGINS_TIMEOUT };
+            match self.ask(no, &ControlRequest::Save { wait }, timeout).await {
+                Some(ControlReply::Accepted) => Ok(()),
+                Some(ControlReply::Later(reason) | ControlReply::Refused(reason)) => {
+                    Err(format!("{}: {reason}", self.member.label(no)))
+                }
+                _ => Err(format!("{} did not answer", self.member.label(no))),
+            }
+        });
+        join_all(asked).await.into_iter().collect()
+    }
+
+    /// Sends a request to another member. `None` if it does not answer.
+    pub(super) async fn ask(&self, no: NodeNo, request: &ControlRequest, timeout: Duration) -> Option<ControlReply> {
+        let body = serde_json::to_vec(request).ok()?;
+        let answer = self.peers.call(no, service::CONTROL, body.into(), timeout).await.ok()?;
+        serde_json::from_slice(&answer).ok()
+    }
+
+    /// Stops the groups and the metadata group. The process ends after this.
+    pub async fn stop(&self) {
+        self.member.copies.stop_all().await;
+        if let Err(error) = self.directory.shutdown().await {
+            tracing::warn!(%error, "the metadata group did not shut down cleanly");
+        }
+    }
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,517 @@
+//! The reconciler drives the cluster towards its desired state. It runs on the metadata leader, compares the actual
+//! state with the desired one, and orders one step at a time, for a few partitions at once.
+//!
+//! It keeps no essential state: a new leader starts from the metadata state and the groups' replies. So every step is
+//! idempotent, and is recorded before it is ordered (`PlanVoters`) and after it is done (`SettlePartition`).
+
+use super::directory::{
+    Applied, DirectoryCommand, DirectoryError, DirectoryPort, DirectoryState, MembershipId, PartitionRecord,
+};
+use super::member::Member;
+use super::orders::{Order, OrderKind, OrderReply};
+use super::placement::{PlacementNode, place};
+use super::planning;
+use futures::TryFutureExt;
+use futures::future::{BoxFuture, Either, select};
+use larder_base::ids::{CopyId, NodeNo, PartitionId};
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use larder_base::topology::NodeState;
+use larder_base::world::World;
+use openraft::AsyncRuntime;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+mod away;
+mod generations;
+mod homes;
+mod leaderships;
+mod nodes;
+mod repair;
+#[cfg(test)]
+mod tests;
+
+pub use away::Away;
+use homes::Homes;
+use leaderships::Leaderships;
+pub use repair::outlook;
+
+/// Interval between reconciliation passes if the metadata state does not change.
+const PERIOD: Duration = Duration::from_millis(100);
+/// Upper bound of partitions whose voters change at the same time.
+const MOVES_MAX: usize = 4;
+/// The membership recorded for a partition without a group, and for the first replica of a generation.
+const FIRST_MEMBERSHIP: MembershipId = MembershipId { term: 1, index: 1 };
+
+/// The node that the reconciler runs on, as the reconciler sees it.
+pub trait ReconcilerNode: Send + Sync + 'static {
+    fn no(&self) -> NodeNo;
+
+    fn directory(&self) -> &dyn DirectoryPort;
+
+    fn state(&self) -> Arc<DirectoryState> {
+        self.directory().state()
+    }
+
+    /// Resolves when the state is no longer `known`, or after `at_most`.
+    fn changed(&self, known: &Arc<DirectoryState>, at_most: Duration) -> impl Future<Output = ()> + Send {
+        async move {
+            self.world().timeout(at_most, self.directory().changed(known)).await;
+        }
+    }
+
+    fn leads(&self) -> bool {
+        self.directory().leads()
+    }
+
+    fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, DirectoryError>> {
+        self.directory().confirm_leadership()
+    }
+
+    fn propose(&self, command: DirectoryCommand) -> BoxFuture<'_, Result<Applied, DirectoryError>> {
+        self.directory().propose(command)
+    }
+
+    /// Sends an order to a node and waits for the outcome.
+    fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply>;
+
+    /// Whether there is a link to another node.
+    fn is_connected(&self, no: NodeNo) -> bool;
+
+    /// The last known leader of a partition.
+    fn leader_of(&self, partition: PartitionId) -> Option<NodeNo>;
+
+    /// The term of that leader.
+    fn term_of(&self, partition: PartitionId) -> u32;
+
+    /// Whether a node must not lead any partition: its wall clock is skewed, or its disk is full.
+    fn must_not_lead(&self, no: NodeNo) -> bool;
+
+    /// Whether this node has a write-ahead log, so that acknowledged writes must survive a crash of all nodes.
+    fn logs_changes(&self) -> bool;
+
+    /// Whether a node does not reach another node which a third one reaches.
+    fn is_cut_off(&self, no: NodeNo) -> bool;
+
+    /// Whether the others can take the replicas of a node without refusing writes.
+    fn can_spare(&self, state: &DirectoryState, no: NodeNo) -> bool;
+
+    /// Partitions whose voters are being changed on this node's orders.
+    fn work(&self) -> &Mutex<BTreeSet<PartitionId>>;
+
+    /// Tracks how long nodes have been unreachable.
+    fn away(&self) -> &Away;
+
+    fn world(&self) -> World;
+
+    fn boot_ns(&self) -> u64 {
+        (self.world().boot_ns)()
+    }
+}
+
+impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
+    fn no(&self) -> NodeNo {
+        self.me.node
+    }
+
+    fn directory(&self) -> &dyn DirectoryPort {
+        &*self.directory
+    }
+
+    fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
+        Box::pin(self.give(to, order))
+    }
+
+    fn logs_changes(&self) -> bool {
+        self.copies.journal().is_some()
+    }
+
+    fn is_connected(&self, no: NodeNo) -> bool {
+        self.links.is_connected(no)
+    }
+
+    fn leader_of(&self, partition: PartitionId) -> Option<NodeNo> {
+        self.routes.leader(partition)
+    }
+
+    fn term_of(&self, partition: PartitionId) -> u32 {
+        self.routes.term(partition)
+    }
+
+    fn must_not_lead(&self, no: NodeNo) -> bool {
+        if no == self.me.node { (self.world.held_back_ms)() > 0 } else { self.skew.lock().must_not_lead(no) }
+    }
+
+    fn is_cut_off(&self, no: NodeNo) -> bool {
+        self.reach.lock().cut_off().contains(&no)
+    }
+
+    fn can_spare(&self, state: &DirectoryState, no: NodeNo) -> bool {
+        planning::can_spare(state, &self.all_figures(), no)
+    }
+
+    fn work(&self) -> &Mutex<BTreeSet<PartitionId>> {
+        &self.work
+    }
+
+    fn away(&self) -> &Away {
+        &self.away
+    }
+
+    fn world(&self) -> World {
+        self.world
+    }
+}
+
+/// How long all nodes must have supported the newest feature level before it is raised automatically. Older versions
+/// cannot rejoin afterwards.
+const UPGRADE_ENDS_AFTER: Duration = Duration::from_secs(3600);
+
+/// Runs for the life of the node; acts only while it leads the metadata group.
+pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
+    let (mut upgraded_ns, mut leaderships) = (None, Leaderships::default());
+    loop {
+        let known = node.state();
+        node.away().look(&*node, &known);
+        leaderships.look(&*node, &known);
+        if node.leads() {
+            match raise_level(&node, &known, &mut upgraded_ns).and_then(|()| step(&node, &mut leaderships)).await {
+                Ok(()) | Err(DirectoryError::NotLeader(_) | DirectoryError::Refused(_)) => {}
+                Err(error) => tracing::warn!(%error, "reconciliation failed; retrying"),
+            }
+        }
+        node.changed(&known, PERIOD).await;
+        // Changes come in bursts.
+        (node.world().sleep)(Duration::from_millis(5)).await;
+    }
+}
+
+/// Raises the feature level once all nodes have supported the newest one for long enough. `upgraded_ns` is the boot
+/// time at which this leader first saw that.
+async fn raise_level<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &DirectoryState,
+    upgraded_ns: &mut Option<u64>,
+) -> Result<(), DirectoryError> {
+    if state.cluster.is_none() || state.level == Level::NEWEST || !state.all_know(Level::NEWEST) {
+        *upgraded_ns = None;
+        return Ok(());
+    }
+    let since_ns = *upgraded_ns.get_or_insert(node.boot_ns());
+    if node.boot_ns().saturating_sub(since_ns) >= UPGRADE_ENDS_AFTER.as_nanos() as u64 {
+        node.propose(DirectoryCommand::RaiseLevel { to: Level::NEWEST }).await?;
+        tracing::info!(level = Level::NEWEST.0, "the cluster's upgrade is finished: older programs cannot come back");
+    }
+    Ok(())
+}
+
+async fn step<N: ReconcilerNode>(node: &Arc<N>, leaderships: &mut Leaderships) -> Result<(), DirectoryError> {
+    let state = node.state();
+    if state.cluster.is_none() {
+        return Ok(());
+    }
+    nodes::settle_nodes(node, &state).await?;
+    nodes::replace_nodes(node, &node.state()).await?;
+    repair::look_after(node, &node.state()).await?;
+    set_targets(node, &node.state()).await?;
+    let state = node.state();
+    begin_partitions(node, &state).await?;
+    let state = node.state();
+    start_moves(node, &state).await?;
+    leaderships.spread(node, &state).await?;
+    release_stop(node, &state).await
+}
+
+/// For each partition the nodes that should hold it, as placement computes them from the current state. `None` if no
+/// node may hold any.
+pub(super) fn wanted_targets(state: &DirectoryState) -> Option<Vec<Vec<NodeNo>>> {
+    let cluster = state.cluster.as_ref()?;
+    let up: Vec<PlacementNode> = state
+        .hosts()
+        .into_iter()
+        .map(|record| PlacementNode { no: record.no, weight: record.weight, zone: record.zone.clone() })
+        .collect();
+    let previous: Vec<Vec<NodeNo>> = state.partitions.iter().map(|record| record.target.clone()).collect();
+    let settings = &cluster.settings;
+    let replicas = usize::from(settings.replicas);
+    let mut targets = (!up.is_empty()).then(|| place(&up, settings.partitions, replicas, &previous))?;
+    if state.keys.is_bound() {
+        // Co-locate all partitions with the first one. Nothing moves as long as its nodes stay.
+        let stay = previous[0].iter().copied().filter(|no| up.iter().any(|node| node.no == *no));
+        let mut all = Vec::new();
+        for no in stay.chain(targets[0].iter().copied()).chain(up.iter().map(|node| node.no)) {
+            if all.len() < replicas && !all.contains(&no) {
+                all.push(no);
+            }
+        }
+        targets.fill(all);
+    }
+    Some(targets)
+}
+
+/// Records which nodes should hold which partitions, if that has changed.
+async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
+    let Some(targets) = wanted_targets(state) else { return Ok(()) };
+    if !state.partitions.iter().map(|record| &record.target).eq(&targets) {
+        node.propose(DirectoryCommand::SetTarget { expected: state.target_epoch, targets }).await?;
+        tracing::info!("placement changed");
+    }
+    Ok(())
+}
+
+/// Assigns a first replica to partitions that have none, and starts a new generation of those that have permanently
+/// lost their quorum.
+async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
+    let homes = Homes::look(node, state).await?;
+    let (mut first, mut anew) = (Vec::new(), Vec::new());
+    for (index, record) in state.partitions.iter().enumerate() {
+        let partition = index as u16;
+        if record.voters.is_empty() {
+            if let Some(copy) = homes.of(node, state, partition, record) {
+                first.push(node.propose(DirectoryCommand::SettlePartition {
+                    partition,
+                    generation: record.generation,
+                    membership: FIRST_MEMBERSHIP,
+                    voters: vec![copy],
+                }));
+            }
+        } else if record.membership == MembershipId::default() {
+            first.push(node.propose(DirectoryCommand::SettlePartition {
+                partition,
+                generation: record.generation,
+                membership: FIRST_MEMBERSHIP,
+                voters: record.voters.clone(),
+            }));
+        } else if state.may_be_stuck(record) || generations::seems_lost(node, record) {
+            anew.push(generations::begin_anew(node, state, partition, &homes));
+        }
+    }
+    // All at once, since one may wait for a node that does not answer.
+    let begun_alone = futures::future::try_join_all(anew).await?.into_iter().filter(|alone| *alone).count();
+    if begun_alone > 0 {
+        tracing::info!(partitions = begun_alone, "this single-node cluster has restarted: loading its data from disk");
+    }
+    futures::future::try_join_all(first).await?;
+    Ok(())
+}
+
+fn is_here<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
+    no == node.no() || node.is_connected(no)
+}
+
+fn current_copy(state: &DirectoryState, record: &PartitionRecord, no: NodeNo) -> Option<CopyId> {
+    let node = state.nodes.get(&no)?;
+    let alive = !matches!(node.state, NodeState::Down | NodeState::Left);
+    state.copy_on(record, no).filter(|_| alive)
+}
+
+/// The replicas that should vote: the current ones of the target nodes. A replica on a node that has been away for long
+/// is not added until the node is back, but it remains if it votes already.
+fn desired<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> BTreeSet<CopyId> {
+    let copies = record.target.iter().filter_map(|no| current_copy(state, record, *no));
+    copies.filter(|copy| record.voters.contains(copy) || !node.away().is_long(node, copy.node)).collect()
+}
+
+/// Starts a task for each partition whose voters differ from the wanted ones, up to `MOVES_MAX` at once.
+async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<DirectoryState>) -> Result<(), DirectoryError> {
+    let differs = |record: &PartitionRecord| {
+        let wanted = desired(&**node, state, record);
+        let forgotten = planted(Bug::PlanIsForgotten) && record.planned.is_some();
+        !wanted.is_empty()
+            && !record.voters.is_empty()
+            && !forgotten
+            && (record.planned.is_some() || !record.voters.iter().copied().eq(wanted.iter().copied()))
+    };
+    let mut waiting: Vec<PartitionId> = (0..state.partitions.len() as u16)
+        .map(PartitionId)
+        .filter(|id| differs(&state.partitions[id.index()]) && !node.work().lock().contains(id))
+        .collect();
+    if waiting.is_empty() {
+        return Ok(());
+    }
+    // Rotate the first partition, since some may be blocked on an unreachable node.
+    let turn = (node.boot_ns() / 1_000_000_000) as usize % waiting.len();
+    waiting.rotate_left(turn);
+    let term = node.confirm_leadership().await?;
+    for id in waiting {
+        {
+            let mut work = node.work().lock();
+            if work.len() >= MOVES_MAX {
+                break;
+            }
+            work.insert(id);
+        }
+        let (node, world) = (Arc::clone(node), node.world());
+        (world.spawn)(Box::pin(async move {
+            if let Err(error) = change_voters(&node, id, term).await {
+                tracing::debug!(partition = id.0, error, "voters not changed yet");
+                (world.sleep)(PERIOD).await;
+            }
+            node.work().lock().remove(&id);
+        }));
+    }
+    Ok(())
+}
+
+/// Takes one step towards the voters that a partition should have.
+async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: u64) -> Result<(), String> {
+    let state = node.state();
+    let Some(record) = state.partition(id) else { return Ok(()) };
+    let wanted = desired(&**node, &state, record);
+    let voters: BTreeSet<CopyId> = record.voters.iter().copied().collect();
+    let leader_node = match node.leader_of(id) {
+        Some(no) => no,
+        None if record.voters.len() == 1 => record.voters[0].node,
+        None => return Err("the partition has no leader".into()),
+    };
+    // The replica that leads next, if the leader has to be replaced: preferably one that can be reached.
+    let heir = |copies: &BTreeSet<CopyId>| {
+        copies.iter().copied().filter(|copy| voters.contains(copy)).min_by_key(|copy| !is_here(&**node, copy.node))
+    };
+    let leader = record.copies().find(|copy| copy.node == leader_node && !state.is_dead(record, *copy));
+    let Some(leader) = leader else { return Err("the leader is not among the voters on record".into()) };
+    // Finish an earlier planned change first. It is completed, or cancelled if one of its replicas has died since or is
+    // a new one on a node that has long been unreachable.
+    if let Some(planned) = &record.planned
+        && planned.iter().any(|copy| is_lost(&**node, &state, record, *copy))
+    {
+        let target = if voters.contains(&leader) {
+            tracing::info!(partition = id.0, planned = nodes(planned), "cancelling a change of voters");
+            record.voters.clone()
+        } else {
+            // Only voters lead, so the plan has taken effect at least in part. Complete it without waiting for its
+            // replicas.
+            planned.clone()
+        };
+        return order_change(node, id, term, record, leader_node, target, true).await;
+    }
+    let target: BTreeSet<CopyId> = match &record.planned {
+        Some(planned) => planned.iter().copied().collect(),
+        None if wanted.contains(&leader) => wanted,
+        // The leader has to go. First the new replicas are added beside it, then it hands leadership over, then it is
+        // removed.
+        None if wanted.is_subset(&voters) => {
+            return Err(hand_over(node, id, term, record, leader_node, heir(&wanted)).await);
+        }
+        None => wanted.into_iter().chain([leader]).collect(),
+    };
+    if !target.contains(&leader) {
+        return Err(hand_over(node, id, term, record, leader_node, heir(&target)).await);
+    }
+    if record.planned.is_none() && target == voters {
+        // The change completed after `start_moves` had checked.
+        return Ok(());
+    }
+    let target: Vec<CopyId> = target.into_iter().collect();
+    let plan = DirectoryCommand::PlanVoters {
+        partition: id.0,
+        generation: record.generation,
+        expected: record.membership,
+        voters: target.clone(),
+    };
+    node.propose(plan).await.map_err(|error| error.to_string())?;
+    let (from, to, term_led) = (nodes(&record.voters), nodes(&target), known(node.term_of(id)));
+    tracing::info!(partition = id.0, term = term_led, from, to, "changing voters");
+    order_change(node, id, term, record, leader_node, target, false).await
+}
+
+/// Orders a leader that is not among the new voters to hand leadership over first. Returns the reason why the change
+/// has to wait.
+async fn hand_over<N: ReconcilerNode>(
+    node: &Arc<N>,
+    id: PartitionId,
+    directory_term: u64,
+    record: &PartitionRecord,
+    leader: NodeNo,
+    heir: Option<CopyId>,
+) -> String {
+    let Some(to) = heir else { return "no other replica can lead".into() };
+    let kind = OrderKind::Transfer { to };
+    node.give(leader, Order { partition: id, generation: record.generation, directory_term, kind }).await;
+    "leadership is moving".into()
+}
+
+/// The term for log messages: `None` for a partition that never was a group.
+fn known(term: u32) -> Option<u32> {
+    (term > 0).then_some(term)
+}
+
+/// Orders a membership change and records the result.
+async fn order_change<N: ReconcilerNode>(
+    node: &Arc<N>,
+    id: PartitionId,
+    term: u64,
+    record: &PartitionRecord,
+    leader: NodeNo,
+    target: Vec<CopyId>,
+    anew: bool,
+) -> Result<(), String> {
+    let text = |error: DirectoryError| error.to_string();
+    let lost = until_one_is_lost(node, id, target.clone(), anew);
+    let kind = OrderKind::Reshape { expected: record.membership, target, anew };
+    let order = Order { partition: id, generation: record.generation, directory_term: term, kind };
+    let reply = match select(pin!(node.give(leader, order)), pin!(lost)).await {
+        Either::Left((reply, _)) => reply,
+        Either::Right(_) => return Err("a planned replica is lost".into()),
+    };
+    match reply {
+        OrderReply::Settled { membership, voters } => {
+            if membership == record.membership {
+                return Err("nothing changed".into());
+            }
+            let settle = DirectoryCommand::SettlePartition {
+                partition: id.0,
+                generation: record.generation,
+                membership,
+                voters,
+            };
+            node.propose(settle).await.map_err(text)?;
+            Ok(())
+        }
+        other => Err(format!("{other:?}")),
+    }
+}
+
+/// Whether to stop waiting for a planned replica: it is dead, or it never voted and its node has long been unreachable
+/// or is no longer a target.
+fn is_lost<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord, copy: CopyId) -> bool {
+    let is_needless = || node.away().is_long(node, copy.node) || !record.target.contains(&copy.node);
+    state.is_dead(record, copy) || !record.voters.contains(&copy) && is_needless()
+}
+
+/// Resolves when one of these replicas is lost; never if `does_not_matter`.
+async fn until_one_is_lost<N: ReconcilerNode>(
+    node: &Arc<N>,
+    id: PartitionId,
+    copies: Vec<CopyId>,
+    does_not_matter: bool,
+) {
+    loop {
+        let state = node.state();
+        let is_lost = |copy: &CopyId| state.partition(id).is_some_and(|record| is_lost(&**node, &state, record, *copy));
+        if !does_not_matter && copies.iter().any(is_lost) {
+            return;
+        }
+        node.changed(&state, Duration::from_secs(1)).await;
+    }
+}
+
+/// The nodes of some replicas, as the log shows them: `1,2,3`.
+fn nodes(copies: &[CopyId]) -> String {
+    copies.iter().map(|copy| copy.node.to_string()).collect::<Vec<_>>().join(",")
+}
+
+/// Takes the stop permit back once its holder has restarted and is a full member again.
+async fn release_stop<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
+    let Some(holder) = state.stop_permit else { return Ok(()) };
+    let no = holder.node;
+    let back = state.nodes.get(&no).is_some_and(|record| record.incarnation > holder.incarnation);
+    if back && state.is_settled(no) && (no == node.no() || node.is_connected(no)) {
+        node.propose(DirectoryCommand::ReleaseStop { no, incarnation: Some(holder.incarnation) }).await?;
+        tracing::info!(node = no.0, "stop permit is free again");
+    }
+    Ok(())
+}

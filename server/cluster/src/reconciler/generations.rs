@@ -1,0 +1,282 @@
+//! Starts a new generation of partitions that can never commit again. The survivor is the live replica with the most
+//! complete log (decision 0019).
+//!
+//! Without a membership change in progress, a dead majority of voters suffices: nothing can be committed any more, and
+//! the replicas only have to report the end of their logs. During a change, the replicas' logs determine which
+//! majorities count. Even if no replica can be elected under one of the memberships now, a delayed message might still
+//! commit under it. So the replicas are asked first. If none can make progress, each is sealed, after which nothing can
+//! be committed, and only their reports after sealing determine the survivor.
+
+use super::super::directory::{Applied, DirectoryCommand, DirectoryError, DirectoryState, PartitionRecord};
+use super::super::orders::{Order, OrderKind, OrderReply};
+use super::homes::{Homes, needs_disks};
+use super::{ReconcilerNode, is_here};
+use futures::future::{Either, join_all, select};
+use larder_base::ids::{CopyId, PartitionId};
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use larder_replication::raft::Standing;
+use larder_telemetry::WarningLimiter;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long replicas may take to answer. A hung replica stalls the reconciler for that long.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Starts a new generation of a partition if it can never commit again and all its live replicas answer. Returns true
+/// for the normal restart of a single-node cluster. `homes` describes the nodes' disks.
+pub(super) async fn begin_anew<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &DirectoryState,
+    partition: u16,
+    homes: &Homes,
+) -> Result<bool, DirectoryError> {
+    let record = &state.partitions[usize::from(partition)];
+    let saved = homes.has_all(&**node, state, partition, record);
+    // `None`: it is not known yet whether its items are on disk.
+    let Some(saved) = saved else { return Ok(false) };
+    if let Some(away) = homes.missed(&**node, state, partition, record) {
+        static MISSED: WarningLimiter = WarningLimiter::new();
+        if homes.is_complete() && MISSED.may_repeat().is_some() {
+            tracing::warn!(
+                partition,
+                peer = away.0,
+                "a node is waited for, since its disk may have writes that no other has: start it, or `larder remove` it"
+            );
+        }
+        return Ok(false);
+    }
+    let is_out = |copy: &CopyId| planted(Bug::UnreachableIsDead) && !is_here(&**node, copy.node);
+    let living = record.copies().filter(|copy| !state.is_dead(record, *copy) && !is_out(copy));
+    // A replica that could not form a quorum even if it came back is not waited for indefinitely.
+    let is_powerless = state.level >= Level::ABANDONED_COPIES
+        && state.has_lost_quorum(record, &record.voters)
+        && record.planned.as_ref().is_none_or(|planned| state.has_lost_quorum(record, planned));
+    let (mut abandoned, living): (BTreeSet<CopyId>, BTreeSet<CopyId>) =
+        living.partition(|copy| is_powerless && node.away().is_long(&**node, copy.node));
+    // Every other live replica must be asked: one that is unreachable is not dead.
+    let Some(mut standings) = ask(node, partition, record, &living, &OrderKind::Report).await? else {
+        return Ok(false);
+    };
+    let mut sealed = Vec::new();
+    if record.planned.is_some() {
+        if !is_powerless && can_go_on(&standings) {
+            return Ok(false);
+        }
+        match ask(node, partition, record, &living, &OrderKind::Seal).await? {
+            Some(last) => standings = last,
+            None => return Ok(false),
+        }
+        sealed = living.into_iter().collect();
+    }
+    let (generation, mut survivor) = (record.generation + 1, furthest(&standings));
+    let last = standings.iter().map(|(_, standing)| standing.last).max().unwrap_or_default();
+    let usable = standings.iter().map(|(_, standing)| standing.usable()).max().unwrap_or_default();
+    let is_known = state.level >= Level::RESUMED_REPLICAS;
+    // Entries that a replica logged after the effects of a lost script cannot be applied on top of those effects.
+    let lossy = is_known && last > usable && homes.furthest(partition, record) < Some(last);
+    let start = |copy: &CopyId| Some(CopyId { incarnation: state.nodes.get(&copy.node)?.incarnation, ..*copy });
+    let starts = sealed.iter().filter(|_| is_known).filter_map(start).collect();
+    if needs_disks(&**node, state, record) && homes.furthest(partition, record) > Some(usable) {
+        // The live replicas lagged, or were still receiving a snapshot. A restarted node has more on its disk.
+        survivor = None;
+        abandoned.extend(standings.iter().map(|(copy, _)| *copy));
+    }
+    let command = DirectoryCommand::StartGeneration {
+        partition,
+        generation,
+        survivor,
+        planned_unseen: false,
+        sealed,
+        abandoned: abandoned.into_iter().collect(),
+        saved,
+        starts,
+        lossy,
+    };
+    let applied = match node.propose(command).await {
+        Ok(applied) => applied,
+        // The metadata group has decided something else meanwhile. Other partitions do not wait for this one.
+        Err(DirectoryError::Refused(reason)) => {
+            tracing::debug!(partition, %reason, "new generation refused");
+            return Ok(false);
+        }
+        Err(error) => return Err(error),
+    };
+    if is_alone(node, state, record) {
+        return Ok(true);
+    }
+    let survivor = survivor.map(|copy| copy.node.0);
+    let loss_possible = applied == Applied::GenerationStarted { loss_possible: true };
+    if !loss_possible {
+        tracing::info!(
+            partition,
+            generation,
+            survivor,
+            "most replicas are gone, but nothing of them is lost: started a new generation"
+        );
+    } else {
+        tracing::warn!(
+            partition,
+            generation,
+            survivor,
+            loss_possible,
+            "a majority of the replicas is dead: started a new generation"
+        );
+    }
+    Ok(false)
+}
+
+/// Whether this node is the whole cluster and had the only replica, which is expected to end with its process.
+fn is_alone<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState, record: &PartitionRecord) -> bool {
+    state.nodes.len() == 1 && record.voters.iter().all(|copy| copy.node == node.no())
+}
+
+/// Only for [`Bug::UnreachableIsDead`]: whether a majority cannot be reached now.
+pub(super) fn seems_lost<N: ReconcilerNode>(node: &Arc<N>, record: &PartitionRecord) -> bool {
+    let here = || record.voters.iter().filter(|copy| is_here(&**node, copy.node)).count();
+    planted(Bug::UnreachableIsDead) && here() <= record.voters.len() / 2
+}
+
+/// Sends an order to all replicas. Returns the report of each, or `None` if one does not give any.
+async fn ask<N: ReconcilerNode>(
+    node: &Arc<N>,
+    partition: u16,
+    record: &PartitionRecord,
+    copies: &BTreeSet<CopyId>,
+    kind: &OrderKind,
+) -> Result<Option<Vec<(CopyId, Standing)>>, DirectoryError> {
+    if !copies.iter().all(|copy| is_here(&**node, copy.node)) {
+        return Ok(None);
+    }
+    let directory_term = node.confirm_leadership().await?;
+    let answers = copies.iter().map(|copy| {
+        let (partition, generation) = (PartitionId(partition), record.generation);
+        let order = Order { partition, generation, directory_term, kind: kind.clone() };
+        async move { (*copy, node.give(copy.node, order).await) }
+    });
+    let answers = match select(pin!(join_all(answers)), pin!((node.world().sleep)(ASK_TIMEOUT))).await {
+        Either::Left((answers, _)) => answers,
+        Either::Right(_) => return Ok(None),
+    };
+    let standing = |(copy, answer)| match answer {
+        OrderReply::Report(standing) => Some((copy, standing)),
+        _ => None,
+    };
+    Ok(answers.into_iter().map(standing).collect())
+}
+
+/// Whether the group can still commit, given the reports of all live replicas: one of them can be elected, or one leads
+/// and can finish a membership change with the majority of either side. False if a replica is already sealed: the
+/// partition then needs a new generation.
+fn can_go_on(living: &[(CopyId, Standing)]) -> bool {
+    let ends_change = |one: &Standing| {
+        let lives = |config: &Vec<CopyId>| is_majority(config, living.iter().map(|(copy, _)| *copy));
+        one.leads_on && one.configs.len() > 1 && one.configs.iter().any(lives)
+    };
+    !living.iter().any(|(_, one)| one.sealed)
+        && living.iter().any(|(copy, one)| can_win(*copy, one, living) || ends_change(one))
+}
+
+/// Whether a replica can be elected: the replicas whose logs are no longer than its own are a majority of each
+/// membership at the end of its log.
+fn can_win(candidate: CopyId, standing: &Standing, living: &[(CopyId, Standing)]) -> bool {
+    let votes = || living.iter().filter(|(_, other)| other.last <= standing.last).map(|(copy, _)| *copy);
+    standing.configs.iter().any(|config| config.contains(&candidate))
+        && standing.configs.iter().all(|config| is_majority(config, votes()))
+}
+
+fn is_majority(config: &[CopyId], copies: impl Iterator<Item = CopyId>) -> bool {
+    copies.filter(|copy| config.contains(copy)).count() > config.len() / 2
+}
+
+/// The replica with the greatest last entry. It has everything that a majority of any of the memberships has committed,
+/// as long as one replica of that majority is alive.
+fn furthest(standings: &[(CopyId, Standing)]) -> Option<CopyId> {
+    let last = |one: &&(CopyId, Standing)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
+    let found = if planted(Bug::LaggardSurvives) {
+        standings.iter().min_by_key(last)
+    } else {
+        standings.iter().max_by_key(last)
+    };
+    found.map(|(copy, _)| *copy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use larder_base::ids::{Incarnation, NodeNo};
+
+    fn copy(node: u32) -> CopyId {
+        CopyId { node: NodeNo(node), incarnation: Incarnation(1) }
+    }
+
+    /// A replica whose last entry has this term and index, by the leader on node 1, and whose log ends with these
+    /// voters.
+    fn one(node: u32, last: (u64, u64), configs: &[&[u32]]) -> (CopyId, Standing) {
+        let configs = configs.iter().map(|config| config.iter().copied().map(copy).collect()).collect();
+        (copy(node), Standing { last: (last.0, 1, last.1), configs, ..Standing::default() })
+    }
+
+    const OLD: &[u32] = &[1, 2, 3];
+    const NEW: &[u32] = &[1, 2, 4];
+
+    #[test]
+    fn who_alone_knows_of_a_change_and_cannot_carry_it_out_holds_everybody_up() {
+        // 1 and 4 are dead. 3 has the change in its log and cannot be elected under it; 2 does not get the vote of 3.
+        assert!(!can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 10), &[OLD, NEW])]));
+        assert!(!can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(3, (1, 10), &[OLD, NEW])]), "both have it");
+        assert!(!can_go_on(&[one(2, (1, 11), &[NEW]), one(3, (1, 10), &[OLD, NEW])]), "it is applied");
+        assert!(can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 9), &[OLD])]), "no replica has it");
+        assert!(can_go_on(&[one(2, (2, 8), &[OLD]), one(3, (1, 10), &[OLD, NEW])]), "3 votes for 2");
+    }
+
+    #[test]
+    fn a_majority_without_those_who_know_of_the_change_goes_on() {
+        let (old, new): (&[u32], &[u32]) = (&[1, 2, 3, 4, 5], &[1, 2, 3, 6, 7]);
+        let change = [old, new];
+        let short = |node| one(node, (1, 9), &[old]);
+        let long = |node| one(node, (1, 10), &change);
+        // 1, 6 and 7 are dead.
+        assert!(can_go_on(&[short(2), long(3), short(4), short(5)]));
+        assert!(!can_go_on(&[short(2), long(3), short(4), long(5)]));
+    }
+
+    #[test]
+    fn the_new_voters_may_have_taken_over() {
+        // 1 and 3 are dead.
+        assert!(can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(4, (1, 11), &[NEW])]));
+        assert!(!can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(4, (1, 10), &[OLD, NEW])]), "the old ones count");
+        assert!(!can_go_on(&[one(2, (1, 9), &[OLD]), one(4, (0, 0), &[])]), "4 is empty");
+    }
+
+    #[test]
+    fn a_leader_ends_a_change_that_nobody_could_be_elected_in() {
+        let leader = |leads_on, last| {
+            let (copy, standing) = one(3, last, &[OLD, NEW]);
+            (copy, Standing { leads_on, ..standing })
+        };
+        let other = one(2, (1, 10), &[OLD, NEW]);
+        assert!(can_go_on(&[other.clone(), leader(true, (1, 12))]), "it goes back to the old voters");
+        assert!(!can_go_on(&[other, leader(false, (1, 12))]), "one change after the other: this one is not committed");
+        assert!(!can_go_on(&[leader(true, (1, 12))]), "not alone");
+    }
+
+    #[test]
+    fn a_copy_that_takes_part_no_more_gives_no_vote() {
+        let (sealed, standing) = one(2, (1, 9), &[OLD]);
+        let sealed = (sealed, Standing { sealed: true, ..standing });
+        assert!(!can_go_on(&[sealed, one(3, (1, 9), &[OLD])]));
+    }
+
+    #[test]
+    fn the_survivor_has_the_last_entry_of_the_last_leader() {
+        let by = |node, last| (copy(node), Standing { last, ..Standing::default() });
+        assert_eq!(furthest(&[]), None);
+        assert_eq!(furthest(&[by(2, (1, 1, 9)), by(3, (1, 1, 10))]), Some(copy(3)));
+        assert_eq!(furthest(&[by(2, (2, 1, 9)), by(3, (1, 1, 10))]), Some(copy(2)), "a later term");
+        assert_eq!(furthest(&[by(2, (1, 2, 9)), by(3, (1, 1, 10))]), Some(copy(2)), "the later leader of one term");
+        assert_eq!(furthest(&[by(2, (1, 1, 9)), by(3, (1, 1, 9))]), Some(copy(2)), "always the same one");
+    }
+}

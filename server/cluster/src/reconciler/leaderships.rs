@@ -1,0 +1,143 @@
+//! Leader balancing: distributes leaderships evenly over the nodes.
+//!
+//! A leader that must not lead is replaced at once. Balancing is less urgent, and each transfer briefly interrupts a
+//! partition, so it waits until leaders have been stable for a while. On a machine too busy to send heartbeats in time,
+//! leaders change every few seconds, and moving them back each time would only add to the churn.
+//!
+//! A node that has returned from a crash gets leaderships after a delay. Clients back off before they reconnect to it,
+//! and would fail a second time if they were redirected there at once.
+
+use super::super::directory::{DirectoryError, DirectoryState};
+use super::super::orders::{Order, OrderKind};
+use super::super::placement::leaders;
+use super::{ReconcilerNode, is_here, known};
+use larder_base::ids::{CopyId, Incarnation, NodeNo, PartitionId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// How long leaders must have been stable before leaderships are balanced.
+const CALM_NS_MIN: u64 = 2_000_000_000;
+/// Upper bound of that wait, which doubles each time an election follows a transfer.
+const CALM_NS_MAX: u64 = 16_000_000_000;
+/// After this time without an election, the wait is reset.
+const FORGOTTEN_NS: u64 = 60_000_000_000;
+
+/// How long a node that has returned from a crash leads nothing, if another node can lead.
+const RETURNED_NS: u64 = 6_000_000_000;
+
+/// The recent history of leaders. Every node tracks it, so that the next metadata leader has it.
+#[derive(Debug, Default)]
+pub(super) struct Leaderships {
+    /// The last known leader and term of each partition.
+    seen: Vec<Option<(NodeNo, u32)>>,
+    /// Boot time of the last unplanned election, if any.
+    elected_ns: Option<u64>,
+    /// How long leaders must be stable after that election.
+    calm_ns: u64,
+    /// The last ordered transfer whose new leader has not announced itself yet.
+    ordered: Option<(usize, NodeNo)>,
+    /// Whether a leadership was transferred since the last unplanned election.
+    has_moved: bool,
+    /// The latest incarnation of each node, with its start time if it followed a crash.
+    starts: BTreeMap<NodeNo, (Incarnation, Option<u64>)>,
+}
+
+impl Leaderships {
+    /// Records the current leaders.
+    pub(super) fn look<N: ReconcilerNode>(&mut self, node: &N, state: &DirectoryState) {
+        // Replica moves change leaders, too; those are not unplanned elections.
+        let is_changing = !node.work().lock().is_empty();
+        self.seen.resize(state.partitions.len(), None);
+        for (index, seen) in self.seen.iter_mut().enumerate() {
+            let partition = PartitionId(index as u16);
+            let Some(leader) = node.leader_of(partition) else { continue };
+            let now = Some((leader, node.term_of(partition)));
+            let before = std::mem::replace(seen, now);
+            if before == now || before.is_none() {
+                continue;
+            }
+            if self.ordered == Some((index, leader)) {
+                self.ordered = None;
+            } else if !is_changing {
+                self.calm_ns = match self.has_moved {
+                    true => (2 * self.calm_ns).clamp(CALM_NS_MIN, CALM_NS_MAX),
+                    // Several partitions lose their leaders together.
+                    false => self.calm_ns.max(CALM_NS_MIN),
+                };
+                (self.elected_ns, self.has_moved) = (Some(node.boot_ns()), false);
+            }
+        }
+        if self.has_been_calm_for(FORGOTTEN_NS, node.boot_ns()) {
+            (self.elected_ns, self.calm_ns) = (None, 0);
+        }
+        for record in state.nodes.values() {
+            let start = self.starts.entry(record.no).or_insert((record.incarnation, None));
+            if start.0 != record.incarnation {
+                // After a clean shutdown the node's clients have reconnected to other nodes at once.
+                let was_lost = state.stop_permit.is_none_or(|permit| permit.node != record.no);
+                *start = (record.incarnation, was_lost.then(|| node.boot_ns()));
+            }
+        }
+    }
+
+    /// Whether a node has only just returned from a crash.
+    fn has_just_returned(&self, no: NodeNo, boot_ns: u64) -> bool {
+        let returned_ns = self.starts.get(&no).and_then(|(_, returned_ns)| *returned_ns);
+        returned_ns.is_some_and(|returned_ns| boot_ns.saturating_sub(returned_ns) < RETURNED_NS)
+    }
+
+    fn has_been_calm_for(&self, time_ns: u64, boot_ns: u64) -> bool {
+        self.elected_ns.is_none_or(|elected_ns| boot_ns.saturating_sub(elected_ns) >= time_ns)
+    }
+
+    /// Moves one leadership, if any should move and no membership change is in progress.
+    pub(super) async fn spread<N: ReconcilerNode>(
+        &mut self,
+        node: &Arc<N>,
+        state: &DirectoryState,
+    ) -> Result<(), DirectoryError> {
+        if !node.work().lock().is_empty() || state.stop_permit.is_some() || state.nodes.len() < 2 {
+            return Ok(());
+        }
+        let fit = fit_to_lead(node, state);
+        let now: Vec<Option<NodeNo>> =
+            (0..state.partitions.len() as u16).map(|index| node.leader_of(PartitionId(index))).collect();
+        if now.iter().any(Option::is_none) {
+            return Ok(());
+        }
+        let wanted = leaders(&fit, &now);
+        let boot_ns = node.boot_ns();
+        let is_calm = self.has_been_calm_for(self.calm_ns, boot_ns);
+        let is_early = |from, to| self.has_just_returned(to, boot_ns) && !self.has_just_returned(from, boot_ns);
+        // One transfer per pass: the next pass shows whether it worked. An unreachable leader cannot take orders.
+        let next = (0..now.len()).find_map(|index| {
+            let (from, to) = (now[index]?, wanted[index]?);
+            let is_due = is_calm && !is_early(from, to) || !fit[index].contains(&from);
+            (from != to && is_due && is_here(&**node, from)).then_some((index, from, to))
+        });
+        let Some((index, from, to)) = next else { return Ok(()) };
+        let (record, partition) = (&state.partitions[index], PartitionId(index as u16));
+        let Some(to) = record.voters.iter().find(|copy| copy.node == to).copied() else { return Ok(()) };
+        let directory_term = node.confirm_leadership().await?;
+        let term = known(node.term_of(partition));
+        tracing::info!(%partition, term, %from, to = %to.node, "moving leadership");
+        (self.ordered, self.has_moved) = (Some((index, to.node)), true);
+        let kind = OrderKind::Transfer { to };
+        node.give(from, Order { partition, generation: record.generation, directory_term, kind }).await;
+        Ok(())
+    }
+}
+
+/// For each partition, the nodes that may lead it. If any of them is fully connected, only those qualify.
+fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Vec<Vec<NodeNo>> {
+    let unfit: BTreeSet<NodeNo> = state.nodes.keys().copied().filter(|no| node.must_not_lead(*no)).collect();
+    let fit = |record| {
+        let usable = |copy: &&CopyId| {
+            is_here(&**node, copy.node) && !state.is_dead(record, **copy) && !unfit.contains(&copy.node)
+        };
+        let usable: Vec<NodeNo> = record.voters.iter().filter(usable).map(|copy| copy.node).collect();
+        let reaching: Vec<NodeNo> = usable.iter().copied().filter(|no| !node.is_cut_off(*no)).collect();
+        if reaching.is_empty() { usable } else { reaching }
+    };
+    state.partitions.iter().map(fit).collect()
+}

@@ -1,0 +1,104 @@
+//! Nodes that join, leave, or replace each other.
+
+use super::super::directory::{DirectoryCommand, DirectoryError, DirectoryState, NodeRecord, PartitionRecord};
+use super::{ReconcilerNode, desired, is_here};
+use larder_base::level::Level;
+use larder_base::topology::NodeState;
+use std::sync::Arc;
+
+/// Advances the lifecycle of nodes: joined nodes become members, drained nodes leave.
+pub(super) async fn settle_nodes<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &DirectoryState,
+) -> Result<(), DirectoryError> {
+    let (voters, learners) = node.directory().members();
+    for record in state.nodes.values() {
+        let no = record.no;
+        let here = no == node.no() || node.is_connected(no);
+        let is_member = voters.contains(&no) || learners.contains(&no);
+        match record.state {
+            NodeState::Joining if here => {
+                if !is_member {
+                    tracing::info!(node = no.0, "adding a node to the metadata group");
+                    node.directory().add_node(no).await?;
+                }
+                node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Up }).await?;
+                tracing::info!(node = no.0, "node is up");
+            }
+            // A new generation of the metadata group was started without this node.
+            NodeState::Up | NodeState::Draining if here && !is_member => {
+                tracing::info!(node = no.0, "adding a node back to the metadata group");
+                node.directory().add_node(no).await?;
+            }
+            // Replace it as a voter if possible: otherwise one more failure could cost the metadata group its quorum.
+            NodeState::Up if record.away && voters.contains(&no) => {
+                let present = state.nodes.values().filter(|other| other.state == NodeState::Up && !other.away);
+                if present.count() >= voters.len() {
+                    node.directory().balance(Some(no)).await?;
+                }
+            }
+            NodeState::Joining | NodeState::Up => {}
+            NodeState::Draining => {
+                if voters.contains(&no) && voters.len() > 1 {
+                    if no == node.no() {
+                        // Another node leads the metadata group from here on and removes this one.
+                        node.directory().remove_node(no).await?;
+                        return Ok(());
+                    }
+                    node.directory().balance(Some(no)).await?;
+                }
+                // After a crash of all nodes it has no replicas either, but its disk may be the second one that has the
+                // items.
+                let is_complete = |one: &PartitionRecord| one.voters.len() >= desired(&**node, state, one).len();
+                if !state.holds_copies(no) && state.partitions.iter().all(is_complete) {
+                    node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Left }).await?;
+                    tracing::info!(node = no.0, "node is drained");
+                }
+            }
+            NodeState::Down => {
+                if is_member && no != node.no() {
+                    node.directory().remove_node(no).await?;
+                }
+                if !state.holds_copies(no) {
+                    node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Left }).await?;
+                }
+            }
+            // A node that has left stays linked and informed until it stops.
+            NodeState::Left if !here => {
+                if is_member {
+                    node.directory().remove_node(no).await?;
+                }
+                node.propose(DirectoryCommand::ForgetNode { no }).await?;
+                tracing::info!(node = no.0, "node has left");
+            }
+            NodeState::Left => {}
+        }
+    }
+    if learners.iter().any(|no| state.nodes.get(no).is_some_and(|record| record.state == NodeState::Up)) {
+        node.directory().balance(None).await?;
+    }
+    Ok(())
+}
+
+/// Drains nodes that are unreachable and whose address a newer node has: a node that lost its data directory comes back
+/// as a new one.
+pub(super) async fn replace_nodes<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &DirectoryState,
+) -> Result<(), DirectoryError> {
+    let is_member = |record: &&NodeRecord| matches!(record.state, NodeState::Joining | NodeState::Up);
+    for old in state.nodes.values().filter(is_member).filter(|record| !is_here(&**node, record.no)) {
+        let came_after = |new: &&NodeRecord| {
+            new.no > old.no && new.peer == old.peer && new.state == NodeState::Up && is_here(&**node, new.no)
+        };
+        let Some(new) = state.nodes.values().find(came_after) else { continue };
+        let (no, by) = (old.no, new.no);
+        node.propose(match state.level >= Level::REPLACED_NODES {
+            true => DirectoryCommand::ReplaceNode { no, by },
+            false => DirectoryCommand::SetNodeState { no, state: NodeState::Draining },
+        })
+        .await?;
+        tracing::info!(node = no.0, by = by.0, address = %old.peer, "a new node takes the place of one at its address");
+    }
+    Ok(())
+}

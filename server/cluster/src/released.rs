@@ -1,0 +1,233 @@
+//! Tests that this version reads what released versions wrote, byte for byte.
+//!
+//! `tests/released/VERSION` has, for each version: `frames.bin`, frames as they went over a cluster's peer links, one
+//! or two of each kind and size; `directory.redb` and `identity` of a member that was stopped. From 0.2.0 on it has a
+//! checkpoint and a write-ahead log as well, on which a test in `cluster-tests/tests/nodes/resuming.rs` starts a node.
+
+use crate::control::{ControlReply, ControlRequest};
+use crate::directory::{Directory, DirectoryTiming, PeerRpc, PeerUnreachable, Refused};
+use crate::identity::DataDir;
+use crate::joining::until_state;
+use crate::member_addresses::Place;
+use crate::orders::{Order, OrderReply};
+use crate::{forwarding, service, skew};
+use bytes::{Buf, Bytes, BytesMut};
+use futures::future::BoxFuture;
+use larder_base::ids::{Incarnation, NodeNo};
+use larder_base::level::Level;
+use larder_base::topology::HostPort;
+use larder_engine::exec::block::BlockReader;
+use larder_replication::partition::ShareOutcome;
+use larder_replication::partition::entry::{Entry, Payload};
+use larder_replication::raft::BeatRuntime;
+use larder_replication::raft::codec::{Reader, WriteMessage};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A frame between nodes.
+pub(crate) struct Frame {
+    /// Whether it expects a reply. Otherwise it is one, or expects none.
+    pub is_request: bool,
+    pub service: u8,
+    pub body: Bytes,
+}
+
+/// The frames of all released versions.
+pub(crate) fn frames() -> Vec<Frame> {
+    let mut wire = Bytes::from(
+        [
+            &include_bytes!("../../tests/released/0.1.0/frames.bin")[..],
+            include_bytes!("../../tests/released/0.2.0/frames.bin"),
+        ]
+        .concat(),
+    );
+    let mut frames = Vec::new();
+    while wire.has_remaining() {
+        let mut frame = {
+            let length = wire.get_u32_le() as usize;
+            wire.split_to(length)
+        };
+        let (kind, service) = (frame.get_u8(), frame.get_u8());
+        frame.advance(8);
+        frames.push(Frame { is_request: kind == 1 || kind == 4, service, body: frame });
+    }
+    frames
+}
+
+fn of_service(service: u8) -> impl Iterator<Item = Frame> {
+    frames().into_iter().filter(move |frame| frame.service == service)
+}
+
+/// Counts the commands in the entries. Panics if one of them is unknown.
+fn commands(entries: &[Entry]) -> usize {
+    let mut commands = 0;
+    for entry in entries {
+        let Payload::Normal(mutations) = &entry.payload else { continue };
+        for block in &mutations.blocks {
+            let mut reader = BlockReader::new(block);
+            while reader.next_command().unwrap().is_some() {
+                commands += 1;
+            }
+        }
+    }
+    commands
+}
+
+#[test]
+fn messages_of_groups() {
+    let mut seen = BTreeMap::<u8, usize>::new();
+    let mut found = 0;
+    for frame in of_service(service::GROUP).filter(|frame| frame.is_request) {
+        let mut reader = Reader(frame.body);
+        let (.., kind) = larder_replication::raft::read_address(&mut reader).unwrap();
+        *seen.entry(kind).or_default() += 1;
+        let body = reader.0.clone();
+        let mut again = BytesMut::new();
+        match kind {
+            1 => {
+                let request = reader.append_request::<BeatRuntime>().unwrap();
+                found += commands(&request.entries);
+                again.put_append_request(&request);
+            }
+            2 | 3 => again.put_vote_request(&reader.vote_request::<BeatRuntime>().unwrap()),
+            // The other kinds are read by the replicas that receive them; for parts of snapshots, see the next test.
+            _ => continue,
+        }
+        reader.end().unwrap();
+        assert_eq!(again, body, "what is read is written alike: kind {kind}");
+    }
+    assert_eq!(
+        seen.keys().copied().collect::<Vec<_>>(),
+        [1, 2, 3, 4, 5, 6, 7, 8, 11, 12],
+        "the kinds that were recorded"
+    );
+    assert!(found > 10, "{found}");
+}
+
+#[test]
+fn pieces_of_snapshots() {
+    let mut items = 0;
+    for frame in of_service(service::GROUP).filter(|frame| frame.is_request) {
+        let mut reader = Reader(frame.body);
+        let (.., kind) = larder_replication::raft::read_address(&mut reader).unwrap();
+        if kind == 6 {
+            let (_transfer, _number, piece) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());
+            let mut arriving = larder_keyspace::Arriving::new(larder_keyspace::HashSeed([1; 16]));
+            arriving.load(&piece, 1000).unwrap();
+            let mut keyspace = arriving.finish().unwrap();
+            keyspace.check_invariants();
+            items += keyspace.total_len();
+        }
+    }
+    assert!(items > 15, "{items}");
+}
+
+#[test]
+fn forwarded_commands_and_their_outcomes() {
+    let (mut asked, mut answered) = (0, 0);
+    for frame in frames() {
+        match (frame.service, frame.is_request) {
+            (service::FORWARD | service::WAIT, true) => {
+                let request = forwarding::decode_request(frame.body.clone()).unwrap();
+                let mut expected = frame.body.to_vec();
+                // A request id stays in the encoded batch when it is read, so the request is written as one without.
+                if let 7..=9 = expected[2] {
+                    expected[2] = [0, 3, 4][usize::from(expected[2] - 7)];
+                }
+                assert_eq!(forwarding::encode_request(&request), expected);
+                asked += 1;
+            }
+            (service::FORWARD | service::WAIT, false) => {
+                let outcome = forwarding::decode_outcome(frame.body.clone());
+                assert!(!matches!(outcome, ShareOutcome::Uncertain));
+                assert_eq!(forwarding::encode_outcome(&outcome), frame.body);
+                answered += 1;
+            }
+            (service::READS, true) => {
+                let requests = forwarding::decode_requests(frame.body.clone()).unwrap();
+                assert_eq!(forwarding::encode_requests(requests.iter()), frame.body);
+            }
+            (service::READS, false) => {
+                let outcomes = forwarding::decode_outcomes(frame.body.clone()).unwrap();
+                assert_eq!(forwarding::encode_outcomes(&outcomes), frame.body);
+            }
+            _ => {}
+        }
+    }
+    assert!(asked > 20 && answered > 5, "{asked}, {answered}");
+}
+
+/// Messages that a released version reads must get no new fields: it would drop a field that it does not know.
+#[test]
+fn orders_and_questions() {
+    fn same<T: serde::de::DeserializeOwned + serde::Serialize>(body: &[u8]) {
+        let read: T = serde_json::from_slice(body).unwrap();
+        assert_eq!(String::from_utf8(serde_json::to_vec(&read).unwrap()), String::from_utf8(body.to_vec()));
+    }
+    // A node that is still starting answers with nothing.
+    for frame in frames().into_iter().filter(|frame| !frame.body.is_empty()) {
+        match (frame.service, frame.is_request) {
+            (service::ORDER, true) => same::<Order>(&frame.body),
+            (service::ORDER, false) => same::<OrderReply>(&frame.body),
+            (service::CONTROL, true) => same::<ControlRequest>(&frame.body),
+            (service::CONTROL, false) => same::<ControlReply>(&frame.body),
+            (service::CLOCK, false) => {
+                assert_eq!(skew::Reading::decode(frame.body.clone()).unwrap().encode(), frame.body)
+            }
+            _ => {}
+        }
+    }
+    assert!(of_service(service::ORDER).count() > 4 && of_service(service::CLOCK).count() > 2);
+}
+
+/// Earlier versions know them by their first names.
+#[test]
+fn messages_that_were_renamed() {
+    fn name(message: impl serde::Serialize) -> String {
+        match serde_json::to_value(message).unwrap() {
+            serde_json::Value::Object(fields) => fields.into_iter().next().unwrap().0,
+            name => name.as_str().unwrap().to_owned(),
+        }
+    }
+    let place = Place { no: NodeNo(1), incarnation: Incarnation(1), peer: HostPort { host: "a".into(), port: 1 } };
+    let names = [
+        name(ControlRequest::Returned(place)),
+        name(ControlRequest::IsStopping),
+        name(ControlRequest::HasNoCluster),
+        name(Refused::KeysSpread),
+    ];
+    assert_eq!(names, ["Back", "DoYouStop", "HaveYouNone", "KeysApart"]);
+}
+
+struct Nobody;
+
+impl PeerRpc for Nobody {
+    fn call(&self, to: NodeNo, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+        Box::pin(async move { Err(PeerUnreachable { to, reason: "nobody is there".to_owned() }) })
+    }
+}
+
+#[tokio::test]
+async fn a_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, bytes) in [
+        ("identity", &include_bytes!("../../tests/released/0.1.0/identity")[..]),
+        ("directory.redb", include_bytes!("../../tests/released/0.1.0/directory.redb")),
+    ] {
+        std::fs::write(dir.path().join(name), bytes).unwrap();
+    }
+    let data = DataDir::open(dir.path()).unwrap();
+    assert_eq!(data.identity().incarnation, Incarnation(2));
+    let membership = data.identity().membership.unwrap();
+    assert_eq!(membership.no, NodeNo(2));
+    let directory =
+        Directory::open(dir.path(), membership.no, Arc::new(Nobody), DirectoryTiming::default()).await.unwrap();
+    let state = until_state(&directory, |state| state.cluster.is_some()).await;
+    assert_eq!(state.cluster.as_ref().unwrap().id, membership.cluster);
+    assert_eq!((state.partitions.len(), state.level), (12, Level::FIRST));
+    assert_eq!(state.nodes.values().map(|node| node.version.as_str()).collect::<Vec<_>>(), ["0.1.0"; 3]);
+    assert_eq!(state.encode()[0], 1, "nodes of that version read it");
+    assert!(!String::from_utf8_lossy(&state.encode()).contains("level"));
+    directory.shutdown().await.unwrap();
+}

@@ -1,0 +1,63 @@
+//! Replica renewal: replaces replicas that have ended with new ones under fresh ids.
+//!
+//! Raft is safe only while a replica keeps its log and vote. So a replica gets a never used id if the node is assigned
+//! a partition that it dropped before, if the replica has failed, or if it cannot resume after a restart. The node
+//! allocates the next number of its incarnation sequence, which is durable before any peer sees it, and the metadata
+//! group records which replicas use that number.
+
+use super::directory::{DirectoryCommand, DirectoryError};
+use super::member::Member;
+use larder_base::ids::{CopyId, Incarnation, PartitionId};
+use larder_base::level::Level;
+use openraft::AsyncRuntime;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// First and longest pause between two attempts. It protects the disk if a replica fails again and again, or if the
+/// others cannot do without the old one yet.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// Runs for the life of the node. `take_number` allocates the next number of the incarnation sequence.
+pub(super) async fn run<RT: AsyncRuntime>(
+    member: Arc<Member<RT>>,
+    take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static,
+) {
+    let Member { copies, directory, world, .. } = &*member;
+    loop {
+        copies.until_ended().await;
+        let mut pause = PAUSE.0;
+        // Repeat until the metadata group's next state has reached all of these replicas.
+        while !copies.over().is_empty() && !copies.is_stopped() {
+            let state = directory.state();
+            if state.level < Level::RENEWED_COPIES {
+                world.timeout(PAUSE.1, directory.changed(&state)).await;
+                continue;
+            }
+            renew(&member, &take_number).await;
+            (world.sleep)(pause).await;
+            pause = (pause * 2).min(PAUSE.1);
+        }
+    }
+}
+
+async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -> Result<Incarnation, String> + Sync)) {
+    let number = match take_number() {
+        Ok(number) => number,
+        Err(error) => {
+            return tracing::warn!(
+                error,
+                "replicas cannot be recreated: a new id cannot be stored in the data directory"
+            );
+        }
+    };
+    *member.copies.last_number.lock() = number;
+    let over: Vec<_> = member.copies.over().into_iter().map(|(id, copy)| (id.0, copy)).collect();
+    let partitions = over.len();
+    let is_lost = |(id, copy): &&(u16, CopyId)| *copy < member.me && member.copies.group(PartitionId(*id)).is_none();
+    let lost = over.iter().filter(is_lost).map(|(id, _)| *id).collect();
+    match member.directory.propose(DirectoryCommand::RenewCopies { number, over, lost }).await {
+        Ok(_) => tracing::info!(partitions, number = number.0, "replicas are recreated under a new id"),
+        Err(DirectoryError::Refused(reason)) => tracing::warn!(%reason, "replicas cannot be recreated yet"),
+        Err(error) => tracing::debug!(%error, "replicas cannot be recreated yet"),
+    }
+}

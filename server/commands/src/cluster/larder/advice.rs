@@ -1,0 +1,95 @@
+//! The commands that `larder status` recommends. Each can be run as printed, and is only suggested when it would be
+//! accepted.
+
+use super::status::{NodeStatus, Status};
+
+impl Status {
+    /// A command line addressed to the responding node.
+    fn command(&self, words: &str) -> String {
+        let me = self.nodes.iter().find(|node| node.id == self.me).map_or("", |node| &node.client);
+        format!("`larder {words} --node {me}`")
+    }
+
+    fn members(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left"))
+    }
+
+    /// Whether the metadata group has a majority, whichever of the members are its voters.
+    fn has_majority(&self) -> bool {
+        const VOTERS_MAX: usize = 5;
+        2 * self.members().filter(|node| !node.connected).count() < self.members().count().min(VOTERS_MAX)
+    }
+
+    /// Whether all replicas are in place and reachable. Only then can keys be merged or split.
+    fn is_steady(&self) -> bool {
+        self.moves.is_empty() && self.members().all(|node| node.connected && node.state == "up")
+    }
+
+    pub(super) fn removal_advice(&self, id: &str) -> String {
+        let force = if self.has_majority() { "" } else { " --force-quorum" };
+        self.command(&format!("remove{force} {id}"))
+    }
+
+    pub(super) fn finishing_advice(&self) -> String {
+        match self.has_majority() {
+            true => format!(": {} ends that, as an hour does", self.command("upgrade --finish")),
+            false => String::new(),
+        }
+    }
+
+    pub(super) fn spreading_advice(&self) -> String {
+        match self.is_steady() {
+            true => format!(
+                ". {} gives it some; commands that need keys of several slots are refused then",
+                self.command("keys spread")
+            ),
+            false => String::new(),
+        }
+    }
+
+    /// Advice on merging keys, for which each of `replicas` nodes has to hold all keys.
+    pub(super) fn joining_advice(&self, replicas: usize) -> String {
+        let bytes: u64 = self.partitions.iter().map(|partition| partition.bytes).sum();
+        let has_room =
+            |node: &&NodeStatus| node.load.as_ref().is_none_or(|load| !(1..bytes).contains(&load.room_bytes));
+        match () {
+            () if !self.is_steady() => String::new(),
+            () if self.members().filter(has_room).count() < replicas => {
+                ". Too few nodes have room for all keys to bring them together".to_owned()
+            }
+            () => format!(". {} brings them together", self.command("keys together")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stub_node::topology;
+    use larder_engine::node::{ClusterStatus, Load};
+
+    /// The status of three nodes, of which `away` are unreachable.
+    fn status(away: usize, cluster: ClusterStatus) -> Status {
+        let mut topology = topology(3, &[1, 1]);
+        topology.nodes[3 - away..].iter_mut().for_each(|node| node.connected = false);
+        Status::new(&topology, cluster)
+    }
+
+    #[test]
+    fn without_a_majority_a_node_is_removed_by_force() {
+        let advice = |away| status(away, ClusterStatus::default()).removal_advice("03");
+        assert_eq!(advice(1), "`larder remove 03 --node 127.0.0.1:6379`");
+        assert_eq!(advice(2), "`larder remove --force-quorum 03 --node 127.0.0.1:6379`");
+        assert_eq!(status(2, ClusterStatus::default()).finishing_advice(), "");
+    }
+
+    #[test]
+    fn keys_are_moved_only_where_that_can_be_done() {
+        let (whole, broken) = (status(0, ClusterStatus::default()), status(1, ClusterStatus::default()));
+        assert!(whole.spreading_advice().contains("keys spread") && whole.joining_advice(3).contains("keys together"));
+        assert_eq!(broken.spreading_advice() + &broken.joining_advice(3), "");
+        let loads = [(2, Load { room_bytes: 150, ..Load::default() })].into();
+        let tight = status(0, ClusterStatus { loads, partition_bytes: vec![100, 100], ..ClusterStatus::default() });
+        assert!(tight.joining_advice(3).contains("Too few nodes have room"));
+    }
+}

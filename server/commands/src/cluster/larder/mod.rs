@@ -1,0 +1,222 @@
+//! LARDER: the command behind `larder status`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis does not
+//! have it.
+
+mod advice;
+mod settings;
+pub mod several_slots;
+mod status;
+pub mod top;
+
+use super::membership::ok_or_error;
+use super::{ADMIN, CLUSTER_ROW};
+use crate::connection::arguments::{is, text};
+use futures::FutureExt;
+use futures::future::join;
+use larder_config::parse_bytes;
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+
+pub use larder_engine::node::SettingsStatus;
+pub use larder_engine::node::plan::{Change, Plan, PlannedNode, copies, size, time, when};
+pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
+
+/// Rows of this container: `since` is a version of Larder.
+const LARDER_ROW: CommandSpec = CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };
+
+pub static LARDER: CommandSpec = CommandSpec {
+    name: "larder",
+    arity: Arity::AtLeast(2),
+    summary: "Operate the cluster; `larder status` and the other subcommands of the program send these.",
+    handler: Handler::Container(&[&DRAIN, &HELP, &KEYS, &PLAN, &REMOVE, &STATUS, &top::TOP, &UPGRADE]),
+    ..LARDER_ROW
+};
+
+static STATUS: CommandSpec = CommandSpec {
+    name: "status",
+    arity: Arity::AtLeast(2),
+    usage: "[JSON]",
+    summary: "Show nodes, partitions and data that is being moved, as a table or as JSON.",
+    complexity: "O(N), N nodes and partitions",
+    handler: Handler::Connection(show_status),
+    ..LARDER_ROW
+};
+
+static DRAIN: CommandSpec = CommandSpec {
+    name: "drain",
+    arity: Arity::AtLeast(3),
+    usage: "node [CANCEL]",
+    summary: "Start to move all data off a node, which then leaves the cluster; CANCEL cancels the drain. The node is given by its number, id, unique prefix or HOST:PORT; STATUS shows the progress.",
+    handler: Handler::Connection(drain),
+    ..LARDER_ROW
+};
+
+static PLAN: CommandSpec = CommandSpec {
+    name: "plan",
+    arity: Arity::AtLeast(3),
+    since: "0.2.0",
+    usage: "<JOIN [MAXMEMORY bytes] [ZONE name] | DRAIN node> [JSON]",
+    summary: "Show what would move if a node joined or were drained, and whether there is room for it. Changes nothing.",
+    complexity: "O(N), N nodes and partitions",
+    handler: Handler::Connection(plan_change),
+    ..LARDER_ROW
+};
+
+static REMOVE: CommandSpec = CommandSpec {
+    name: "remove",
+    arity: Arity::AtLeast(3),
+    usage: "node [FORCE-QUORUM]",
+    summary: "Remove a dead node, which must not be started again; FORCE-QUORUM does so even if the metadata group has lost its majority.",
+    handler: Handler::Connection(remove),
+    ..LARDER_ROW
+};
+
+static KEYS: CommandSpec = CommandSpec {
+    name: "keys",
+    arity: Arity::Exactly(3),
+    since: "0.2.0",
+    usage: "<AUTO | SPREAD | TOGETHER>",
+    flags: ADMIN.union(Flags::NO_MULTI),
+    summary: "Merge all keys into one partition, so that commands may use any of them, or split them over all nodes again; AUTO merges them when a command needs it.",
+    handler: Handler::Control(Control::Keys),
+    ..LARDER_ROW
+};
+
+static UPGRADE: CommandSpec = CommandSpec {
+    name: "upgrade",
+    arity: Arity::Exactly(3),
+    since: "0.2.0",
+    usage: "FINISH",
+    summary: "Finish an upgrade: raise the cluster's feature level, and refuse nodes of older versions from then on.",
+    handler: Handler::Connection(finish_upgrade),
+    ..LARDER_ROW
+};
+
+static HELP: CommandSpec = CommandSpec { beyond_maxclients: true, ..CommandSpec::help(Family::Cluster, "0.1.0") };
+
+fn show_status(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    let json = match (args.len(), args.get(2)) {
+        (2, _) => false,
+        (3, Some(word)) if is(word, "JSON") => true,
+        _ => return Err(CommandError::Syntax),
+    };
+    let topology = context.node.topology();
+    let version = reply.version();
+    let several_slots = several_slots::of_all_nodes(context);
+    let shown = join(context.node.status(), several_slots).map(move |(cluster, several_slots)| {
+        let status = Status { several_slots: Some(several_slots), ..Status::new(&topology, cluster) };
+        let mut reply = ReplyBuffer::new(version);
+        match json {
+            true => reply.bulk(&serde_json::to_vec(&status).unwrap_or_default()),
+            false => reply.verbatim(status.to_string().as_bytes()),
+        }
+        reply.take()
+    });
+    Ok(Flow::Wait(shown.boxed()))
+}
+
+fn plan_change(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    let json = args.len() > 3 && is(&args[args.len() - 1], "JSON");
+    let end = args.len() - usize::from(json);
+    let change = if is(&args[2], "DRAIN") && end == 4 {
+        Change::Drain { node: text(&args[3]).into_owned() }
+    } else if is(&args[2], "JOIN") && end % 2 == 1 {
+        let (mut memory_bytes, mut zone) = (None, None);
+        for at in (3..end).step_by(2) {
+            let value = text(&args[at + 1]);
+            match &args[at] {
+                name if is(name, "MAXMEMORY") => {
+                    let bytes = parse_bytes(&value);
+                    let wrong = || CommandError::Other(format!("ERR {value:?} is no memory size, such as 8gb").into());
+                    memory_bytes = Some(bytes.ok_or_else(wrong)?);
+                }
+                name if is(name, "ZONE") => zone = Some(value.into_owned()),
+                _ => return Err(CommandError::Syntax),
+            }
+        }
+        Change::Join { memory_bytes, zone }
+    } else {
+        return Err(CommandError::Syntax);
+    };
+    let plan = context.node.plan(change).map_err(|reason| CommandError::Other(reason.into()))?;
+    match json {
+        true => reply.bulk(&serde_json::to_vec(&plan).unwrap_or_default()),
+        false => reply.verbatim(plan.to_string().as_bytes()),
+    }
+    Ok(Flow::Done)
+}
+
+fn drain(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let cancel = match (args.len(), args.get(3)) {
+        (3, _) => false,
+        (4, Some(word)) if is(word, "CANCEL") => true,
+        _ => return Err(CommandError::Syntax),
+    };
+    let work = context.node.drain(text(&args[2]).into_owned(), cancel);
+    Ok(ok_or_error(reply.version(), work))
+}
+
+fn remove(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let force_quorum = match (args.len(), args.get(3)) {
+        (3, _) => false,
+        (4, Some(word)) if is(word, "FORCE-QUORUM") => true,
+        _ => return Err(CommandError::Syntax),
+    };
+    let work = context.node.remove(text(&args[2]).into_owned(), force_quorum);
+    Ok(ok_or_error(reply.version(), work))
+}
+
+fn finish_upgrade(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    if !is(&args[2], "FINISH") {
+        return Err(CommandError::Syntax);
+    }
+    Ok(ok_or_error(reply.version(), context.node.finish_upgrade()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stub_node::{StubNode, topology};
+    use larder_engine::client::session::PortKind;
+    use std::sync::Arc;
+
+    #[test]
+    fn status_is_shown_and_orders_are_passed_on() {
+        let node = StubNode::new();
+        *node.topology.lock() = Arc::new(topology(2, &[1, 2, 2]));
+        let mut session = node.connect(PortKind::Client);
+        let json = node.run(&mut session, "LARDER STATUS JSON");
+        let json = json.split_once("\r\n").unwrap().1.trim_end();
+        let status: Status = serde_json::from_str(json).unwrap();
+        assert_eq!((status.nodes.len(), status.partitions.len(), status.nodes[1].leads), (2, 3, 2));
+        assert!(status.ready && status.several_slots.is_some_and(|several| several.commands == 0));
+        let table = node.run(&mut session, "LARDER STATUS");
+        assert!(table.contains("127.0.0.1:6379") && table.contains("epoch 3"), "{table}");
+        assert_eq!(node.run(&mut session, "LARDER DRAIN 02"), "+OK\r\n");
+        assert_eq!(node.run(&mut session, "LARDER DRAIN 02 CANCEL"), "+OK\r\n");
+        assert_eq!(node.run(&mut session, "LARDER DRAIN 02 x"), "-ERR syntax error\r\n");
+        assert_eq!(node.run(&mut session, "LARDER REMOVE zz FORCE-QUORUM"), "-ERR Unknown node zz\r\n");
+        assert_eq!(node.run(&mut session, "LARDER REMOVE 02 x"), "-ERR syntax error\r\n");
+        assert!(node.run(&mut session, "LARDER PLAN JOIN MAXMEMORY 1gb ZONE b JSON").contains("\"copies\":0"));
+        assert!(node.run(&mut session, "LARDER PLAN DRAIN 02").contains("nothing would move"));
+        for wrong in ["DRAIN", "JOIN 02", "JOIN ZONE", "x y"] {
+            assert_eq!(node.run(&mut session, &format!("LARDER PLAN {wrong}")), "-ERR syntax error\r\n", "{wrong}");
+        }
+        let wrong = node.run(&mut session, "LARDER PLAN JOIN MAXMEMORY 8gigs");
+        assert_eq!(wrong, "-ERR \"8gigs\" is no memory size, such as 8gb\r\n");
+        assert_eq!(node.run(&mut session, "LARDER UPGRADE FINISH"), "+OK\r\n");
+        assert_eq!(node.run(&mut session, "LARDER UPGRADE x"), "-ERR syntax error\r\n");
+    }
+}

@@ -1,0 +1,566 @@
+//! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
+
+use super::top::shown;
+use larder_base::ids::PartitionId;
+use larder_base::level::Level;
+use larder_base::topology::{NoSuchNode, Topology, find_node};
+use larder_engine::node::plan::{copies as counted, size, time, when};
+use larder_engine::node::{
+    ClusterStatus, DatabaseMemory, FollowState, Followed, Load, Move, Moving, Repair, Scaling, SettingsStatus,
+    state_word,
+};
+use larder_telemetry::{Example, KeyName, SeveralSlotsReport};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::fmt;
+
+/// Maximum number of moves that are listed individually.
+const MOVES_SHOWN: usize = 8;
+
+/// The cluster, as one node sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// Version of the placement.
+    pub epoch: u64,
+    /// The feature level of the cluster. 0 if the node that answers does not know it, or runs version 0.1, which does
+    /// not report it.
+    #[serde(default)]
+    pub level: u8,
+    /// Whether the keys of all partitions are merged, so that one command may use any of them.
+    #[serde(default)]
+    pub together: bool,
+    /// Whether merging is disabled until an operator enables it.
+    #[serde(default)]
+    pub stay_spread: bool,
+    /// Whether all partitions are being co-located, so that their keys can be merged.
+    #[serde(default)]
+    pub gathering: bool,
+    /// The cross-slot commands of the last day. Missing if the other nodes were not asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub several_slots: Option<SeveralSlots>,
+    /// What the databases with a limit or a policy of their own use on the node that answers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub databases: Vec<DatabaseMemory>,
+    /// The id of the node that answers.
+    pub me: String,
+    /// Whether the node that answers is ready.
+    pub ready: bool,
+    /// Why it is not ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Any other problem of that node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
+    pub nodes: Vec<NodeStatus>,
+    pub partitions: Vec<PartitionStatus>,
+    /// Replicas that are being moved.
+    pub moves: Vec<Move>,
+    /// The overall progress of rebalancing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Moving>,
+    /// Whether nodes should be added or could be removed. Missing while nodes are unreachable or replicas are being
+    /// moved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scaling: Option<Scaling>,
+    #[serde(default)]
+    pub settings: SettingsStatus,
+}
+
+/// The commands of the last day that needed keys of several slots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeveralSlots {
+    pub commands: u64,
+    /// One of them, with some of its keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub example: Option<String>,
+}
+
+impl SeveralSlots {
+    /// Builds the summary. The example shows only the keys that `may_see` allows.
+    pub fn new(report: SeveralSlotsReport, may_see: impl Fn(&KeyName) -> bool) -> Self {
+        let example = report.example.map(|(_, Example { command, keys })| {
+            let keys = keys.iter().filter(|key| may_see(key)).map(shown).collect::<Vec<_>>();
+            if keys.is_empty() { command } else { format!("{command} with {}", keys.join(" and ")) }
+        });
+        Self { commands: report.commands, example }
+    }
+}
+
+impl fmt::Display for SeveralSlots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.commands, &self.example) {
+            (0, _) => f.write_str("no command of the last day needed keys of several slots"),
+            (1, None) => f.write_str("1 command of the last day needed keys of several slots"),
+            (1, Some(example)) => write!(f, "1 command of the last day needed keys of several slots: {example}"),
+            (count, None) => write!(f, "{count} commands of the last day needed keys of several slots"),
+            (count, Some(example)) => {
+                write!(f, "{count} commands of the last day needed keys of several slots, such as {example}")
+            }
+        }
+    }
+}
+
+/// One node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// Its number.
+    pub no: u32,
+    /// Its 40-digit name.
+    pub id: String,
+    /// joining, up, draining, down or left.
+    pub state: String,
+    /// The version of its program. Empty from version 0.1, which does not report it.
+    #[serde(default)]
+    pub version: String,
+    /// Its zone, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// Whether the node that answers has a link to it.
+    pub connected: bool,
+    /// Client address.
+    pub client: String,
+    /// Cluster address.
+    pub cluster: String,
+    /// Peer address.
+    pub peer: String,
+    /// The repair status of its replicas if it is unreachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repair: Option<Repair>,
+    /// Partitions that it leads.
+    pub leads: usize,
+    /// Partitions of which it holds a replica.
+    pub copies: usize,
+    /// Whether it is unreachable, and partitions wait for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaited: bool,
+    /// Missing if it does not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<Load>,
+}
+
+/// One partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionStatus {
+    /// Its number.
+    pub partition: u16,
+    pub first_slot: u16,
+    pub last_slot: u16,
+    /// The number of the node that leads it.
+    pub leader: Option<u32>,
+    /// The numbers of the nodes that hold replicas.
+    pub copies: Vec<u32>,
+    /// Whether it takes writes: its leader and most of its replicas are reached.
+    pub served: bool,
+    /// The memory that a replica takes; 0 if that is not known.
+    #[serde(default)]
+    pub bytes: u64,
+}
+
+impl Status {
+    pub fn new(topology: &Topology, cluster: ClusterStatus) -> Self {
+        let count = topology.partitions();
+        let partitions = topology.owners.iter().zip(0..).map(|(owners, partition)| PartitionStatus {
+            partition,
+            first_slot: PartitionId(partition).first_slot(count),
+            last_slot: PartitionId(partition + 1).first_slot(count) - 1,
+            leader: owners.leader.map(|no| no.0),
+            copies: owners.copies.iter().map(|no| no.0).collect(),
+            served: topology.is_served(owners) && !cluster.stalled.contains_key(&partition),
+            bytes: cluster.partition_bytes.get(usize::from(partition)).copied().unwrap_or(0),
+        });
+        let nodes = topology.nodes.iter().map(|node| NodeStatus {
+            no: node.no.0,
+            id: node.name.to_string(),
+            state: state_word(node.state).to_string(),
+            version: node.version.clone(),
+            zone: node.zone.clone(),
+            connected: node.connected,
+            client: node.client.to_string(),
+            cluster: node.cluster.to_string(),
+            peer: node.peer.to_string(),
+            repair: cluster.repairs.get(&node.no.0).copied(),
+            leads: topology.owners.iter().filter(|owners| owners.leader == Some(node.no)).count(),
+            copies: topology.owners.iter().filter(|owners| owners.copies.contains(&node.no)).count(),
+            awaited: !node.connected && cluster.stalled.values().any(|nodes| nodes.contains(&node.no.0)),
+            load: cluster.loads.get(&node.no.0).filter(|_| node.connected).cloned(),
+        });
+        Self {
+            epoch: topology.epoch,
+            level: cluster.level.map_or(0, |level| level.0),
+            together: cluster.together,
+            stay_spread: cluster.stay_spread,
+            gathering: cluster.gathering,
+            several_slots: None,
+            databases: cluster.databases,
+            me: topology.node(topology.me).map(|node| node.name.to_string()).unwrap_or_default(),
+            ready: cluster.unready.is_none(),
+            reason: cluster.unready,
+            trouble: cluster.trouble,
+            nodes: nodes.collect(),
+            partitions: partitions.collect(),
+            moves: cluster.moves,
+            moving: cluster.moving,
+            scaling: cluster.scaling,
+            settings: cluster.settings,
+        }
+    }
+
+    /// Finds a node by its number, its id, a unique prefix of that, or any of its addresses that status shows.
+    ///
+    /// # Errors
+    /// If no node or more than one matches.
+    pub fn find(&self, name: &str) -> Result<&NodeStatus, String> {
+        if name.is_empty() {
+            return Err(
+                "no node is named: give a number, an id, a beginning of one, or an address; see larder status".into()
+            );
+        }
+        let name = name.to_ascii_lowercase();
+        if let Some(node) = self.nodes.iter().find(|node| [&node.client, &node.cluster, &node.peer].contains(&&name)) {
+            return Ok(node);
+        }
+        find_node(&self.nodes, &name, |node| (node.no, node.id.clone())).map_err(|reason| match reason {
+            NoSuchNode::Unknown => format!("{name} is no node of this cluster; see larder status"),
+            NoSuchNode::SeveralIds(count) => format!("{name} begins the ids of {count} nodes: give more of it"),
+            NoSuchNode::NumberAndId => {
+                format!("{name} is the number of one node and begins the id of another: give an id or an address")
+            }
+        })
+    }
+
+    /// Describes the progress of an upgrade, if one is in progress.
+    pub fn upgrade(&self) -> Option<String> {
+        let members = || self.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left"));
+        let old: Vec<&str> = members()
+            .filter(|node| Level::of_version(&node.version) < Level::NEWEST)
+            .map(|node| &*node.client)
+            .collect();
+        if self.level == 0 || self.level >= Level::NEWEST.0 {
+            return None;
+        }
+        Some(match old.is_empty() {
+            true => {
+                format!("all nodes are upgraded, and the version before may still come back{}", self.finishing_advice())
+            }
+            false => format!("an upgrade is under way: older versions run at {}", old.join(", ")),
+        })
+    }
+
+    /// The sources of REPLICAOF, and the nodes that follow them.
+    fn followed(&self) -> impl Iterator<Item = (&str, &Followed)> {
+        self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.news.follows.as_ref()?)))
+    }
+
+    /// Problems with the disks of other nodes, and with REPLICAOF.
+    pub fn troubles(&self) -> Vec<String> {
+        let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
+            Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.news.trouble.as_ref()?))
+        });
+        let sources = self.followed().filter_map(|(node, Followed { host, port, trouble, .. })| {
+            Some(format!("{node} follows {host}:{port} (REPLICAOF), and lacks some of its data: {}", trouble.as_ref()?))
+        });
+        disks.chain(sources).collect()
+    }
+
+    /// What an operator may want to know, although nothing is wrong.
+    pub fn notes(&self) -> Vec<String> {
+        let note = |(node, followed): (&str, &Followed)| {
+            let state = match (followed.state, followed.behind_bytes()) {
+                (FollowState::Connecting, _) => "not connected".to_owned(),
+                (FollowState::Copying, _) => format!("{} % of its items are copied", followed.copied_percent),
+                (FollowState::Connected, 0) => "in step".to_owned(),
+                (FollowState::Connected, bytes) => format!("{} behind", size(bytes)),
+            };
+            format!("{node} follows {}:{} (REPLICAOF): {state}", followed.host, followed.port)
+        };
+        self.followed()
+            .filter(|(_, followed)| followed.trouble.is_none())
+            .map(note)
+            .chain(self.setting_notes())
+            .collect()
+    }
+
+    /// What an operator should attend to.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
+        warnings.extend(self.trouble.iter().map(|trouble| format!("this node needs attention: {trouble}")));
+        for node in self.nodes.iter().filter(|node| !node.connected && node.state != "left") {
+            let id = node.id.get(..8).unwrap_or(&node.id);
+            if node.state == "down" {
+                warnings.push(format!(
+                    "node {id} ({}) is removed, and listed until its replicas are replaced",
+                    node.client
+                ));
+                continue;
+            }
+            let repair = match node.repair {
+                _ if node.awaited => format!(
+                    ". Partitions wait for it, since it may have their latest items: start it, or go on without them by {}",
+                    self.removal_advice(id)
+                ),
+                None | Some(Repair::Never) => String::new(),
+                Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its replicas".to_owned(),
+                Some(Repair::NoRoom) => ". The others have no room for its replicas".to_owned(),
+                Some(Repair::Due { in_seconds }) => {
+                    format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
+                }
+                Some(Repair::Begun) if node.copies > 0 => format!(
+                    ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
+                    counted(node.copies)
+                ),
+                Some(Repair::Begun) => {
+                    ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
+                }
+            };
+            let (client, peer) = (&node.client, &node.peer);
+            warnings.push(format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}"));
+        }
+        let unserved: Vec<String> =
+            self.partitions.iter().filter(|p| !p.served).map(|p| p.partition.to_string()).collect();
+        if !unserved.is_empty() {
+            let partitions = unserved.join(", ");
+            warnings
+                .push(format!("no writes: the leader or most replicas cannot be reached of partition {partitions}"));
+        }
+        warnings.extend(self.upgrade());
+        warnings.extend(self.troubles());
+        for node in &self.nodes {
+            let unloaded = node.load.iter().flat_map(|load| &load.news.unloaded);
+            warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
+        }
+        // Until rebalancing has ended, it is not known which nodes get no replica.
+        let is_placed = self.together && self.moves.is_empty();
+        for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.copies == 0) {
+            warnings.push(format!(
+                "node {} holds no keys: they are together, on as many nodes as there are replicas{}",
+                node.client,
+                self.spreading_advice()
+            ));
+        }
+        // Deleting a little frees only a little, so the warning stays until there is real headroom. A small database
+        // may be a few percent below its limit after it has refused a write.
+        let is_full =
+            |one: &&DatabaseMemory| one.policy == "noeviction" && one.max > 0 && one.used >= one.max / 100 * 90;
+        for DatabaseMemory { database, .. } in self.databases.iter().filter(is_full) {
+            warnings.push(format!(
+                "database {database} is full or nearly so, and refuses writes beyond its limit: delete keys, or let it take \
+                 more (maxmemory-databases)"
+            ));
+        }
+        let members = self.nodes.iter().filter(|node| node.state == "up").count();
+        if !self.together && !self.gathering && self.several_slots.as_ref().is_some_and(|several| several.commands > 0)
+        {
+            let copies = self.partitions.iter().map(|partition| partition.copies.len()).max().unwrap_or(0);
+            let reason = match self.stay_spread {
+                true => Some("an operator has spread them"),
+                false if members > copies => Some("there are more nodes than replicas"),
+                false => None,
+            };
+            warnings.extend(reason.map(|reason| {
+                format!(
+                    "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}{}",
+                    self.joining_advice(copies)
+                )
+            }));
+        }
+        if members == 2 {
+            warnings.push("two nodes need each other for writes; add a third to survive the loss of one".into());
+        }
+        warnings
+    }
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let served = self.partitions.iter().filter(|partition| partition.served).count();
+        writeln!(
+            f,
+            "epoch {}, level {}, {} nodes, {} partitions ({served} served){}",
+            self.epoch,
+            self.level,
+            self.nodes.len(),
+            self.partitions.len(),
+            match () {
+                () if self.together => ", keys together",
+                () if self.gathering => ", keys are being brought together",
+                () if self.stay_spread => ", keys stay spread",
+                () => "",
+            }
+        )?;
+        writeln!(f)?;
+        // The column is shown only if a node has a zone.
+        let zones = self.nodes.iter().any(|node| node.zone.is_some());
+        let title = if zones { "  ZONE" } else { "" };
+        writeln!(
+            f,
+            "{:>3} {:<10} {:<9} {:<8} {:<22} {:<22} {:<22} {:>5} {:>6}{title}",
+            "NO", "NODE", "STATE", "VERSION", "CLIENT", "CLUSTER", "PEER", "LEADS", "COPIES"
+        )?;
+        for node in &self.nodes {
+            let state = if node.connected { node.state.clone() } else { format!("{}?", node.state) };
+            // The number that appears in the log; a node that does not belong to a cluster yet has none.
+            let no = if node.no == 0 { "-".to_owned() } else { node.no.to_string() };
+            let me = if node.id == self.me { "*" } else { "" };
+            let id = format!("{}{me}", node.id.get(..8).unwrap_or(&node.id));
+            let zone = if zones { format!("  {}", node.zone.as_deref().unwrap_or("-")) } else { String::new() };
+            writeln!(
+                f,
+                "{no:>3} {id:<10} {state:<9} {:<8} {:<22} {:<22} {:<22} {:>5} {:>6}{zone}",
+                node.version, node.client, node.cluster, node.peer, node.leads, node.copies
+            )?;
+        }
+        let mut moves: Vec<&Move> = self.moves.iter().collect();
+        // Those that are in progress come first.
+        moves.sort_by_key(|step| {
+            Reverse(if step.arrived < step.bytes { 1 + 100 * step.arrived / step.bytes } else { 0 })
+        });
+        for step in moves.iter().take(MOVES_SHOWN) {
+            let progress = match step.bytes {
+                0 => String::new(),
+                bytes => format!(": {} % of {}", 100 * step.arrived / bytes, size(bytes)),
+            };
+            let way = match (step.from, step.to) {
+                (Some(from), Some(to)) => format!("from node {from} to node {to}"),
+                (Some(from), None) => format!("off node {from}"),
+                (None, to) => format!("to node {}, as an additional replica", to.unwrap_or(0)),
+            };
+            writeln!(f, "moving partition {} {way}{progress}", step.partition)?;
+        }
+        if moves.len() > MOVES_SHOWN {
+            writeln!(f, "and {} more; --json has all", moves.len() - MOVES_SHOWN)?;
+        }
+        if let Some(Moving { copies, bytes_left, seconds_left }) = self.moving {
+            writeln!(f, "{} to come, {}, {}", counted(copies), size(bytes_left), when(seconds_left))?;
+        }
+        self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
+        if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {
+            writeln!(f, "{} nodes would be better than {}: {}", scaling.wanted, scaling.nodes, scaling.reason)?;
+        }
+        for DatabaseMemory { database, used, max, policy } in &self.databases {
+            let max = if *max == 0 { String::new() } else { format!(" of {}", size(*max)) };
+            writeln!(f, "database {database}: {}{max}, {policy}", size(*used))?;
+        }
+        // A count of zero is only of interest while keys are merged.
+        if let Some(several) = self.several_slots.as_ref().filter(|several| several.commands > 0 || self.together) {
+            writeln!(f, "{several}")?;
+        }
+        self.warnings().iter().try_for_each(|warning| writeln!(f, "! {warning}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stub_node::topology;
+    use larder_base::topology::NodeState;
+    use larder_engine::node::News;
+
+    #[test]
+    fn who_is_meant_or_why_nobody_is() {
+        let mut topology = topology(2, &[1, 2]);
+        topology.nodes[1].name.0[1] = 7;
+        topology.nodes[0].name.0[0] = 2;
+        let status = Status::new(&topology, ClusterStatus::default());
+        assert_eq!(status.find("127.0.0.1:6380").unwrap().no, 2);
+        assert_eq!(status.find("0207").unwrap().no, 2);
+        assert_eq!(status.find("1").unwrap().no, 1);
+        let peer = status.nodes[1].peer.clone();
+        assert_eq!(status.find(&peer).unwrap().no, 2);
+        let error = |name: &str| status.find(name).unwrap_err();
+        assert!(error("").starts_with("no node is named"));
+        assert_eq!(error("zz"), "zz is no node of this cluster; see larder status");
+        assert_eq!(error("02"), "02 begins the ids of 2 nodes: give more of it");
+    }
+
+    #[test]
+    fn commands_that_needed_several_slots_are_counted_and_shown_as_text() {
+        let name = |key: &[u8]| KeyName::shortened(0, key, 8);
+        let example = Example { command: "RENAME".into(), keys: vec![name(b"a\nb"), name(b"a long name")] };
+        let report = |commands, example| SeveralSlotsReport { commands, example };
+        let shown = |report, may_see: fn(&KeyName) -> bool| SeveralSlots::new(report, may_see).to_string();
+        let needed = "of the last day needed keys of several slots";
+        assert_eq!(shown(report(0, None), |_| true), format!("no command {needed}"));
+        assert_eq!(
+            shown(report(7, Some((5, example.clone()))), |_| true),
+            format!("7 commands {needed}, such as RENAME with a\\nb and a long n... (11 bytes)")
+        );
+        assert_eq!(shown(report(1, Some((5, example))), |_| false), format!("1 command {needed}: RENAME"));
+    }
+
+    #[test]
+    fn what_waits_for_a_node_says_so() {
+        let mut topology = topology(2, &[1, 1]);
+        topology.nodes[1].connected = false;
+        let moves = vec![Move { partition: 0, from: None, to: Some(2), bytes: 2048, arrived: 512 }];
+        let moving = Some(Moving { copies: 1, bytes_left: 1536, seconds_left: None });
+        let cluster = ClusterStatus { moves, moving, stalled: [(0, vec![1, 2])].into(), ..ClusterStatus::default() };
+        let status = Status::new(&topology, cluster);
+        assert_eq!([0, 1].map(|at| status.nodes[at].awaited), [false, true]);
+        let shown = status.to_string();
+        for line in [
+            "moving partition 0 to node 2, as an additional replica: 25 % of 2.0 KiB",
+            "1 replica to come, 1.5 KiB, once all receiving nodes are reachable",
+            "Partitions wait for it",
+        ] {
+            assert!(shown.contains(line), "{line}: {shown}");
+        }
+    }
+
+    #[test]
+    fn nobody_is_told_to_start_a_node_that_is_removed() {
+        let mut topology = topology(3, &[1, 1]);
+        topology.nodes[1..].iter_mut().for_each(|node| node.connected = false);
+        let shown = |topology: &Topology| {
+            let cluster = ClusterStatus { stalled: [(0, vec![1, 2, 3])].into(), ..ClusterStatus::default() };
+            Status::new(topology, cluster).to_string()
+        };
+        assert_eq!(shown(&topology).matches("start it").count(), 2);
+        topology.nodes[1].state = NodeState::Down;
+        assert_eq!(["start it", "is removed"].map(|text| shown(&topology).matches(text).count()), [1, 1]);
+    }
+
+    #[test]
+    fn a_server_that_another_node_follows_is_shown() {
+        let shown = |state, repeated, trouble: Option<&str>| {
+            let (host, trouble) = ("old".to_owned(), trouble.map(str::to_owned));
+            let followed = Followed { host, port: 7, state, copied_percent: 40, trouble, received: 2048, repeated };
+            let loads =
+                [(2, Load { news: News { follows: Some(followed), ..News::default() }, ..Load::default() })].into();
+            let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
+            let note = status.notes().concat();
+            (
+                note.strip_prefix("127.0.0.1:6380 follows old:7 (REPLICAOF): ").unwrap_or(&note).to_owned(),
+                status.warnings().len(),
+            )
+        };
+        assert_eq!(shown(FollowState::Copying, 0, None), ("40 % of its items are copied".into(), 0));
+        assert_eq!(shown(FollowState::Connected, 1024, None), ("1.0 KiB behind".into(), 0));
+        assert_eq!(shown(FollowState::Connected, 2048, None), ("in step".into(), 0));
+        assert_eq!(shown(FollowState::Connecting, 0, Some("refused")), (String::new(), 1));
+    }
+
+    #[test]
+    fn the_full_disk_of_another_node_is_named() {
+        let news = News { trouble: Some("its disk is full".into()), ..News::default() };
+        let loads = [(2, Load { news, ..Load::default() })].into();
+        let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
+        // As `larder status` gets it.
+        let status: Status = serde_json::from_str(&serde_json::to_string(&status).unwrap()).unwrap();
+        assert_eq!(status.warnings(), ["node 127.0.0.1:6380 needs attention: its disk is full"]);
+    }
+
+    #[test]
+    fn who_holds_nothing_since_keys_are_together_is_named() {
+        let cluster = |together| ClusterStatus { together, ..ClusterStatus::default() };
+        let mut topology = topology(2, &[1, 1]);
+        topology.owners.iter_mut().for_each(|owners| owners.copies.truncate(1));
+        let shown = Status::new(&topology, cluster(true)).to_string();
+        assert!(shown.contains("keys together") && shown.contains("6380 holds no keys"), "{shown}");
+        assert!(!Status::new(&topology, cluster(false)).to_string().contains("together"));
+        // While replicas are moved, it may get some yet.
+        let moves = vec![Move { partition: 0, from: Some(1), to: Some(2), bytes: 0, arrived: 0 }];
+        let shown = Status::new(&topology, ClusterStatus { moves, ..cluster(true) }).to_string();
+        assert!(!shown.contains("holds no keys"), "{shown}");
+    }
+}

@@ -1,0 +1,83 @@
+//! AUTH: <https://redis.io/docs/latest/commands/auth/>
+
+use larder_engine::acl::denials::{Denial, Origin, Reason};
+use larder_engine::acl::user::DEFAULT;
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::{CommandError, CommandSpec, Handler, acl};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+
+pub static AUTH: CommandSpec = CommandSpec {
+    name: "auth",
+    arity: Arity::AtLeast(2),
+    flags: Flags::ALLOW_BUSY
+        .union(Flags::NOSCRIPT)
+        .union(Flags::LOADING)
+        .union(Flags::STALE)
+        .union(Flags::FAST)
+        .union(Flags::NO_AUTH),
+    usage: "[username] password",
+    summary: "Authenticate this connection.",
+    beyond_maxclients: true,
+    secrets: Some(|_, at| at > 0),
+    handler: Handler::Connection(auth),
+    ..CommandSpec::CONNECTION
+};
+
+fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    match args.len() {
+        2 => {
+            // The form without a user name is for `requirepass` only, and fails if that is not set.
+            if !acl::needs_password(&**context.node) {
+                // redis-py compares the whole text.
+                return Err(CommandError::text(
+                    "ERR AUTH <password> called without any password configured for the default user. \
+                     Are you sure your configuration is correct?",
+                ));
+            }
+            authenticate(context, (DEFAULT, &args[1]), &args[0])?;
+        }
+        3 => authenticate(context, (&args[1], &args[2]), &args[0])?,
+        _ => return Err(CommandError::Syntax),
+    }
+    reply.ok();
+    Ok(Flow::Done)
+}
+
+/// Checks a user and a password, and lets the connection act for the user. `command` is what ACL LOG shows.
+pub(super) fn authenticate(
+    context: &mut ConnectionContext<'_>,
+    (user, password): (&[u8], &[u8]),
+    command: &[u8],
+) -> Result<(), CommandError> {
+    if let Some(known) = acl::authenticate(&**context.node, user, password) {
+        context.session.log_in(known);
+        return Ok(());
+    }
+    let denial =
+        Denial { reason: Reason::Auth, origin: Origin::TopLevel, object: command.to_vec(), user: user.to_vec() };
+    acl::note(&**context.node, denial, Some(&context.session.client));
+    Err(CommandError::text("WRONGPASS invalid username-password pair or user is disabled."))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::stub_node::StubNode;
+    use larder_engine::client::session::PortKind;
+
+    #[test]
+    fn passwords_are_checked() {
+        let node = StubNode::new();
+        let mut session = node.connect(PortKind::Client);
+        assert!(node.run(&mut session, "AUTH x").starts_with("-ERR AUTH <password> called without any password"));
+        node.settings.set(&[("requirepass".into(), "x".into())]).unwrap();
+        session.authenticated = false;
+        for wrong in ["AUTH y", "AUTH default y", "AUTH other x"] {
+            let reply = node.run(&mut session, wrong);
+            assert_eq!(reply, "-WRONGPASS invalid username-password pair or user is disabled.\r\n");
+        }
+        assert!(!session.authenticated);
+        assert_eq!(node.run(&mut session, "AUTH default x"), "+OK\r\n");
+        assert!(session.authenticated);
+        assert_eq!(node.run(&mut session, "AUTH a b c"), "-ERR syntax error\r\n");
+    }
+}

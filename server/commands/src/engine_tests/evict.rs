@@ -1,0 +1,12 @@
+//! Tests of [`larder_engine::internal::evict`].
+
+use crate::testing::Bench;
+use larder_engine::internal::evict::*;
+
+#[test]
+fn whatever_is_there_goes() {
+    let mut bench = Bench::new();
+    bench.expect(&[("SET a 1", "+OK|"), ("SET b 1 EX 5", "+OK|"), ("SET c 1", "+OK|")]);
+    assert_eq!(bench.call(&EVICT, "EVICT a b x"), ":2|");
+    assert_eq!(bench.run("DBSIZE"), ":1|");
+}

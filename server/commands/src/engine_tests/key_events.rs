@@ -1,0 +1,66 @@
+//! Tests of [`larder_engine::pubsub::key_events`].
+
+use crate::stub_node::StubNode;
+use futures::FutureExt;
+use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_base::level::Level;
+use larder_config::key_events::Classes;
+use larder_engine::bus::exchange;
+use larder_engine::bus::hearing;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::events::KeyEvent;
+use larder_engine::node::NodePort;
+use larder_engine::pubsub::key_events::*;
+use larder_engine::tracking::vigil;
+use larder_protocol::ReplyBuffer;
+use larder_protocol::slot_of;
+use std::sync::Arc;
+
+fn event(name: &'static str, class: Classes) -> KeyEvent {
+    KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), by: 0 }
+}
+
+#[test]
+fn whoever_asks_is_told_of_the_next_change() {
+    let node = StubNode::new();
+    let peer = hearing::link_made(node.clients(), NodeNo(2));
+    peer.feed.take().unwrap();
+    tell(&*node, Level::NEWEST, &[event("set", Classes::STRING)]);
+    assert!(peer.feed.take().is_none());
+    vigil::answer(&*node, &peer);
+    tell(&*node, Level::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
+    let (request, _) = peer.feed.take().unwrap();
+    assert_eq!(request[0], exchange::KEY_EVENTS);
+    assert_eq!(decode(&request[1..]).collect::<Vec<_>>(), [(2, 0, &b""[..], &b"k"[..])]);
+}
+
+#[test]
+fn events_reach_subscribers_here_and_elsewhere() {
+    let (here, there) = (StubNode::new(), StubNode::new());
+    for node in [&here, &there] {
+        choose(&**node, br#"[["notify-keyspace-events","KE$"],["maxmemory","1"]]"#);
+        assert_eq!(node.settings.live().maxmemory(), 0, "only these settings are shared");
+    }
+    let events = [event("set", Classes::STRING), event("del", Classes::GENERIC)];
+    let messages = |node: &Arc<StubNode>, port| {
+        let mut session = node.connect(port);
+        node.run(&mut session, "PSUBSCRIBE __key*");
+        session
+    };
+    let subscriber = messages(&here, PortKind::Client);
+    let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
+    let peer = hearing::link_made(here.clients(), NodeNo(2));
+    tell(&*here, Level::NEWEST, &events);
+    hearing::hear(&*there, (NodeNo(1), &Default::default()), &peer.feed.take().unwrap().0).now_or_never().unwrap();
+    let taken = |session: &larder_engine::client::session::Session| {
+        let mut out = ReplyBuffer::default();
+        session.client.open_inbox().take(&mut out, usize::MAX);
+        String::from_utf8_lossy(out.as_slice()).into_owned()
+    };
+    let expected = "*4\r\n$8\r\npmessage\r\n$6\r\n__key*\r\n$16\r\n__keyspace@2__:k\r\n$3\r\nset\r\n\
+                    *4\r\n$8\r\npmessage\r\n$6\r\n__key*\r\n$18\r\n__keyevent@2__:set\r\n$1\r\nk\r\n";
+    assert_eq!((taken(&subscriber), taken(&distant[0])), (expected.to_owned(), expected.to_owned()));
+    let topology = there.topology();
+    let was_master = topology.owners[topology.partition_of(slot_of(b"k")).index()].leader == Some(topology.me);
+    assert_eq!(taken(&distant[1]), if was_master { expected } else { "" }, "cluster clients ask every master");
+}

@@ -1,0 +1,51 @@
+//! Tests of [`larder_engine::client::logged_commands`].
+
+use crate::stub_node::StubNode;
+use larder_engine::client::logged_commands::*;
+use larder_engine::client::session::PortKind;
+use larder_engine::node::NodePort;
+use larder_engine::spec::lookup::Lookup;
+use larder_protocol::Args;
+
+#[test]
+fn the_latest_commands_stay_and_are_cut_short() {
+    let node = StubNode::new();
+    node.settings.set(&[("slowlog-max-len".into(), "3".into())]).unwrap();
+    let session = node.connect(PortKind::Client);
+    let words: Vec<Vec<u8>> = (0..40).map(|at| if at == 0 { b"MGET".to_vec() } else { vec![b'x'; at * 10] }).collect();
+    let (mut buffer, mut ranges) = (Vec::new(), Vec::new());
+    for word in &words {
+        ranges.push((buffer.len() as u32, (buffer.len() + word.len()) as u32));
+        buffer.extend_from_slice(word);
+    }
+    let args = Args::new(&buffer, &ranges);
+    let entry = Lookup::global().find(args).unwrap();
+    let logs = &node.clients().command_logs;
+    (0..5).for_each(|us| logs.add(Reason::Slow, &*node, &session.client, (entry, args), us));
+    let all = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9);
+    assert_eq!(all.iter().map(|command| command.amount).collect::<Vec<_>>(), [2, 3, 4]);
+    let log = answer(&*node, &[GET_REQUEST]).unwrap();
+    let twice = merge(&[log.clone(), log], 4);
+    assert!(twice.len() == 4 && twice.is_sorted_by(|one, next| one.id < next.id), "{twice:?}");
+    let args: Vec<&str> = all[0].args.iter().map(|arg| std::str::from_utf8(arg).unwrap()).collect();
+    assert_eq!((args.len(), args[31]), (32, "... (9 more arguments)"));
+    assert!(args[12].len() == 120 && args[13].ends_with("x... (2 more bytes)"), "{}", args[13]);
+    let limits = [("slowlog-entry-max-argc".into(), "2".into()), ("slowlog-entry-max-string-len".into(), "3".into())];
+    node.settings.set(&limits).unwrap();
+    logs.add(Reason::Slow, &*node, &session.client, (entry, Args::new(&buffer, &ranges)), 5);
+    let last = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 1);
+    assert_eq!(last[0].args, [&b"MGE... (1 more bytes)"[..], b"... (39 more arguments)"]);
+    assert_eq!(merge(&[answer(&*node, &[GET_REQUEST, 2]).unwrap()], 9), []);
+    answer(&*node, &[RESET_REQUEST]);
+    assert_eq!(merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9), []);
+    assert_eq!(answer(&*node, &[GET_REQUEST, 3]), None);
+}
+
+#[test]
+fn the_length_of_a_request_counts_its_encoding() {
+    for encoded in [&b"*1\r\n$4\r\nPING\r\n"[..], b"*3\r\n$3\r\nSET\r\n$10\r\n0123456789\r\n$0\r\n\r\n"] {
+        let mut batch = larder_protocol::CommandBatch::default();
+        larder_protocol::RequestDecoder::default().decode(encoded, &mut batch, 1).unwrap();
+        assert_eq!(request_bytes(batch.args(encoded, 0)), encoded.len());
+    }
+}

@@ -1,0 +1,172 @@
+//! OBJECT: <https://redis.io/docs/latest/commands/object/>
+
+use crate::tips;
+use larder_base::clock;
+use larder_engine::exec::number;
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
+use larder_keyspace::{EvictionOrder, ValueRef};
+use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+
+pub static OBJECT: CommandSpec = CommandSpec {
+    name: "object",
+    arity: Arity::AtLeast(2),
+    family: Family::Generic,
+    since: "2.2.3",
+    summary: "Inspect how a value is stored.",
+    handler: Handler::Container(&[&ENCODING, &FREQ, &HELP, &IDLETIME, &REFCOUNT]),
+    ..CommandSpec::BASE
+};
+
+/// The fields common to the specs below.
+const ROW: CommandSpec = CommandSpec {
+    arity: Arity::Exactly(3),
+    flags: Flags::READONLY,
+    keys: KeySpec::at(2),
+    access: &[KeyAccess::LOOK],
+    family: Family::Generic,
+    since: "2.2.3",
+    usage: "key",
+    tips: Some(&[tips::VARIES]),
+    ..CommandSpec::BASE
+};
+
+pub static ENCODING: CommandSpec = CommandSpec {
+    name: "encoding",
+    id: 87,
+    summary: "Get Redis's name for the internal encoding of a value.",
+    differs: "Depends on the value alone: strings changed by APPEND, SETRANGE or INCRBYFLOAT are reported like those stored by SET.",
+    handler: Handler::Read(encoding),
+    ..ROW
+};
+
+pub static FREQ: CommandSpec = CommandSpec {
+    name: "freq",
+    id: 88,
+    since: "4.0.0",
+    summary: "Get the access frequency of a key, on the scale of the LFU policies (0 to 255).",
+    differs: "Uses are counted by the leader; after a failover only writes are known.",
+    handler: Handler::Read(freq),
+    ..ROW
+};
+
+pub static IDLETIME: CommandSpec = CommandSpec {
+    name: "idletime",
+    id: 89,
+    summary: "Get the idle time of a key, in seconds.",
+    differs: "Recency is kept by the leader and approximate after a failover.",
+    handler: Handler::Read(idletime),
+    ..ROW
+};
+
+pub static REFCOUNT: CommandSpec = CommandSpec {
+    name: "refcount",
+    id: 90,
+    summary: "Get the number of references to a value.",
+    differs: "Always 1: values are not shared.",
+    handler: Handler::Read(refcount),
+    ..ROW
+};
+
+pub static HELP: CommandSpec =
+    CommandSpec { categories: &["@keyspace"], ..CommandSpec::help(Family::Generic, "6.2.0") };
+
+/// Longest string that Redis keeps in one allocation with its header.
+const EMBEDDED_BYTES_MAX: usize = 44;
+
+const NO_FREQUENCY: CommandError =
+    CommandError::text("ERR An LFU maxmemory policy is not selected, access frequency not tracked");
+
+const NO_IDLE_TIME: CommandError = CommandError::text("ERR An LFU maxmemory policy is selected, idle time not tracked");
+
+/// Redis's name for the encoding of a value; a string is judged as if SET had just stored it.
+fn encoding_of(value: ValueRef<'_>) -> &'static str {
+    match value {
+        ValueRef::String(bytes) if number::parse_i64(bytes).is_some() => "int",
+        ValueRef::String(bytes) if bytes.len() <= EMBEDDED_BYTES_MAX => "embstr",
+        ValueRef::String(_) => "raw",
+        ValueRef::Hash(hash) => hash.encoding(),
+        ValueRef::List(list) => list.encoding(),
+        ValueRef::Set(set) => set.encoding(),
+        ValueRef::SortedSet(set) => set.encoding(),
+        ValueRef::Stream(_) => "stream",
+    }
+}
+
+fn encoding(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    reply.bulk_or_null(context.peek(&args[2]).map(|item| encoding_of(item.value).as_bytes()));
+    Ok(())
+}
+
+fn freq(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    if context.peek(&args[2]).is_none() {
+        reply.null();
+        return Ok(());
+    }
+    let counter = context.keyspace.frequency(&args[2], clock::tick_of(context.now)).ok_or(NO_FREQUENCY)?;
+    reply.integer(i64::from(counter));
+    Ok(())
+}
+
+fn idletime(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let now = clock::tick_of(context.now);
+    let Some(last_access) = context.peek(&args[2]).map(|item| item.last_access) else {
+        reply.null();
+        return Ok(());
+    };
+    if context.keyspace.policy().order() == Some(EvictionOrder::Frequency) {
+        return Err(NO_IDLE_TIME);
+    }
+    // A leader whose clock is behind that of its predecessor may see an access in the future.
+    let idle_ms = clock::ms_of(now.saturating_sub(last_access));
+    reply.integer((idle_ms / 1000) as i64);
+    Ok(())
+}
+
+/// Values are never shared between keys.
+fn refcount(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    match context.peek(&args[2]) {
+        Some(_) => reply.integer(1),
+        None => reply.null(),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Bench;
+
+    #[test]
+    fn encodings_follow_the_value() {
+        let mut bench = Bench::new();
+        let long = "x".repeat(45);
+        for (value, encoding) in [
+            ("123", "$3|int|"),
+            ("-9223372036854775808", "$3|int|"),
+            ("0123", "$6|embstr|"),
+            ("1.5", "$6|embstr|"),
+            (&long[1..], "$6|embstr|"),
+            (&long[..], "$3|raw|"),
+        ] {
+            bench.run(&format!("SET k {value}"));
+            assert_eq!(bench.call(&ENCODING, "OBJECT ENCODING k"), encoding, "{value}");
+        }
+        assert_eq!(bench.call(&ENCODING, "OBJECT ENCODING x"), "$-1|");
+        bench.expect(&[("HSETEX h EX 5 FIELDS 1 a 1", ":1|"), ("HPERSIST h FIELDS 1 a", "*1|:1|")]);
+        assert_eq!(bench.call(&ENCODING, "OBJECT ENCODING h"), "$10|listpackex|");
+        assert_eq!(bench.call(&REFCOUNT, "OBJECT REFCOUNT k"), ":1|");
+        assert_eq!(bench.call(&FREQ, "OBJECT FREQ x"), "$-1|");
+        assert!(bench.call(&FREQ, "OBJECT FREQ k").starts_with("-ERR An LFU maxmemory policy is not selected"));
+    }
+
+    #[test]
+    fn looking_does_not_touch() {
+        let mut bench = Bench::new();
+        bench.run("SET k v");
+        bench.now += 2_500;
+        assert_eq!(bench.call(&IDLETIME, "OBJECT IDLETIME k"), ":2|");
+        assert_eq!(bench.call(&IDLETIME, "OBJECT IDLETIME k"), ":2|");
+        bench.now -= 10_000;
+        assert_eq!(bench.call(&IDLETIME, "OBJECT IDLETIME k"), ":0|");
+    }
+}

@@ -1,0 +1,48 @@
+//! The commands, one file each and grouped by family, and the table of all of them, from which COMMAND, HELP, routing
+//! and metrics are derived.
+//!
+//! A data handler works on one partition's [`Keyspace`](larder_keyspace::Keyspace) through a [`Context`]. Its result
+//! depends on keyspace, arguments and context alone: it reads no clock, draws no random numbers of its own and does no
+//! I/O. So the same function runs under the lock of a solo partition, in Raft apply on every replica, and inside a
+//! transaction.
+
+pub mod bitmap;
+mod blocking_pop;
+pub mod cluster;
+mod collection_scan;
+pub mod connection;
+#[cfg(test)]
+mod docs;
+#[cfg(test)]
+mod engine_tests;
+mod families;
+pub mod generic;
+pub mod geo;
+pub mod hash;
+pub mod hyperloglog;
+pub mod list;
+mod partial_sort;
+mod peer_requests;
+pub mod pubsub;
+pub mod scripting;
+pub mod server;
+pub mod set;
+pub mod sorted_set;
+pub mod stream;
+pub mod string;
+#[cfg(any(test, feature = "testing"))]
+pub mod stub_node;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod tips;
+pub mod transactions;
+pub mod usage;
+
+/// Makes the commands known to the engine. A program or test calls this before it starts a node; further calls have no effect.
+pub fn install() {
+    larder_engine::spec::table::install(larder_engine::spec::table::CommandSet {
+        families: families::FAMILIES,
+        internal: families::MUTATIONS,
+        answer_peer: peer_requests::answer,
+    });
+}

@@ -1,0 +1,87 @@
+//! SUBSCRIBE, PSUBSCRIBE and SSUBSCRIBE: <https://redis.io/docs/latest/commands/subscribe/>
+
+use super::BASE;
+use larder_engine::bus::other_nodes::Told;
+use larder_engine::client::session::PortKind;
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::spec::Channels;
+use larder_engine::{CommandError, CommandSpec, Handler, KeyAccess};
+use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+
+pub static SUBSCRIBE: CommandSpec = CommandSpec {
+    name: "subscribe",
+    arity: Arity::AtLeast(2),
+    flags: BASE.flags.union(Flags::NOSCRIPT),
+    usage: "channel [channel ...]",
+    summary: "Receive the messages that are published to these channels, on any node.",
+    complexity: "O(N), N channels",
+    for_subscribers: true,
+    answers_late: true,
+    channels: Channels::Names,
+    handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::Channel)),
+    ..BASE
+};
+
+pub static PSUBSCRIBE: CommandSpec = CommandSpec {
+    name: "psubscribe",
+    usage: "pattern [pattern ...]",
+    summary: "Receive the messages of all channels that match these patterns.",
+    complexity: "O(N), N patterns",
+    channels: Channels::Patterns,
+    handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::Pattern)),
+    ..SUBSCRIBE
+};
+
+pub static SSUBSCRIBE: CommandSpec = CommandSpec {
+    name: "ssubscribe",
+    since: "7.0.0",
+    keys: KeySpec::Range { first: 1, last: -1, step: 1 },
+    access: &[KeyAccess::NO_KEY],
+    usage: "shardchannel [shardchannel ...]",
+    summary: "Receive the messages that SPUBLISH sends to these shard channels.",
+    complexity: "O(N), N shard channels",
+    differs: "Works at every node. The subscription stays when the slot moves.",
+    handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::ShardChannel)),
+    ..SUBSCRIBE
+};
+
+fn subscribe(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    topic: Topic,
+) -> Result<Flow, CommandError> {
+    let (client, clients) = (&context.session.client, context.node.clients());
+    let (word, mut confirmations) = (format!("{}subscribe", prefix(topic)), ReplyBuffer::new(reply.version()));
+    let mut told = Told::default();
+    if context.session.port == PortKind::Cluster && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
+        client.open_inbox().follow_led_partitions(&context.node.topology());
+    }
+    for name in args.from(1).iter() {
+        told = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(told);
+        confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
+    }
+    context.session.note_subscriptions();
+    Ok(told.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
+}
+
+/// What the names of a topic's commands begin with.
+pub(super) fn prefix(topic: Topic) -> &'static str {
+    match topic {
+        Topic::Channel => "",
+        Topic::Pattern => "p",
+        Topic::ShardChannel => "s",
+    }
+}
+
+/// Confirms one subscription or its end. The number is that of the subscriptions left: channels and patterns count
+/// together, shard channels on their own.
+pub(super) fn confirm(out: &mut ReplyBuffer, word: &str, name: Option<&[u8]>, counts: [usize; 3], topic: Topic) {
+    let [channels, patterns, shard_channels] = counts;
+    let left = if topic == Topic::ShardChannel { shard_channels } else { channels + patterns };
+    out.push_header(3);
+    out.bulk(word.as_bytes());
+    out.bulk_or_null(name);
+    out.integer(left as i64);
+}

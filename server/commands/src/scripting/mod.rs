@@ -1,0 +1,24 @@
+//! Scripts in Lua: <https://redis.io/docs/latest/develop/programmability/eval-intro/>
+
+pub mod eval;
+mod fcall;
+mod function;
+mod library_edit;
+mod script;
+
+use larder_engine::{CommandSpec, Family};
+
+/// What the commands of this family have in common.
+const BASE: CommandSpec = CommandSpec { family: Family::Scripting, since: "2.6.0", ..CommandSpec::BASE };
+
+/// The family's commands.
+pub static COMMANDS: &[&CommandSpec] = &[
+    &eval::EVAL,
+    &eval::EVALSHA,
+    &eval::EVALSHA_RO,
+    &eval::EVAL_RO,
+    &fcall::FCALL,
+    &fcall::FCALL_RO,
+    &function::FUNCTION,
+    &script::SCRIPT,
+];

@@ -1,0 +1,237 @@
+//! ACL SETUSER and DELUSER, and what all changes of the users have in common.
+
+use super::propagation::propagate;
+use super::{ADMIN, administrators};
+use bytes::Bytes;
+use larder_base::ids::UserNo;
+use larder_base::text::Text;
+use larder_base::users::{BYTES_MAX, UserRecord, Users, UsersChange};
+use larder_config::setting;
+use larder_engine::acl::user::{DEFAULT, User, join_selectors};
+use larder_engine::node::agreement::agree;
+use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::{CommandError, CommandSpec, Handler, acl};
+use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
+use std::sync::Arc;
+
+pub(super) static SETUSER: CommandSpec = CommandSpec {
+    name: "setuser",
+    arity: Arity::AtLeast(3),
+    usage: "username [rule ...]",
+    summary: "Create a user, or change its rules.",
+    complexity: "O(N), N rules",
+    differs: "Changes the user on all nodes, which persist it. `db=0,1`, `alldbs` and `resetdbs` are per-database permissions, as in Valkey 9.1.",
+    secrets: Some(|args, at| at > 2 && matches!(args[at].first(), Some(b'>' | b'<' | b'#' | b'!'))),
+    handler: Handler::Connection(set_user),
+    ..ADMIN
+};
+
+pub(super) static DELUSER: CommandSpec = CommandSpec {
+    name: "deluser",
+    arity: Arity::AtLeast(3),
+    usage: "username [username ...]",
+    summary: "Delete users, and close their connections.",
+    complexity: "O(N), N connections",
+    handler: Handler::Connection(delete_users),
+    ..ADMIN
+};
+
+/// Edits the users and writes the reply. An error leaves the users unchanged.
+pub(super) type Change =
+    Box<dyn Fn(&dyn NodePort, &mut Users, &mut ReplyBuffer) -> Result<(), CommandError> + Send + Sync>;
+
+/// Has the cluster record a change, and replies once it is in force on all nodes.
+pub(super) fn change(node: &Arc<dyn NodePort>, reply: &ReplyBuffer, change: Change) -> Flow {
+    let (node, version) = (Arc::clone(node), reply.version());
+    Flow::Wait(Box::pin(async move { reply_of(apply(&node, version, &change).await, version) }))
+}
+
+/// A change that the metadata group has recorded, and that is in force on this node.
+pub(super) struct Recorded {
+    /// The users after it.
+    pub users: Users,
+    pub change: UsersChange,
+    /// Whether it does nothing but add users. A node that misses it then grants nothing that it should not.
+    only_adds: bool,
+    reply: Bytes,
+}
+
+/// Has the metadata group record a change.
+pub(super) async fn record(
+    node: &Arc<dyn NodePort>,
+    version: ProtocolVersion,
+    change: &Change,
+) -> Result<Recorded, CommandError> {
+    let next = || {
+        let (mut users, mut reply) = (node.users(), ReplyBuffer::new(version));
+        let before = users.clone();
+        change(&**node, &mut users, &mut reply)?;
+        if users.all.bytes() > BYTES_MAX {
+            return Err(CommandError::text("ERR the rules of all users would take more than 4 MiB together"));
+        }
+        if users != before {
+            users.version += 1;
+        }
+        Ok((before, users, reply.take()))
+    };
+    let (before, users, reply) =
+        agree("users", &node.clients().access.changes, next, |(_, users, _)| node.set_users(users)).await?;
+    acl::hear(&**node, &users);
+    let change = users.change_from(&before);
+    let is_new = |(name, _): &(Text, _)| name.0 != DEFAULT && before.all.get(&name.0).is_none();
+    // A command that changes nothing may be the repetition of one that was not confirmed.
+    let only_adds = !change.records.is_empty() && change.records.iter().all(is_new) && change.password.is_none();
+    Ok(Recorded { users, change, only_adds, reply })
+}
+
+/// The reply to a recorded change, or the names of the nodes on which it may not be in force.
+pub(super) type Applied = Result<Bytes, String>;
+
+/// Makes a change on all nodes.
+///
+/// # Errors
+/// If it was not recorded, or the outcome is unknown.
+pub(super) async fn apply(
+    node: &Arc<dyn NodePort>,
+    version: ProtocolVersion,
+    change: &Change,
+) -> Result<Applied, CommandError> {
+    let had_administrators = administrators::exist(&**node);
+    let Recorded { users, change, only_adds, reply } = record(node, version, change).await?;
+    let propagated = propagate(&**node, &users, change, !only_adds).await;
+    if had_administrators {
+        administrators::warn_if_none(&**node);
+    }
+    Ok(propagated.map(|()| reply))
+}
+
+/// Encodes the client's reply to a change.
+pub(super) fn reply_of(applied: Result<Applied, CommandError>, version: ProtocolVersion) -> Bytes {
+    let mut reply = ReplyBuffer::new(version);
+    match applied {
+        Ok(Ok(done)) => reply.raw(&done),
+        Ok(Err(nodes)) => reply.error(&format!(
+            "UNCERTAIN the change is recorded and in force, except perhaps on {nodes}: a node that is cut off keeps the earlier \
+             users and passwords until it is back. Repeat the command then, or remove the node"
+        )),
+        Err(error) => error.write(&mut reply),
+    }
+    reply.take()
+}
+
+/// The existing user with this name, or a new one without permissions.
+pub(super) fn existing(node: &dyn NodePort, users: &mut Users, name: &[u8]) -> User {
+    if let Some(record) = users.all.get(name) {
+        return acl::read(name, record.no, &record.rules.0);
+    }
+    users.last.0 += 1;
+    if name == DEFAULT {
+        let mut user = acl::first(node, users);
+        user.no = users.last;
+        return user;
+    }
+    new(node, name, users.last)
+}
+
+fn new(node: &dyn NodePort, name: &[u8], no: UserNo) -> User {
+    let mut user = User::new(name.to_vec(), no);
+    let _ = user.apply(b"reset", may_use_channels(node));
+    user
+}
+
+fn may_use_channels(node: &dyn NodePort) -> bool {
+    node.settings().get(setting!("acl-pubsub-default")) == "allchannels"
+}
+
+pub(super) fn store(users: &mut Users, user: &User) {
+    users.all.insert(Text(user.name.clone()), UserRecord { no: user.no, rules: Text(user.rules()) });
+}
+
+/// # Errors
+/// If a user cannot have this name.
+pub(super) fn check_name(name: &[u8]) -> Result<(), CommandError> {
+    let is_wrong = |byte: &u8| *byte == 0 || *byte == 0x0b || byte.is_ascii_whitespace();
+    match name.iter().any(is_wrong) {
+        true => Err(CommandError::text("ERR Usernames can't contain spaces or null characters")),
+        false => Ok(()),
+    }
+}
+
+fn set_user(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    let name = args[2].to_vec();
+    check_name(&name)?;
+    let rules = join_selectors(args.from(3).iter()).map_err(|begin| {
+        CommandError::repeating(&[b"ERR Unmatched parenthesis in acl selector starting at '", &begin, b"'."])
+    })?;
+    let apply = move |node: &dyn NodePort, users: &mut Users, reply: &mut ReplyBuffer| {
+        let mut user = existing(node, users, &name);
+        for rule in &rules {
+            user.apply(rule, may_use_channels(node)).map_err(|error| {
+                let why = format!("': {error}");
+                CommandError::repeating(&[b"ERR Error in ACL SETUSER modifier '", rule, why.as_bytes()])
+            })?;
+        }
+        store(users, &user);
+        reply.ok();
+        Ok(())
+    };
+    Ok(change(context.node, reply, Box::new(apply)))
+}
+
+fn delete_users(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    let names: Vec<Text> = args.from(2).iter().map(|name| Text(name.to_vec())).collect();
+    if names.iter().any(|name| name.0 == DEFAULT) {
+        return Err(CommandError::text("ERR The 'default' user cannot be removed"));
+    }
+    let apply = move |_: &dyn NodePort, users: &mut Users, reply: &mut ReplyBuffer| {
+        let deleted = names.iter().filter(|name| users.all.remove(&name.0).is_some()).count();
+        reply.integer(deleted as i64);
+        Ok(())
+    };
+    Ok(change(context.node, reply, Box::new(apply)))
+}
+
+/// Replaces all users by those of an ACL file.
+///
+/// # Errors
+/// If a line is wrong.
+pub(super) fn replace(node: &dyn NodePort, users: &mut Users, text: &str) -> Result<(), CommandError> {
+    let before = std::mem::take(&mut users.all);
+    for (number, line) in text.lines().enumerate().map(|(at, line)| (at + 1, line.trim())) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let wrong = |why: String| CommandError::Other(format!("ERR line {number}: {why}; nothing was changed").into());
+        let mut words = line.split_ascii_whitespace();
+        let (Some("user"), Some(name)) = (words.next(), words.next()) else {
+            return Err(wrong("it should begin with 'user' and a name".to_owned()));
+        };
+        if users.all.get(name.as_bytes()).is_some() {
+            return Err(wrong(format!("user {name} is there twice")));
+        }
+        let no = before.get(name.as_bytes()).map_or_else(
+            || {
+                users.last.0 += 1;
+                users.last
+            },
+            |record| record.no,
+        );
+        let mut user = new(node, name.as_bytes(), no);
+        let rules = join_selectors(words.map(str::as_bytes))
+            .map_err(|begin| wrong(format!("the selector {} does not end", String::from_utf8_lossy(&begin))))?;
+        for rule in rules {
+            let why = |error| wrong(format!("{}: {error}", String::from_utf8_lossy(&rule)));
+            user.apply(&rule, may_use_channels(node)).map_err(why)?;
+        }
+        store(users, &user);
+    }
+    Ok(())
+}

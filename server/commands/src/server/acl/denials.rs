@@ -1,0 +1,94 @@
+//! ACL LOG.
+
+use super::ADMIN;
+use crate::connection::arguments::is;
+use bytes::Bytes;
+use larder_base::clock;
+use larder_engine::acl::denials::Logged;
+use larder_engine::bus::exchange::{answer_with, ask};
+use larder_engine::exec::number;
+use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::{CommandError, CommandSpec, Handler};
+use larder_protocol::{Args, Arity, ReplyBuffer};
+
+pub(super) static LOG: CommandSpec = CommandSpec {
+    name: "log",
+    arity: Arity::AtLeast(2),
+    usage: "[count | RESET]",
+    summary: "Show the latest commands and logins that were denied, or clear the log.",
+    complexity: "O(N), N entries",
+    differs: "On the client port, covers all nodes.",
+    handler: Handler::Connection(log),
+    ..ADMIN
+};
+
+/// Opcodes of the peer requests that fetch and reset the entries.
+const GET_REQUEST: u8 = 14;
+const RESET_REQUEST: u8 = 15;
+/// Entries that are shown where no number is given.
+const SHOWN: usize = 10;
+
+/// Handles a peer request for ACL LOG; `None` if its opcode belongs to another module.
+pub(super) fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
+    let denials = &node.clients().access.denials;
+    match request {
+        [GET_REQUEST] => Some(serde_json::to_vec(&denials.entries()).unwrap_or_default().into()),
+        [RESET_REQUEST] => {
+            denials.clear();
+            Some(Bytes::from_static(&[1]))
+        }
+        _ => None,
+    }
+}
+
+fn log(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let count = match args.get(2) {
+        _ if args.len() > 3 => return Err(CommandError::Arity("acl|log".into())),
+        None => SHOWN,
+        Some(word) if is(word, "RESET") => {
+            return Ok(answer_with(ask(context, Bytes::from_static(&[RESET_REQUEST])), reply, |_, out| out.ok()));
+        }
+        Some(count) => usize::try_from(number::integer(count)?).unwrap_or(0),
+    };
+    let replies = ask(context, Bytes::from_static(&[GET_REQUEST]));
+    Ok(answer_with(replies, reply, move |replies, out| {
+        let mut entries: Vec<Logged> =
+            replies.iter().flat_map(|reply| serde_json::from_slice::<Vec<Logged>>(reply).unwrap_or_default()).collect();
+        entries.sort_by_key(|entry| std::cmp::Reverse((entry.updated_ms, entry.id)));
+        entries.truncate(count);
+        out.array_header(entries.len());
+        entries.iter().for_each(|entry| show(entry, out));
+    }))
+}
+
+fn show(entry: &Logged, out: &mut ReplyBuffer) {
+    let numbers = |out: &mut ReplyBuffer, fields: &[(&str, u64)]| {
+        for (name, number) in fields {
+            out.bulk(name.as_bytes());
+            out.integer(*number as i64);
+        }
+    };
+    out.map_header(10);
+    numbers(out, &[("count", entry.count)]);
+    for (name, text) in [
+        ("reason", entry.denial.reason.word().as_bytes()),
+        ("context", entry.denial.origin.word().as_bytes()),
+        ("object", &entry.denial.object),
+        ("username", &entry.denial.user),
+    ] {
+        out.bulk(name.as_bytes());
+        out.bulk(text);
+    }
+    out.bulk(b"age-seconds");
+    out.double(clock::unix_ms().saturating_sub(entry.created_ms) as f64 / 1000.0);
+    out.bulk(b"client-info");
+    out.bulk(entry.client.as_bytes());
+    numbers(
+        out,
+        &[
+            ("entry-id", entry.id),
+            ("timestamp-created", entry.created_ms),
+            ("timestamp-last-updated", entry.updated_ms),
+        ],
+    );
+}

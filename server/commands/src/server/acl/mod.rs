@@ -1,0 +1,49 @@
+//! ACL: <https://redis.io/docs/latest/commands/acl/>
+
+pub mod administrators;
+mod cat;
+pub mod change;
+mod denials;
+mod dryrun;
+pub mod file;
+pub mod genpass;
+pub mod password;
+mod propagation;
+mod show;
+
+use super::SERVER;
+use larder_engine::{CommandSpec, Family, Handler};
+use larder_protocol::{Arity, Flags};
+
+pub use propagation::answer;
+
+const KNOWN: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
+
+/// Defaults for the administrative subcommands.
+const ADMIN: CommandSpec = CommandSpec { flags: KNOWN.union(Flags::ADMIN), since: "6.0.0", ..SERVER };
+/// Defaults for the other subcommands.
+const ANYBODY: CommandSpec = CommandSpec { flags: KNOWN, ..ADMIN };
+
+pub static ACL: CommandSpec = CommandSpec {
+    name: "acl",
+    arity: Arity::AtLeast(2),
+    since: "6.0.0",
+    summary: "Manage users and their permissions, for the whole cluster.",
+    complexity: "Depends on the subcommand",
+    handler: Handler::Container(&[
+        &cat::CAT,
+        &change::DELUSER,
+        &dryrun::DRYRUN,
+        &genpass::GENPASS,
+        &show::GETUSER,
+        &CommandSpec::help(Family::Server, "6.0.0"),
+        &show::LIST,
+        &file::LOAD,
+        &denials::LOG,
+        &file::SAVE,
+        &change::SETUSER,
+        &show::USERS,
+        &show::WHOAMI,
+    ]),
+    ..SERVER
+};

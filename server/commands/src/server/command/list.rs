@@ -1,0 +1,72 @@
+//! COMMAND LIST.
+
+use super::{BASE, find};
+use crate::connection::arguments::is;
+use crate::tips;
+use larder_engine::exec::glob::Glob;
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::spec::categories::categories;
+use larder_engine::spec::table;
+use larder_engine::{CommandError, CommandSpec, Handler};
+use larder_protocol::{Args, Arity, ReplyBuffer};
+
+pub(super) static LIST: CommandSpec = CommandSpec {
+    name: "list",
+    arity: Arity::AtLeast(2),
+    since: "7.0.0",
+    usage: "[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]",
+    summary: "List the names of commands.",
+    complexity: "O(N), N commands",
+    categories: &["@connection"],
+    tips: Some(&[tips::UNORDERED]),
+    handler: Handler::Connection(list),
+    ..BASE
+};
+
+fn list(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let all = table::named().iter().filter(|(_, spec)| !spec.name.is_empty()).map(|(name, _)| name.as_str());
+    let names: Vec<&str> = match (args.len(), args.get(2), args.get(3), args.get(4)) {
+        (2, ..) => all.collect(),
+        (5, Some(filter), Some(kind), Some(value)) if is(filter, "FILTERBY") => {
+            if is(kind, "MODULE") {
+                Vec::new()
+            } else if is(kind, "ACLCAT") {
+                let category = [&b"@"[..], value].concat().to_ascii_lowercase();
+                let within = |name: &&str| {
+                    find(name.as_bytes())
+                        .is_some_and(|(_, spec)| categories(spec).iter().any(|known| known.as_bytes() == category))
+                };
+                all.filter(within).collect()
+            } else if is(kind, "PATTERN") {
+                let pattern = value.to_ascii_lowercase();
+                let glob = Glob::new(&pattern);
+                all.filter(|name| glob.matches(name.as_bytes())).collect()
+            } else {
+                return Err(CommandError::Syntax);
+            }
+        }
+        _ => return Err(CommandError::Syntax),
+    };
+    reply.array_header(names.len());
+    names.iter().for_each(|name| reply.bulk(name.as_bytes()));
+    Ok(Flow::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::stub_node::StubNode;
+    use larder_engine::client::session::PortKind;
+
+    #[test]
+    fn names_are_filtered() {
+        let node = StubNode::new();
+        let mut session = node.connect(PortKind::Client);
+        let all = node.run(&mut session, "COMMAND LIST");
+        assert!(all.contains("\r\nget\r\n") && all.contains("\r\nclient|id\r\n"));
+        assert_eq!(node.run(&mut session, "COMMAND LIST FILTERBY PATTERN pin?"), "*1\r\n$4\r\nping\r\n");
+        assert_eq!(node.run(&mut session, "COMMAND LIST FILTERBY PATTERN client|i*").matches('$').count(), 2);
+        assert!(node.run(&mut session, "COMMAND LIST FILTERBY ACLCAT string").contains("\r\nget\r\n"));
+        assert_eq!(node.run(&mut session, "COMMAND LIST FILTERBY MODULE x"), "*0\r\n");
+        assert_eq!(node.run(&mut session, "COMMAND LIST FILTERBY x y"), "-ERR syntax error\r\n");
+    }
+}

@@ -1,0 +1,74 @@
+//! COMMAND: <https://redis.io/docs/latest/commands/command/>
+//!
+//! All replies derive from the command table, so they agree with what the server does. Cluster clients learn from them
+//! where a command has its keys.
+
+mod details;
+mod docs;
+mod keys;
+mod list;
+
+use super::SERVER;
+use crate::tips;
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::spec::{InScripts, table};
+use larder_engine::{CommandError, CommandSpec, Family, Handler};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+
+const QUERY: Flags = Flags::LOADING.union(Flags::STALE);
+const BASE: CommandSpec = CommandSpec {
+    family: Family::Server,
+    flags: QUERY,
+    since: "2.8.13",
+    in_scripts: InScripts::AsOnConnection,
+    ..SERVER
+};
+
+pub static COMMAND: CommandSpec = CommandSpec {
+    name: "command",
+    summary: "Describe all commands for clients: number of arguments, positions of keys, flags.",
+    complexity: "O(N), N commands",
+    categories: &["@connection"],
+    tips: Some(&[tips::UNORDERED]),
+    handler: Handler::Container(&[
+        &WITHOUT_SUBCOMMAND,
+        &COUNT,
+        &docs::DOCS,
+        &keys::GETKEYS,
+        &keys::GETKEYSANDFLAGS,
+        &HELP,
+        &details::INFO,
+        &list::LIST,
+    ]),
+    ..BASE
+};
+
+static WITHOUT_SUBCOMMAND: CommandSpec = CommandSpec {
+    name: "",
+    arity: Arity::Exactly(1),
+    categories: &["@connection"],
+    handler: Handler::Connection(details::all),
+    ..BASE
+};
+
+static COUNT: CommandSpec = CommandSpec {
+    name: "count",
+    arity: Arity::Exactly(2),
+    summary: "Count the commands.",
+    categories: &["@connection"],
+    handler: Handler::Connection(count),
+    ..BASE
+};
+
+static HELP: CommandSpec = CommandSpec { categories: &["@connection"], ..CommandSpec::help(Family::Server, "5.0.0") };
+
+/// The command called `name`, in any case; a subcommand is called `container|name`.
+fn find(name: &[u8]) -> Option<(&'static str, &'static CommandSpec)> {
+    let found = table::named().iter().find(|(full, _)| full.as_bytes().eq_ignore_ascii_case(name));
+    found.map(|(full, spec)| (full.as_str(), *spec))
+}
+
+fn count(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    reply.integer(table::all().count() as i64);
+    Ok(Flow::Done)
+}

@@ -1,0 +1,493 @@
+//! Redis's own configuration files, read as they are: `redis.conf`, with quotes and includes.
+//!
+//! Settings without meaning here are skipped and listed for the log. Settings that would change a guarantee are errors.
+
+use super::file::ConfigFileError;
+use super::setting::{Change, Kind, Setting};
+use super::store::SetError;
+use super::table::{SETTINGS, find};
+use super::text_file::read_text;
+use super::value;
+use sha2::{Digest, Sha256};
+use std::path::{Path, PathBuf};
+
+/// Maximum include depth, which ends include cycles.
+const INCLUDES_MAX: usize = 16;
+
+/// Fixed settings for which other values are ignored, since no application or operator relies on their effect.
+const HARMLESS: &[&str] = &[
+    "aof_rewrite_cpulist",
+    "bgsave_cpulist",
+    "bio_cpulist",
+    "client-query-buffer-limit",
+    "cluster-allow-reads-when-down",
+    "cluster-announce-human-nodename",
+    "cluster-node-timeout",
+    "cluster-replica-no-failover",
+    "cluster-require-full-coverage",
+    "cluster-slot-stats-enabled",
+    "daemonize",
+    "enable-debug-command",
+    "enable-module-command",
+    "enable-protected-configs",
+    "latency-tracking",
+    "latency-tracking-info-percentiles",
+    "log-timestamp-format",
+    "logfile",
+    "mptcp",
+    "oom-score-adj",
+    "oom-score-adj-values",
+    "pidfile",
+    "repl-mptcp",
+    "server_cpulist",
+    "supervised",
+    "syslog-enabled",
+    "tcp-backlog",
+    "unixsocketperm",
+];
+
+/// Whether a file is written for Redis: its first line is `name value`, not `name = value`.
+pub(super) fn is_redis_s(text: &str) -> bool {
+    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.next().is_some_and(|line| {
+        let name = line.split(|c: char| c.is_whitespace() || c == '=').next().unwrap_or_default();
+        !line.starts_with('[') && !line[name.len()..].trim_start().starts_with('=')
+    })
+}
+
+/// The ACL rules that redis-server writes for an unrestricted user `default`.
+const DEFAULT_RULES: &[&str] = &[
+    "on",
+    "nopass",
+    "sanitize-payload",
+    "skip-sanitize-payload",
+    "~*",
+    "&*",
+    "+@all",
+    "allkeys",
+    "allchannels",
+    "allcommands",
+];
+
+/// A setting of a file, in the form that CONFIG SET takes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Directive {
+    pub name: String,
+    pub text: String,
+    /// The file, and the line, for errors.
+    pub place: String,
+}
+
+/// The settings of a file, and the names of those that were left out.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Directives {
+    pub list: Vec<Directive>,
+    pub left_out: Vec<String>,
+    /// The hash of the password of the user `default`, where a file has one, and its place.
+    pub password_hash: Option<(String, String)>,
+}
+
+fn invalid(place: &str, name: &str, reason: &str) -> ConfigFileError {
+    let error = SetError::Invalid { name: name.to_owned(), reason: reason.to_owned() };
+    ConfigFileError::Value { place: Some(place.to_owned()), error }
+}
+
+impl Directives {
+    pub fn read(path: &Path, text: &str) -> Result<Self, ConfigFileError> {
+        let mut directives = Self::default();
+        directives.add(path, text, 0)?;
+        directives.check_password()?;
+        directives.translate_ports()?;
+        Ok(directives)
+    }
+
+    fn add(&mut self, path: &Path, text: &str, depth: usize) -> Result<(), ConfigFileError> {
+        for (number, line) in (1..).zip(text.lines()) {
+            let place = format!("{}, line {number}", path.display());
+            let syntax = |reason: &str| ConfigFileError::Syntax(PathBuf::from(&place), reason.to_owned());
+            let words = words(line).ok_or_else(|| syntax("quotes do not match"))?;
+            let Some((name, values)) = words.split_first() else { continue };
+            let name = name.to_lowercase();
+            let [first, ..] = values else { return Err(syntax(&format!("{name} has no value"))) };
+            match name.as_str() {
+                "include" if depth == INCLUDES_MAX => return Err(syntax("files include each other")),
+                "include" => {
+                    for included in matching(first) {
+                        let unread = |error| syntax(&format!("include {}: {error}", included.display()));
+                        let text = read_text(&included).map_err(unread)?;
+                        self.add(&included, &text, depth + 1)?;
+                    }
+                }
+                "user" if first == "default" && values[1..].iter().all(|rule| is_usual(rule)) => {
+                    let hash = values.iter().find_map(|rule| rule.strip_prefix('#'));
+                    self.password_hash = hash.map(|hash| (hash.to_owned(), place));
+                }
+                "user" => return Err(syntax(USERS)),
+                "rename-command" => return Err(syntax("commands keep their names: forbid them to users by ACL rules")),
+                "loadmodule" => return Err(syntax("modules cannot be loaded")),
+                _ => self.put(name, values, place)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, name: String, values: &[String], place: String) -> Result<(), ConfigFileError> {
+        let unknown = || ConfigFileError::Value { place: Some(place.clone()), error: SetError::Unknown(name.clone()) };
+        let (index, setting) = find(&name).ok_or_else(unknown)?;
+        if values.len() > 1 && !setting.takes_several() {
+            return Err(invalid(&place, &name, "wrong number of arguments: a value with spaces needs quotes"));
+        }
+        let mut text = values.join(" ");
+        if setting.name == "log-format" && matches!(text.as_str(), "legacy" | "logfmt") {
+            // Valkey's other formats.
+            self.left_out.push(name);
+            return Ok(());
+        }
+        if means_nothing(setting, &text, &mut self.left_out) {
+            return Ok(());
+        }
+        let is_list = setting.is_list() && setting.kind != Kind::Words;
+        let earlier = self.list.iter().position(|other| find(&other.name).is_some_and(|(other, _)| other == index));
+        if let Some(earlier) = earlier {
+            let earlier = self.list.remove(earlier);
+            // Each line adds to the list, except for `save ""`.
+            if is_list && !text.is_empty() {
+                text = format!("{} {text}", earlier.text).trim().to_owned();
+            }
+        }
+        self.list.push(Directive { name, text, place });
+        Ok(())
+    }
+
+    fn find(&self, name: &str) -> Option<usize> {
+        self.list.iter().position(|directive| directive.name == name)
+    }
+
+    /// redis-server writes the password twice: as `requirepass`, and as a hash.
+    fn check_password(&self) -> Result<(), ConfigFileError> {
+        let Some((hash, place)) = &self.password_hash else { return Ok(()) };
+        let password = self.find("requirepass").map_or("", |at| &self.list[at].text);
+        let expected: String = Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect();
+        if *hash == expected { Ok(()) } else { Err(ConfigFileError::Syntax(place.into(), USERS.to_owned())) }
+    }
+
+    /// In Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
+    /// plaintext.
+    fn translate_ports(&mut self) -> Result<(), ConfigFileError> {
+        let Some(port) = self.find("port").filter(|&port| self.list[port].text == "0") else { return Ok(()) };
+        let secure = self.find("tls-port").filter(|&secure| self.list[secure].text != "0");
+        let secure = secure.ok_or_else(|| invalid(&self.list[port].place, "port", "clients connect over TCP only"))?;
+        self.list[port].text = self.list[secure].text.clone();
+        self.list[secure].name = "tls-required".to_owned();
+        self.list[secure].text = "yes".to_owned();
+        Ok(())
+    }
+}
+
+/// Whether a setting is ignored regardless of its value. Ignored and no-effect settings with non-default values are
+/// added to `left_out`.
+pub(super) fn means_nothing(setting: &Setting, text: &str, left_out: &mut Vec<String>) -> bool {
+    let is_harmless = HARMLESS.contains(&setting.name);
+    let is_same = value::parse(setting, text).is_ok_and(|value| value == setting.default);
+    if (is_harmless || setting.has_no_effect()) && !is_same && !left_out.iter().any(|name| name == setting.name) {
+        left_out.push(setting.name.to_owned());
+    }
+    is_harmless
+}
+
+const USERS: &str = "users belong in a file of their own: name it as aclfile";
+
+fn is_usual(rule: &str) -> bool {
+    DEFAULT_RULES.contains(&rule) || rule.starts_with('#')
+}
+
+/// The files that an `include` names. One without `*` and the like has to exist.
+fn matching(pattern: &str) -> Vec<PathBuf> {
+    if !pattern.contains(['*', '?', '[']) {
+        return vec![pattern.into()];
+    }
+    glob::glob(pattern).map(|paths| paths.flatten().collect()).unwrap_or_default()
+}
+
+/// Splits a line into words. A word in double quotes may have Redis's escapes, one in single quotes `\'`. `None` if a
+/// quote does not end. A comment has no words.
+fn words(line: &str) -> Option<Vec<String>> {
+    let line = line.trim();
+    let (mut words, mut rest) = (Vec::new(), line.chars().peekable());
+    if line.starts_with('#') {
+        return Some(words);
+    }
+    while rest.peek().is_some() {
+        let mut word = Vec::new();
+        let quote = rest.next_if(|c| matches!(c, '"' | '\''));
+        loop {
+            match (rest.next(), quote) {
+                (None, None) => break,
+                (None, Some(_)) => return None,
+                (Some(c), None) if c.is_whitespace() => break,
+                (Some(c), Some(quote)) if c == quote => {
+                    // A word ends with its quote.
+                    if rest.next().is_some_and(|c| !c.is_whitespace()) {
+                        return None;
+                    }
+                    break;
+                }
+                (Some('\\'), Some('\'')) if rest.peek() == Some(&'\'') => word.extend(rest.next().map(|c| c as u8)),
+                (Some('\\'), Some('"')) => match rest.next()? {
+                    'n' => word.push(b'\n'),
+                    'r' => word.push(b'\r'),
+                    't' => word.push(b'\t'),
+                    'b' => word.push(8),
+                    'a' => word.push(7),
+                    'x' => {
+                        let digits: String = [rest.next()?, rest.next()?].iter().collect();
+                        word.push(u8::from_str_radix(&digits, 16).ok()?);
+                    }
+                    other => word.extend(other.encode_utf8(&mut [0; 4]).bytes()),
+                },
+                (Some(c), _) => word.extend(c.encode_utf8(&mut [0; 4]).bytes()),
+            }
+        }
+        while rest.next_if(|c| c.is_whitespace()).is_some() {}
+        words.push(String::from_utf8(word).ok()?);
+    }
+    Some(words)
+}
+
+/// The `text` of a file, brought up to date with `values` (by row of the table). Comments stay, and so do settings that
+/// have not changed.
+pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Result<String, ConfigFileError> {
+    let listed = Directives::read(path, text)?.list;
+    let value_in_file = |index: usize| {
+        let directive = listed.iter().find(|other| find(&other.name).is_some_and(|(other, _)| other == index))?;
+        let value = value::parse(&SETTINGS[index], &directive.text).ok()?;
+        Some(SETTINGS[index].completed(None, value))
+    };
+    let mut written = vec![false; SETTINGS.len()];
+    let mut lines: Vec<String> = Vec::new();
+    for line in text.lines() {
+        let words = words(line).unwrap_or_default();
+        // The `user` line derives from `requirepass`, which may have changed.
+        if words.first().is_some_and(|name| name.eq_ignore_ascii_case("user")) {
+            continue;
+        }
+        let changed = words.first().and_then(|name| find(name)).and_then(|(index, _)| {
+            let value = values[index].as_ref()?;
+            (value_in_file(index).as_ref() != Some(value)).then_some((index, value))
+        });
+        match changed {
+            None => lines.push(line.to_owned()),
+            Some((index, _)) if written[index] => {}
+            Some((index, value)) => {
+                written[index] = true;
+                lines.push(line_of(&words[0], index, value));
+            }
+        }
+    }
+    for (index, (setting, value)) in SETTINGS.iter().zip(values).enumerate() {
+        let Some(value) = value.as_ref().filter(|_| !written[index] && setting.change != Change::Fact) else {
+            continue;
+        };
+        // An included file may have another value: the last one counts.
+        if value_in_file(index).as_deref().unwrap_or(setting.default) != value {
+            // Use Redis's names, so that redis-server can read the file, too.
+            let name = match setting.name {
+                "data-dir" => "dir",
+                "shutdown-grace" => "shutdown-timeout",
+                name => name,
+            };
+            lines.push(line_of(name, index, value));
+        }
+    }
+    lines.push(String::new());
+    Ok(lines.join("\n"))
+}
+
+fn line_of(name: &str, index: usize, value: &str) -> String {
+    let is_list = SETTINGS[index].is_list();
+    let is_plain = |c: char| c.is_ascii_graphic() && !matches!(c, '"' | '\'' | '\\' | '#') || !c.is_ascii();
+    if !value.is_empty() && (is_list || value.chars().all(is_plain)) {
+        return format!("{name} {value}");
+    }
+    let escaped: String = value
+        .chars()
+        .map(|c| match c {
+            '"' | '\\' => format!("\\{c}"),
+            c if c.is_ascii_control() => format!("\\x{:02x}", c as u8),
+            c => c.to_string(),
+        })
+        .collect();
+    format!("{name} \"{escaped}\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Settings;
+    use crate::setting;
+
+    const FILE: &str = "# Redis configuration\n\nbind 127.0.0.1 -::1\nport 7001\ndaemonize yes\n  maxmemory 2gb  \n\
+                        requirepass \"a \\\"b\\\" \\x41\"\nlogfile ''\nsave 900 1\nsave 300 10\nappendonly yes\n\
+                        client-output-buffer-limit normal 0 0 0\nclient-output-buffer-limit replica 256mb 64mb 60\n\
+                        proc-title-template \"{title} {listen-addr}\"\nhz 20\n";
+
+    fn load(text: &str) -> Result<Settings, String> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("redis.conf");
+        std::fs::write(&path, text).unwrap();
+        Settings::load(Some(&path), &[]).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_file_of_redis_is_read_as_it_is() {
+        let settings = load(FILE).unwrap();
+        let get = |name| settings.get(name);
+        assert_eq!((get(setting!("port")), get(setting!("maxmemory"))), ("7001".into(), (2u64 << 30).to_string()));
+        assert_eq!((get(setting!("requirepass")), get(setting!("save"))), ("a \"b\" A".into(), "900 1 300 10".into()));
+        assert_eq!((get(setting!("bind")), get(setting!("appendonly"))), ("127.0.0.1 -::1".into(), "yes".into()));
+        assert_eq!(settings.left_out(), ["daemonize", "proc-title-template", "hz"]);
+        assert_eq!(load("save 60 1\nsave \"\"\nsave 5 5\n").unwrap().get(setting!("save")), "5 5");
+        // As Debian starts it.
+        let flags = [("supervised", "systemd"), ("daemonize", "no")].map(|(name, text)| (name.into(), text.into()));
+        assert_eq!(Settings::load(None, &flags).unwrap().left_out(), ["supervised"]);
+    }
+
+    #[test]
+    fn files_of_later_versions_are_read() {
+        let settings = load(
+            "array-slice-size 4096\nslowlog-entry-max-argc 32\nserver-cpulist 0-3\nprimaryauth secret\nlog-format logfmt\n\
+             dual-channel-replication-enabled no\nclient-output-buffer-limit normal 1mb 0 0\n",
+        );
+        let settings = settings.unwrap();
+        assert_eq!(settings.get(setting!("masterauth")), "secret");
+        assert_eq!(settings.left_out(), ["server_cpulist", "log-format"]);
+        // The other classes keep their limits.
+        let limits = "normal 1048576 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60";
+        assert_eq!(settings.get(setting!("client-output-buffer-limit")), limits);
+    }
+
+    #[test]
+    fn what_would_break_a_promise_is_named() {
+        for (line, reason) in [
+            ("replicaof 10.0.0.1 6379", "send the command REPLICAOF"),
+            ("cluster-enabled yes", "cluster-enabled: only 'no' is possible: omit it"),
+            ("shutdown-on-sigterm save nosave", "SAVE and NOSAVE can't be used simultaneously"),
+            ("maxmemroy 1gb", "unknown setting 'maxmemroy'"),
+            ("loadmodule x.so", "redis.conf, line 2: modules cannot be loaded"),
+            ("user a on", "line 2: users belong in a file of their own"),
+            ("user default on #00 ~* &* +@all", "line 2: users belong in a file of their own"),
+            ("user default on nopass ~a* +@all", "line 2: users belong in a file of their own"),
+            ("requirepass a # b", "line 2: requirepass: wrong number of arguments"),
+            ("maxmemory much", "line 2: maxmemory: argument must be a memory value"),
+            ("port 0", "line 2: port: clients connect over TCP only"),
+            ("requirepass \"x", "line 2: quotes do not match"),
+            ("port", "line 2: port has no value"),
+            ("include /nowhere/redis.conf", "line 2: include /nowhere/redis.conf: No such file"),
+        ] {
+            let error = load(&format!("port 1\n{line}\n")).unwrap_err();
+            assert!(error.contains(reason), "{line}: {error}");
+        }
+    }
+
+    /// The last lines are what CONFIG REWRITE of redis-server adds.
+    #[test]
+    fn a_file_that_redis_has_rewritten_is_read() {
+        let text = "port 0\ntls-port 7001\nrequirepass secret\n# Generated by CONFIG REWRITE\nsave 3600 1\n\
+                    latency-tracking-info-percentiles 50 99 99.9\nuser default on sanitize-payload \
+                    #2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b ~* &* +@all\n";
+        let settings = load(text).unwrap();
+        let get = |name| settings.get(name);
+        assert_eq!((get(setting!("port")), get(setting!("tls-port"))), ("7001".into(), "0".into()));
+        assert_eq!((get(setting!("tls-required")), get(setting!("requirepass"))), ("yes".into(), "secret".into()));
+        // The hash would no longer be right.
+        settings.set(&[("requirepass".into(), "other".into()), ("timeout".into(), "5".into())]).unwrap();
+        let rewritten = settings.to_text(text).unwrap();
+        assert!(rewritten.starts_with("port 0\ntls-port 7001\nrequirepass other\n"), "{rewritten}");
+        assert_eq!(load(&rewritten).unwrap().get(setting!("requirepass")), "other");
+    }
+
+    #[test]
+    fn a_flag_wins_over_a_line_that_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("redis.conf");
+        std::fs::write(&path, "cluster-enabled yes\nsave 5 5\n").unwrap();
+        let flags = [("cluster-enabled".to_owned(), "no".to_owned())];
+        assert_eq!(Settings::load(Some(&path), &flags).unwrap().get(setting!("save")), "5 5");
+        Settings::load(Some(&path), &[]).unwrap_err();
+    }
+
+    #[test]
+    fn a_mode_of_keeping_data_leaves_the_file_its_times() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("redis.conf");
+        for (text, points) in [("save 900 1\n", "900 1"), ("save \"\"\n", "3600 1 300 100 60 10000")] {
+            std::fs::write(&path, text).unwrap();
+            let flags = [("persist".to_owned(), "snapshot".to_owned())];
+            assert_eq!(Settings::load(Some(&path), &flags).unwrap().get(setting!("save")), points);
+        }
+    }
+
+    /// The author of a `redis.conf` does not expect eviction unless the file asks for it.
+    #[test]
+    fn a_file_of_redis_without_a_policy_evicts_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("redis.conf");
+        for (text, flags, policy) in [
+            ("maxmemory 1gb\n", &[][..], "noeviction"),
+            ("maxmemory 1gb\nMaxMemory-Policy allkeys-lfu\n", &[], "allkeys-lfu"),
+            ("maxmemory 1gb\n", &[("maxmemory-policy".to_owned(), "volatile-lru".to_owned())], "volatile-lru"),
+            ("maxmemory = 1000000000\n", &[], "allkeys-lru"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            assert_eq!(Settings::load(Some(&path), flags).unwrap().live().policy(), policy, "{text}");
+        }
+    }
+
+    #[test]
+    fn included_files_count_where_they_stand_and_do_not_go_round() {
+        let directory = tempfile::tempdir().unwrap();
+        let (outer, inner) = (directory.path().join("a.conf"), directory.path().join("b.conf"));
+        std::fs::write(&inner, "maxclients 7\nhz 11\n").unwrap();
+        std::fs::write(&outer, format!("hz 10\ninclude {}\nmaxclients 8\n", inner.display())).unwrap();
+        let settings = Settings::load(Some(&outer), &[]).unwrap();
+        assert_eq!((settings.get(setting!("hz")), settings.get(setting!("maxclients"))), ("11".into(), "8".into()));
+        std::fs::write(&outer, format!("include {}/[bx].con?\ninclude /nowhere/*\n", directory.path().display()))
+            .unwrap();
+        assert_eq!(Settings::load(Some(&outer), &[]).unwrap().get(setting!("maxclients")), "7");
+        std::fs::write(&inner, format!("include {}\n", outer.display())).unwrap();
+        assert!(Settings::load(Some(&outer), &[]).unwrap_err().to_string().contains("include each other"));
+    }
+
+    #[test]
+    fn rewriting_keeps_comments_and_what_has_not_changed() {
+        let settings = load(FILE).unwrap();
+        let pairs =
+            |list: &[(&str, &str)]| list.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect::<Vec<_>>();
+        settings
+            .set(&pairs(&[("save", "60 5"), ("maxmemory", "1gb"), ("timeout", "9"), ("requirepass", "x y")]))
+            .unwrap();
+        settings.rewrite().unwrap_err();
+        let text = settings.to_text(FILE).unwrap();
+        assert!(text.starts_with("# Redis configuration\n\nbind 127.0.0.1 -::1\nport 7001\ndaemonize yes\n"), "{text}");
+        for line in ["maxmemory 1073741824", "requirepass \"x y\"", "save 60 5", "timeout 9", "hz 20"] {
+            assert_eq!(text.lines().filter(|other| *other == line).count(), 1, "{line}: {text}");
+        }
+        assert!(!text.contains("save 900 1") && load(&text).unwrap().get(setting!("requirepass")) == "x y", "{text}");
+    }
+
+    #[test]
+    fn both_kinds_of_files_are_told_apart() {
+        for (text, redis) in [
+            ("port 1", true),
+            ("port = 1", false),
+            ("port=1", false),
+            ("[x]\nport 1", false),
+            ("# port 1\n\n  Port\t1", true),
+            ("", false),
+            ("requirepass =x", false),
+            ("requirepass a=b", true),
+        ] {
+            assert_eq!(is_redis_s(text), redis, "{text}");
+        }
+    }
+}

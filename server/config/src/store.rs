@@ -1,0 +1,556 @@
+//! The current values of the settings.
+
+use super::cluster_wide::{Values, cluster_wide};
+use super::file::{self, ConfigFileError};
+use super::flags::PERSIST;
+use super::key_events::Classes;
+use super::live::Live;
+use super::redis_file::{Directive, means_nothing};
+use super::setting::{Change, Setting};
+use super::table::{POLICIES, SETTINGS, SettingName, find};
+use super::value;
+use crate::setting;
+use parking_lot::{Mutex, RwLock};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use thiserror::Error;
+
+/// Why a setting was refused.
+#[derive(Debug, Error, PartialEq, Eq, Clone)]
+pub enum SetError {
+    #[error("unknown setting '{0}'")]
+    Unknown(String),
+    /// An invalid value, with the reason in Redis's wording.
+    #[error("{name}: {reason}")]
+    Invalid {
+        /// The name as given, which may be an alias.
+        name: String,
+        reason: String,
+    },
+}
+
+/// Valid values for some rows of the table, in the order in which they were given.
+#[derive(Debug, Default)]
+pub struct Checked(Vec<(usize, Option<String>)>);
+
+impl Checked {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn has(&self, is_meant: impl Fn(&Setting) -> bool) -> bool {
+        self.0.iter().any(|(index, _)| is_meant(&SETTINGS[*index]))
+    }
+
+    /// Removes the values of some settings and returns them.
+    pub fn extract(&mut self, is_meant: impl Fn(&Setting) -> bool) -> Self {
+        Self(self.0.extract_if(.., |(index, _)| is_meant(&SETTINGS[*index])).collect())
+    }
+
+    pub fn into_values(self) -> Values {
+        self.0.into_iter().filter_map(|(index, value)| Some((SETTINGS[index].name.to_owned(), value?))).collect()
+    }
+}
+
+/// All settings of a node.
+#[derive(Debug)]
+pub struct Settings {
+    /// Values that were set explicitly, by row of the table.
+    pub(super) values: RwLock<Vec<Option<String>>>,
+    /// The values of the metadata group, by row. They take precedence.
+    pub(super) cluster: RwLock<Vec<Option<String>>>,
+    /// The cluster-wide settings that the next start would find in the file and flags.
+    pub(super) configured: RwLock<Values>,
+    /// The `requirepass` that the next start would find, once CONFIG REWRITE has replaced the file.
+    rewritten_password: RwLock<Option<String>>,
+    pub(super) is_limited_elsewhere: AtomicBool,
+    /// Held while `live` is brought up to date, so that the last change wins.
+    refreshing: Mutex<()>,
+    flags: Vec<(String, String)>,
+    live: Live,
+    file: Option<PathBuf>,
+    /// Actual values of start-time settings that were left open, see [`Settings::settle`]. REWRITE leaves them out.
+    settled: RwLock<Vec<Option<String>>>,
+    rewrite: Mutex<()>,
+    /// Settings in the file and flags that have no effect here.
+    left_out: Vec<String>,
+    /// The file's `dir`, even if a flag wins over it.
+    directory_in_file: Option<PathBuf>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let settings = Self {
+            values: RwLock::new(vec![None; SETTINGS.len()]),
+            cluster: RwLock::new(vec![None; SETTINGS.len()]),
+            configured: RwLock::default(),
+            rewritten_password: RwLock::default(),
+            is_limited_elsewhere: AtomicBool::new(false),
+            refreshing: Mutex::new(()),
+            flags: Vec::new(),
+            live: Live::default(),
+            file: None,
+            settled: RwLock::new(vec![None; SETTINGS.len()]),
+            rewrite: Mutex::new(()),
+            left_out: Vec::new(),
+            directory_in_file: None,
+        };
+        settings.refresh();
+        settings
+    }
+}
+
+impl Settings {
+    /// Settings from `file`, if given, overridden by `flags`.
+    pub fn load(file: Option<&Path>, flags: &[(String, String)]) -> Result<Self, ConfigFileError> {
+        let mut settings = Self { file: file.map(Path::to_path_buf), flags: flags.to_vec(), ..Self::default() };
+        let directives = file.map(file::read).transpose()?.unwrap_or_default();
+        settings.left_out = directives.left_out;
+        let row = |name: &str| find(name).map(|(index, _)| index);
+        for Directive { name, text, place } in directives.list {
+            if row(&name) == row("data-dir") {
+                settings.directory_in_file = Some(PathBuf::from(&text));
+            }
+            // A flag wins, also over a value that would be refused.
+            if !flags.iter().any(|(flag, _)| row(flag) == row(&name)) {
+                let put = settings.put(&name, &text);
+                put.map_err(|error| ConfigFileError::Value { place: Some(place), error })?;
+            }
+        }
+        for (name, text) in flags {
+            let (name, text) = match find("save") {
+                Some((_, save)) if name == PERSIST && settings.text(setting!("save")).is_none() => {
+                    (save.name, save.default)
+                }
+                _ if name == PERSIST => continue,
+                _ => (name.as_str(), text.as_str()),
+            };
+            if find(name).is_some_and(|(_, setting)| means_nothing(setting, text, &mut settings.left_out)) {
+                continue;
+            }
+            settings.put(name, text).map_err(|error| ConfigFileError::Value { place: None, error })?;
+        }
+        settings.close_plain_port();
+        *settings.configured.get_mut() = cluster_wide(settings.values.get_mut());
+        settings.refresh();
+        Ok(settings)
+    }
+
+    /// As in Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
+    /// plaintext.
+    fn close_plain_port(&mut self) {
+        let values = self.values.get_mut();
+        let [port, secure, required] = [setting!("port"), setting!("tls-port"), setting!("tls-required")];
+        let has_secure = values[secure.index()].as_ref().is_some_and(|port| port != "0");
+        if has_secure && values[port.index()].as_deref() == Some("0") {
+            values[port.index()] = values[secure.index()].take();
+            values[required.index()].get_or_insert_with(|| "yes".to_owned());
+        }
+    }
+
+    /// Settings of a file that holds `text`.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn from_text(text: &str) -> Result<Self, ConfigFileError> {
+        let mut settings = Self::default();
+        for Directive { name, text, place } in file::pairs(Path::new("text"), text)?.list {
+            let put = settings.put(&name, &text);
+            put.map_err(|error| ConfigFileError::Value { place: Some(place), error })?;
+        }
+        settings.refresh();
+        Ok(settings)
+    }
+
+    /// The result of CONFIG REWRITE on a file that holds `text`.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn to_text(&self, text: &str) -> Result<String, ConfigFileError> {
+        file::updated(Path::new("text"), text, &self.given())
+    }
+
+    fn put(&mut self, name: &str, text: &str) -> Result<(), SetError> {
+        let (index, canonical) = parse(name, text, true)?;
+        self.values.get_mut()[index] = Some(SETTINGS[index].completed(None, canonical));
+        Ok(())
+    }
+
+    pub fn live(&self) -> &Live {
+        &self.live
+    }
+
+    /// The current value, as CONFIG GET shows it.
+    pub fn get(&self, name: SettingName) -> String {
+        self.at(name.index())
+    }
+
+    /// The value of the setting called `name`, if there is one.
+    pub fn find(&self, name: &str) -> Option<String> {
+        find(name).map(|(index, _)| self.at(index))
+    }
+
+    /// Whether it was set explicitly: by a flag, in the file or at run time.
+    pub fn is_given(&self, name: SettingName) -> bool {
+        self.given_at(name.index()).is_some()
+    }
+
+    fn given_at(&self, index: usize) -> Option<String> {
+        let value = self.cluster.read()[index].clone().or_else(|| self.values.read()[index].clone());
+        // No word stands for the default policy, so the metadata group resets it with an empty value.
+        value.filter(|value| !value.is_empty() || index != setting!("maxmemory-policy").index())
+    }
+
+    fn given(&self) -> Vec<Option<String>> {
+        (0..SETTINGS.len()).map(|index| self.given_at(index)).collect()
+    }
+
+    /// The value of row `index` of the table. Panics if there is no such row.
+    pub fn at(&self, index: usize) -> String {
+        let settled = self.settled.read()[index].clone();
+        settled.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
+            "maxmemory-policy" => {
+                let limited =
+                    self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed);
+                if limited { "allkeys-lru" } else { "noeviction" }.to_string()
+            }
+            _ => SETTINGS[index].default.to_string(),
+        })
+    }
+
+    /// The words of a setting that is a list.
+    pub fn words(&self, name: SettingName) -> Vec<String> {
+        self.get(name).split_whitespace().map(str::to_string).collect()
+    }
+
+    /// The value as a number; 0 if it is empty or no number.
+    pub fn number(&self, name: SettingName) -> u64 {
+        self.get(name).parse().unwrap_or(0)
+    }
+
+    /// The value, or `None` if it is empty.
+    pub fn text(&self, name: SettingName) -> Option<String> {
+        Some(self.get(name)).filter(|text| !text.is_empty())
+    }
+
+    /// Sets several settings of this node at once. If one is wrong, its error is returned and nothing has changed.
+    pub fn set(&self, pairs: &[(String, String)]) -> Result<(), SetError> {
+        self.check(pairs).map(|checked| drop(self.store(checked)))
+    }
+
+    /// Checks the arguments of CONFIG SET.
+    pub fn check(&self, pairs: &[(String, String)]) -> Result<Checked, SetError> {
+        for (name, _) in pairs {
+            find(name).ok_or_else(|| SetError::Unknown(name.clone()))?;
+        }
+        let mut checked = Checked::default();
+        for (at, (name, text)) in pairs.iter().enumerate() {
+            let invalid = |reason: String| SetError::Invalid { name: name.clone(), reason };
+            let (index, canonical) = parse(name, text, false)?;
+            let setting = &SETTINGS[index];
+            let present = self.at(index);
+            if setting.change == Change::Restart && canonical != present {
+                let reason =
+                    "takes effect at a start of the node: pass it as a flag, or write it to the configuration file";
+                return Err(invalid(reason.into()));
+            }
+            setting.check.map_or(Ok(()), |check| check(&self.live, &canonical)).map_err(invalid)?;
+            // A setting may be given under both of its names, as in Redis; the last one wins.
+            if pairs[..at].iter().any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
+                return Err(invalid("duplicate parameter".into()));
+            }
+            checked.0.push((index, Some(setting.completed(Some(&present), canonical))));
+        }
+        Ok(checked)
+    }
+
+    /// Stores values on this node. Returns the previous values, for rollback.
+    pub fn store(&self, checked: Checked) -> Checked {
+        let mut values = self.values.write();
+        let swap = |(index, value): (usize, _)| (index, std::mem::replace(&mut values[index], value));
+        let mut before: Vec<_> = checked.0.into_iter().map(swap).collect();
+        before.reverse();
+        drop(values);
+        self.refresh();
+        Checked(before)
+    }
+
+    /// Sets the highest `maxclients` that CONFIG SET accepts.
+    pub fn limit_clients(&self, possible: u64) {
+        self.live.clients_possible.store(possible, Ordering::Relaxed);
+    }
+
+    /// Records the actual value of a start-time setting that was left open (a port that the system picked, the default
+    /// data directory).
+    pub fn settle(&self, name: SettingName, value: &str) {
+        self.settled.write()[name.index()] = Some(value.to_string());
+    }
+
+    /// Whether the system picked this port.
+    pub fn was_picked(&self, name: SettingName) -> bool {
+        self.values.read()[name.index()].as_deref() == Some("0")
+    }
+
+    /// Settings in the file and flags that have no effect here.
+    pub fn left_out(&self) -> &[String] {
+        &self.left_out
+    }
+
+    /// Where Redis would keep its files with these settings, if that may be another place than the data directory.
+    pub fn redis_directory(&self) -> Option<&Path> {
+        let is_only_a_flag = self.file.is_none() && self.has_data_dir();
+        self.directory_in_file.as_deref().or((!is_only_a_flag).then_some(Path::new(".")))
+    }
+
+    /// Whether the data directory was chosen, by a flag or in the file.
+    pub fn has_data_dir(&self) -> bool {
+        self.values.read()[setting!("data-dir").index()].as_deref().is_some_and(|path| !path.is_empty())
+    }
+
+    pub fn file(&self) -> Option<&Path> {
+        self.file.as_deref()
+    }
+
+    /// Writes the current values to the file: those of settings that the file has, and those that differ from their
+    /// defaults. The file is replaced in one step, and its comments are kept. Does disk I/O: call it off the event
+    /// loop.
+    pub fn rewrite(&self) -> Result<(), ConfigFileError> {
+        let _one_at_a_time = self.rewrite.lock();
+        let path = self.file.as_deref().ok_or(ConfigFileError::None)?;
+        file::write(path, &self.given())?;
+        let next = Self::load(Some(path), &self.flags)?;
+        // The order matters: a task that sees the new values must not take them for an operator's edit.
+        *self.rewritten_password.write() = Some(next.get(setting!("requirepass")));
+        *self.configured.write() = next.configured();
+        Ok(())
+    }
+
+    /// Whether this process has rewritten the file.
+    pub fn is_rewritten(&self) -> bool {
+        self.rewritten_password.read().is_some()
+    }
+
+    /// The `requirepass` of the rewritten file and the flags; empty if they have none.
+    pub fn rewritten_password(&self) -> Option<String> {
+        self.rewritten_password.read().clone()
+    }
+
+    pub(super) fn refresh(&self) {
+        let _one_at_a_time = self.refreshing.lock();
+        let live = &self.live;
+        live.maxmemory.store(self.number(setting!("maxmemory")), Ordering::Relaxed);
+        let policy = self.get(setting!("maxmemory-policy"));
+        live.policy.store(
+            POLICIES.iter().position(|word| *word == policy).unwrap_or(POLICIES.len() - 1) as u8,
+            Ordering::Relaxed,
+        );
+        let clients = self.get(setting!("maxmemory-clients"));
+        let percent = clients.strip_suffix('%').and_then(|percent| percent.parse().ok());
+        live.clients_percent.store(percent.unwrap_or(0), Ordering::Relaxed);
+        live.clients_bytes.store(clients.parse().unwrap_or(0), Ordering::Relaxed);
+        live.maxclients.store(self.number(setting!("maxclients")), Ordering::Relaxed);
+        live.timeout.store(self.number(setting!("timeout")), Ordering::Relaxed);
+        live.tcp_keepalive.store(self.number(setting!("tcp-keepalive")), Ordering::Relaxed);
+        live.protected.store(self.get(setting!("protected-mode")) == "yes", Ordering::Relaxed);
+        live.bulk_bytes_max.store(self.number(setting!("proto-max-bulk-len")), Ordering::Relaxed);
+        let key_events = Classes::parse(&self.get(setting!("notify-keyspace-events"))).unwrap_or_default();
+        live.key_events.store(key_events.0, Ordering::Relaxed);
+        let keeps_key_events = key_events.has_events() && !self.get(setting!("notify-keyspace-stream")).is_empty();
+        live.keeps_key_events.store(keeps_key_events, Ordering::Relaxed);
+        live.tracked_keys_max.store(self.number(setting!("tracking-table-max-keys")), Ordering::Relaxed);
+        live.databases.store(self.number(setting!("databases")) as u16, Ordering::Relaxed);
+        live.shutdown_grace.store(self.number(setting!("shutdown-grace")), Ordering::Relaxed);
+        live.shutdown_delay.store(self.number(setting!("shutdown-delay")), Ordering::Relaxed);
+        let limits = value::output_limits(&self.get(setting!("client-output-buffer-limit"))).unwrap_or_default();
+        let [normal, _, subscribers] = limits;
+        for (cells, limits) in live.output.iter().zip([normal, subscribers]) {
+            let numbers = limits.unwrap_or_default();
+            cells.iter().zip(numbers).for_each(|(cell, number)| cell.store(number, Ordering::Relaxed));
+        }
+        live.has_password.store(self.text(setting!("requirepass")).is_some(), Ordering::Relaxed);
+    }
+}
+
+/// The row of a setting, and the canonical form of a value for it.
+fn parse(name: &str, text: &str, at_start: bool) -> Result<(usize, String), SetError> {
+    let (index, setting) = find(name).ok_or_else(|| SetError::Unknown(name.to_string()))?;
+    let invalid = |reason: String| SetError::Invalid { name: name.to_string(), reason };
+    if !at_start && matches!(setting.change, Change::Start | Change::SharedAtStart) {
+        return Err(invalid("can't set immutable config".into()));
+    }
+    let canonical = value::parse(setting, text).map_err(invalid)?;
+    // A fixed setting accepts its own value, since clients and tools set such settings unconditionally.
+    if setting.change == Change::Fact && canonical != setting.default {
+        return Err(invalid(format!("only '{}' is possible: {}", setting.default, setting.doc)));
+    }
+    Ok((index, canonical))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
+        list.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
+    }
+
+    #[test]
+    fn the_policy_follows_from_the_limit_until_it_is_set() {
+        let settings = Settings::default();
+        assert_eq!(settings.live().policy(), "noeviction");
+        settings.set(&pairs(&[("maxmemory", "1mb")])).unwrap();
+        assert_eq!(settings.live().policy(), "allkeys-lru");
+        assert_eq!(settings.live().maxmemory(), 1 << 20);
+        settings.set(&pairs(&[("maxmemory-policy", "volatile-ttl")])).unwrap();
+        assert_eq!(settings.live().policy(), "volatile-ttl");
+        assert_eq!(settings.get(setting!("maxmemory-policy")), "volatile-ttl");
+    }
+
+    #[test]
+    fn clients_have_a_part_of_the_limit_or_of_the_machine() {
+        const MACHINE: u64 = 8 << 30;
+        let settings = Settings::default();
+        let most = |value: &str, limit: &str| {
+            settings.set(&pairs(&[("maxmemory-clients", value), ("maxmemory", limit)])).unwrap();
+            settings.live().clients_bytes_max(MACHINE)
+        };
+        assert_eq!(settings.live().clients_bytes_max(MACHINE), MACHINE / 2);
+        assert_eq!(most("5%", "1000"), 50);
+        assert_eq!(most("100%", "1"), 1);
+        assert_eq!((most("2mb", "0"), most("2mb", "1000")), (2 << 20, 2 << 20));
+        assert_eq!((most("0", "0"), most("0%", "1000")), (0, 0));
+        for wrong in ["", "%", "101%", "5.5%", "-5%", "-1", "x"] {
+            assert!(settings.set(&pairs(&[("maxmemory-clients", wrong)])).is_err(), "{wrong}");
+        }
+        let file = Settings::from_text("maxmemory-clients = \"7%\"\n").unwrap();
+        assert_eq!(file.get(setting!("maxmemory-clients")), "7%");
+        assert_eq!(settings.to_text("").unwrap().matches("maxmemory-clients = 0").count(), 1);
+    }
+
+    #[test]
+    fn several_are_set_all_or_none() {
+        let settings = Settings::default();
+        settings.set(&pairs(&[("save", ""), ("appendonly", "no")])).unwrap();
+        let error = settings.set(&pairs(&[("appendonly", "yes")])).unwrap_err();
+        assert!(error.to_string().starts_with("appendonly: takes effect at a start of the node"), "{error}");
+        assert!(Settings::from_text("appendonly = true\n").is_ok());
+        let error = settings.set(&pairs(&[("maxmemory", "5"), ("port", "1")])).unwrap_err();
+        assert_eq!(error.to_string(), "port: can't set immutable config");
+        assert_eq!(settings.live().maxmemory(), 0);
+        let error = settings.set(&pairs(&[("timeout", "5"), ("TIMEOUT", "6")])).unwrap_err();
+        assert_eq!(error.to_string(), "TIMEOUT: duplicate parameter");
+        assert_eq!(settings.set(&pairs(&[("what", "5")])), Err(SetError::Unknown("what".into())));
+        let error = settings.set(&pairs(&[("maxmemory-policy", "allkeys-fifo")])).unwrap_err();
+        assert!(error.to_string().contains("argument(s) must be one of the following"), "{error}");
+    }
+
+    #[test]
+    fn no_more_clients_are_promised_than_the_machine_allows() {
+        let settings = Settings::default();
+        settings.set(&pairs(&[("maxclients", "1000000")])).unwrap();
+        settings.limit_clients(576);
+        let error = settings.set(&pairs(&[("timeout", "5"), ("maxclients", "577")])).unwrap_err().to_string();
+        assert!(error.starts_with("maxclients: the limit of open files") && error.ends_with("at most 576"), "{error}");
+        assert_eq!((settings.live().maxclients(), settings.live().timeout_seconds()), (1_000_000, 0));
+        settings.set(&pairs(&[("maxclients", "576")])).unwrap();
+    }
+
+    /// Settings as a start script written for Redis gives them.
+    #[test]
+    fn settings_that_redis_needs_are_kept_and_promises_are_refused() {
+        let settings = Settings::default();
+        settings.set(&pairs(&[("hz", "100"), ("activedefrag", "YES"), ("maxmemory-samples", "7")])).unwrap();
+        settings.set(&pairs(&[("save", ""), ("APPENDONLY", "No"), ("slaveof", "")])).unwrap();
+        assert_eq!(
+            (settings.get(setting!("hz")).as_str(), settings.get(setting!("activedefrag")).as_str()),
+            ("100", "yes")
+        );
+        settings.set(&pairs(&[("hz", "1000")])).unwrap();
+        assert_eq!(settings.get(setting!("hz")), "500", "as in Redis");
+        for (name, value, reason) in [
+            ("save", "60", "Invalid save parameters"),
+            ("replicaof", "10.0.0.1 6379", "send the command REPLICAOF"),
+            ("cluster-announce-ip", "10.0.0.1", "advertise-client"),
+        ] {
+            let error = settings.set(&pairs(&[("hz", "10"), (name, value)])).unwrap_err().to_string();
+            assert!(error.starts_with(name) && error.contains(reason), "{error}");
+            assert!(Settings::from_text(&format!("{name} = \"{value}\"\n")).is_err(), "{name} in a file");
+        }
+        assert_eq!(settings.get(setting!("hz")), "500", "all or none");
+        assert!(settings.set(&pairs(&[("io-threads", "4")])).unwrap_err().to_string().contains("immutable"));
+        let text = "io-threads = 4\nhz = 20\nappendonly = false\nsave = \"\"\n";
+        let file = Settings::from_text(text).unwrap();
+        assert_eq!((file.get(setting!("io-threads")).as_str(), file.get(setting!("save")).as_str()), ("4", ""));
+        let rewritten = settings.to_text(text).unwrap();
+        assert!(rewritten.starts_with("io-threads = 4\nhz = 500\nappendonly = false\nsave = \"\"\n"), "{rewritten}");
+        assert!(
+            rewritten.contains("activedefrag = \"yes\"") && rewritten.contains("maxmemory-samples = 7"),
+            "{rewritten}"
+        );
+    }
+
+    #[test]
+    fn a_setting_has_its_earlier_name_too() {
+        let settings = Settings::default();
+        settings.set(&pairs(&[("hash-max-ziplist-entries", "5"), ("hash-max-listpack-entries", "6")])).unwrap();
+        assert_eq!(settings.find("hash-max-ziplist-entries").unwrap(), "6");
+        let twice = pairs(&[("hash-max-ziplist-entries", "5"), ("HASH-max-ziplist-entries", "6")]);
+        assert_eq!(settings.set(&twice).unwrap_err().to_string(), "HASH-max-ziplist-entries: duplicate parameter");
+        settings.set(&pairs(&[("list-max-ziplist-size", "-1")])).unwrap();
+        let text = "hash-max-ziplist-entries = 7 # theirs\n";
+        let file = Settings::from_text(text).unwrap();
+        assert_eq!(file.get(setting!("hash-max-listpack-entries")), "7");
+        let rewritten = settings.to_text(text).unwrap();
+        assert_eq!(rewritten, "hash-max-ziplist-entries = 6 # theirs\nlist-max-listpack-size = -1\n");
+    }
+
+    #[test]
+    fn port_0_leaves_clients_the_port_for_tls() {
+        let load = |flags: &[(&str, &str)]| {
+            let settings = Settings::load(None, &pairs(flags)).unwrap();
+            ["port", "tls-port", "tls-required"].map(|name| settings.find(name).unwrap())
+        };
+        assert_eq!(load(&[("port", "0"), ("tls-port", "7001")]), ["7001", "0", "yes"]);
+        assert_eq!(load(&[("port", "0"), ("tls-port", "7001"), ("tls-required", "no")]), ["7001", "0", "no"]);
+        assert_eq!(load(&[("port", "0")]), ["0", "0", "no"]);
+    }
+
+    #[test]
+    fn flags_win_over_the_file_and_rewrite_keeps_comments() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("larder.toml");
+        std::fs::write(
+            &path,
+            "# ours\nport = 7000\nmaxmemory = \"10mb\"\nbind = [\"127.0.0.1\", \"::1\"]\nprotected-mode = false\n",
+        )
+        .unwrap();
+        let settings = Settings::load(Some(&path), &pairs(&[("port", "7001")])).unwrap();
+        assert_eq!(
+            (settings.get(setting!("port")).as_str(), settings.get(setting!("maxmemory")).as_str()),
+            ("7001", "10485760")
+        );
+        assert_eq!(settings.words(setting!("bind")), ["127.0.0.1", "::1"]);
+        assert!(!settings.live().protected_mode());
+        settings.set(&pairs(&[("timeout", "9")])).unwrap();
+        settings.settle(setting!("cluster-port"), "8001");
+        assert_eq!(settings.get(setting!("cluster-port")), "8001");
+        settings.rewrite().unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("# ours") && text.contains("port = 7001") && text.contains("timeout = 9"), "{text}");
+        assert!(!text.contains("maxclients") && !text.contains("cluster-port"), "{text}");
+        assert_eq!(Settings::load(Some(&path), &[]).unwrap().words(setting!("bind")), ["127.0.0.1", "::1"]);
+    }
+
+    #[test]
+    fn a_wrong_file_says_what_is_wrong() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("larder.toml");
+        for (text, part) in [
+            ("port = ", "larder.toml"),
+            ("prot = 1", "unknown setting 'prot'"),
+            ("maxmemory = \"x\"", "argument must be a memory value"),
+            ("port = 1.5", "port"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let error = Settings::load(Some(&path), &[]).unwrap_err().to_string();
+            assert!(error.contains(part), "{error}");
+        }
+        assert!(matches!(Settings::default().rewrite(), Err(ConfigFileError::None)));
+    }
+}

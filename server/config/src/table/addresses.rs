@@ -1,0 +1,57 @@
+//! Where a node listens, and how others reach it.
+
+use crate::setting::Change::Start;
+use crate::setting::{Kind, Setting, setting};
+
+pub(super) const SETTINGS: &[Setting] = &[
+    setting(
+        "bind",
+        Kind::Words,
+        "127.0.0.1 -::1",
+        Start,
+        "ADDRESS",
+        "Addresses to listen on. An address prefixed with - is skipped if this machine does not have it",
+    ),
+    setting(
+        "port",
+        Kind::Port,
+        "6379",
+        Start,
+        "PORT",
+        "Client port, which serves every key on any node. 0 picks a free port",
+    ),
+    setting(
+        "cluster-port",
+        Kind::Port,
+        "",
+        Start,
+        "PORT",
+        "Port for cluster-aware clients, which answers MOVED [default: port + 1000]",
+    ),
+    setting("peer-port", Kind::Port, "", Start, "PORT", "Port for the other nodes [default: port + 10000]"),
+    setting(
+        "http-port",
+        Kind::Port,
+        "",
+        Start,
+        "PORT",
+        "Port for the dashboard, /metrics, /healthz and /readyz [default: port + 2000]",
+    ),
+    setting(
+        "advertise-client",
+        Kind::HostPort,
+        "",
+        Start,
+        "HOST:PORT",
+        "Client address to advertise, if it differs from bind and port",
+    ),
+    setting(
+        "advertise-cluster",
+        Kind::HostPort,
+        "",
+        Start,
+        "HOST:PORT",
+        "Cluster address to advertise, as reported by CLUSTER SLOTS",
+    ),
+    setting("advertise-peer", Kind::HostPort, "", Start, "HOST:PORT", "Peer address to advertise to the other nodes"),
+];

@@ -1,0 +1,106 @@
+//! Membership, replication, rebalancing and shutdown.
+
+use crate::setting::Change::{Runtime, Shared, SharedAtStart, Start};
+use crate::setting::{Kind, Setting, also, line, setting};
+
+pub(super) const SETTINGS: &[Setting] = &[
+    setting("join", Kind::Words, "", Start, "HOST:PEERPORT", "A node of the cluster to join; may be repeated"),
+    setting("replicas", Kind::Integer(1, 7), "3", Start, "N", "Replicas of each partition, if there are enough nodes"),
+    setting(
+        "zone",
+        Kind::Text,
+        "",
+        Start,
+        "NAME",
+        "Failure domain of the node (a rack, a data centre): replicas of a partition are placed in distinct zones \
+         where possible",
+    ),
+    setting("partitions", Kind::Integer(1, 4096), "12", Start, "N", "Partitions of a new cluster"),
+    setting(
+        "repair-after",
+        Kind::Integer(0, 31_536_000),
+        "300",
+        Shared,
+        "SECONDS",
+        "Seconds that a node may be unreachable before its replicas are rebuilt on other nodes, if there are enough; \
+         0: never",
+    ),
+    setting(
+        "move-rate",
+        Kind::Bytes(0, i64::MAX as u64),
+        "0",
+        Shared,
+        "BYTES",
+        "Rebalancing rate limit per node in bytes per second, four times as high for missing replicas; 0: throttled \
+         automatically to protect client latency",
+    ),
+    setting(
+        "keys",
+        Kind::OneOf(&["auto", "together", "spread"]),
+        "auto",
+        SharedAtStart,
+        "WHERE",
+        "When all keys are merged into one partition. auto: when a command needs keys of several slots; together: at \
+         startup; spread: no command triggers a merge",
+    ),
+    setting(
+        "cluster-secret-file",
+        Kind::Text,
+        "",
+        Start,
+        "FILE",
+        "File with the shared secret that authenticates nodes to each other; or set LARDER_CLUSTER_SECRET",
+    ),
+    setting(
+        "cluster-secret-before-file",
+        Kind::Text,
+        "",
+        Start,
+        "FILE",
+        "File with the previous cluster secret, during rotation; or set LARDER_CLUSTER_SECRET_BEFORE",
+    ),
+    also(
+        "shutdown-timeout",
+        setting(
+            "shutdown-grace",
+            Kind::Integer(0, 86_400),
+            "30",
+            Runtime,
+            "SECONDS",
+            "Seconds that a shutdown waits for leadership transfers",
+        ),
+    ),
+    line(setting(
+        "shutdown-on-sigterm",
+        Kind::StopOptions,
+        "default",
+        Runtime,
+        "OPTIONS",
+        "SHUTDOWN options to use on SIGTERM",
+    )),
+    line(setting(
+        "shutdown-on-sigint",
+        Kind::StopOptions,
+        "default",
+        Runtime,
+        "OPTIONS",
+        "SHUTDOWN options to use on SIGINT (Ctrl-C)",
+    )),
+    setting(
+        "shutdown-delay",
+        Kind::Integer(0, 86_400),
+        "0",
+        Runtime,
+        "SECONDS",
+        "Seconds that a node keeps serving at shutdown while /readyz returns 503, so that load balancers notice first",
+    ),
+    setting(
+        "client-maint-notifications",
+        Kind::YesNo,
+        "no",
+        Shared,
+        "",
+        "At shutdown, redirect clients that use CLIENT MAINT_NOTIFICATIONS to another node. Enable only if all of \
+         them can reach the addresses of --advertise-client",
+    ),
+];

@@ -1,0 +1,59 @@
+//! Memory limits and eviction.
+
+use super::POLICIES;
+use crate::setting::Change::{Runtime, Shared};
+use crate::setting::{Kind, Setting, setting};
+
+pub(super) const SETTINGS: &[Setting] = &[
+    setting(
+        "maxmemory",
+        Kind::Bytes(0, i64::MAX as u64),
+        "0",
+        Runtime,
+        "BYTES",
+        "Memory limit, with Redis's units (100mb, 2gb); 0: no limit",
+    ),
+    setting(
+        "maxmemory-policy",
+        Kind::OneOf(POLICIES),
+        "",
+        Shared,
+        "POLICY",
+        "Eviction policy: noeviction, volatile-ttl, or allkeys- (all keys) or volatile- (keys with a TTL) followed \
+         by lru (least recently used), lfu (least frequently used), gdsf (least used for its size) or random \
+         [default: allkeys-lru if a node has a maxmemory]",
+    ),
+    setting(
+        "maxmemory-databases",
+        Kind::DatabaseLimits,
+        "",
+        Shared,
+        "DATABASE BYTES POLICY ...",
+        "Per-database quotas: for each database its number, its memory limit (0: none) and its eviction policy",
+    ),
+    setting(
+        "lfu-log-factor",
+        Kind::Integer(0, 1_000_000),
+        "10",
+        Shared,
+        "N",
+        "Logarithmic factor of the LFU counter: the larger, the more accesses saturate it",
+    ),
+    setting(
+        "lfu-decay-time",
+        Kind::Integer(0, 1_000_000),
+        "1",
+        Shared,
+        "MINUTES",
+        "Idle minutes after which a key's LFU counter falls by one; 0: never",
+    ),
+    setting(
+        "maxmemory-clients",
+        Kind::BytesOrPercent,
+        "5%",
+        Runtime,
+        "BYTES|N%",
+        "Limit on the pending replies of all clients together, in bytes or as a percentage of maxmemory (without \
+         maxmemory: half of the machine's memory); 0: no limit",
+    ),
+];

@@ -1,0 +1,102 @@
+//! Keyspace notifications, command logs, and logging.
+
+use crate::setting::Change::{Runtime, Shared, Start};
+use crate::setting::{Kind, Setting, also, count, setting};
+
+pub(super) const SETTINGS: &[Setting] = &[
+    setting(
+        "notify-keyspace-events",
+        Kind::KeyEvents,
+        "",
+        Shared,
+        "CLASSES",
+        "Classes of keyspace notifications to publish, in Redis's letters: KEA selects most; empty disables them",
+    ),
+    setting(
+        "notify-keyspace-stream",
+        Kind::Text,
+        "",
+        Shared,
+        "KEY",
+        "Stream that stores the selected keyspace notifications, in the database of each key",
+    ),
+    setting(
+        "notify-keyspace-stream-max-len",
+        Kind::Integer(1, i64::MAX),
+        "10000",
+        Shared,
+        "N",
+        "Approximate maximum length of notify-keyspace-stream",
+    ),
+    also(
+        "commandlog-execution-slower-than",
+        setting(
+            "slowlog-log-slower-than",
+            Kind::Integer(-1, i64::MAX),
+            "10000",
+            Shared,
+            "MICROSECONDS",
+            "Execution time in microseconds above which a command enters the slow log; 0: all commands, -1: none",
+        ),
+    ),
+    also("commandlog-slow-execution-max-len", count("slowlog-max-len", "128", "Maximum length of the slow log")),
+    setting(
+        "slowlog-entry-max-argc",
+        Kind::Integer(2, i32::MAX as i64),
+        "32",
+        Shared,
+        "N",
+        "Maximum arguments per entry of SLOWLOG and COMMANDLOG",
+    ),
+    setting(
+        "slowlog-entry-max-string-len",
+        Kind::Integer(1, i64::MAX),
+        "128",
+        Shared,
+        "BYTES",
+        "Maximum bytes per argument in SLOWLOG and COMMANDLOG",
+    ),
+    setting(
+        "commandlog-request-larger-than",
+        Kind::BytesOrNever,
+        "1048576",
+        Shared,
+        "BYTES",
+        "Request size in bytes above which a command enters COMMANDLOG; -1: disabled",
+    ),
+    count("commandlog-large-request-max-len", "128", "Maximum length of the COMMANDLOG of large requests"),
+    setting(
+        "commandlog-reply-larger-than",
+        Kind::BytesOrNever,
+        "1048576",
+        Shared,
+        "BYTES",
+        "Reply size in bytes above which a command enters COMMANDLOG; -1: disabled",
+    ),
+    count("commandlog-large-reply-max-len", "128", "Maximum length of the COMMANDLOG of large replies"),
+    setting(
+        "latency-monitor-threshold",
+        Kind::Integer(0, i64::MAX),
+        "0",
+        Shared,
+        "MILLISECONDS",
+        "Execution time in milliseconds from which LATENCY records a command; 0: disabled",
+    ),
+    setting(
+        "key-prefix-delimiter",
+        Kind::Text,
+        ":",
+        Shared,
+        "TEXT",
+        "Delimiter that ends a key's prefix in statistics; \"\": keys have no prefixes",
+    ),
+    setting(
+        "loglevel",
+        Kind::OneOf(&["debug", "verbose", "notice", "warning", "nothing"]),
+        "notice",
+        Runtime,
+        "LEVEL",
+        "Log level: debug, verbose, notice, warning or nothing",
+    ),
+    setting("log-format", Kind::OneOf(&["text", "json"]), "text", Start, "FORMAT", "Log format: text or json"),
+];

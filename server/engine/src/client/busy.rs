@@ -1,0 +1,77 @@
+//! Whether a script has been running for longer than `busy-reply-threshold`, on this node or another one.
+//!
+//! A node with a busy script notifies the others. They treat that as a hint and query the node before they refuse a
+//! command, so no command is refused after the script has ended.
+//!
+//! ```text
+//! notify  61, 1   -> nothing
+//! query   61, 0   -> 1 if a script is busy, else 0
+//! ```
+
+use crate::node::NodePort;
+use bytes::Bytes;
+use larder_base::level::Level;
+use larder_config::setting;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+const TELL: &[u8] = &[61, 1];
+const ASK: &[u8] = &[61, 0];
+/// How often the time of running scripts is checked.
+const CHECK_PERIOD: Duration = Duration::from_millis(10);
+/// Interval at which the notification is repeated, for nodes that were unreachable.
+const TELL_PERIOD: Duration = Duration::from_millis(500);
+
+fn is_busy_here(node: &dyn NodePort) -> bool {
+    let threshold = Duration::from_millis(node.settings().number(setting!("busy-reply-threshold")));
+    !threshold.is_zero() && node.clients().scripts.running.any_exceeds(threshold)
+}
+
+/// Whether a script is busy on this node or, with `anywhere`, on any.
+pub async fn is_busy(node: &dyn NodePort, anywhere: bool) -> bool {
+    if is_busy_here(node) {
+        return true;
+    }
+    let hint = &node.clients().scripts.running.elsewhere;
+    if !anywhere || !hint.load(Ordering::Relaxed) {
+        return false;
+    }
+    let is_busy = match node.ask_other_nodes(Bytes::from_static(ASK)) {
+        Some(replies) => replies.await.iter().any(|reply| reply[..] == [1]),
+        None => false,
+    };
+    hint.store(is_busy, Ordering::Relaxed);
+    is_busy
+}
+
+/// Handles a peer request; `None` if its opcode belongs to another module.
+pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
+    match request {
+        TELL => {
+            node.clients().scripts.running.elsewhere.store(true, Ordering::Relaxed);
+            Some(Bytes::new())
+        }
+        ASK => Some(Bytes::copy_from_slice(&[u8::from(is_busy_here(node))])),
+        _ => None,
+    }
+}
+
+/// Notifies the other nodes of busy scripts until this node shuts down.
+pub async fn announce(node: Weak<dyn NodePort>) {
+    let Some((scripts, world)) = node.upgrade().map(|node| (Arc::clone(&node.clients().scripts), node.world())) else {
+        return;
+    };
+    let mut told: Option<Instant> = None;
+    loop {
+        scripts.running.until_any().await;
+        (world.sleep)(CHECK_PERIOD).await;
+        let Some(node) = node.upgrade() else { return };
+        if !is_busy_here(&*node) {
+            told = None;
+        } else if node.level() >= Level::BUSY_SCRIPTS && told.is_none_or(|told| told.elapsed() > TELL_PERIOD) {
+            told = Some(Instant::now());
+            scripts.outbox.push(Bytes::from_static(TELL));
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! A connection as CLIENT LIST and ACL LOG describe it.
+
+use super::client_memory::ClientMemoryKind;
+use super::session::{Client, Clients};
+use crate::acl::user::DEFAULT;
+use crate::pubsub::inbox::Inbox;
+use crate::tracking::Mode;
+use larder_base::clock;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The line of a client, as CLIENT INFO has it.
+pub fn describe(clients: &Clients, client: &Client) -> String {
+    let mut line = String::new();
+    write_line(&mut line, clients, client, false);
+    line.truncate(line.trim_end().len());
+    line
+}
+
+/// Redis's line for one client. Parsers expect every field; what Larder does not have (descriptors by number, buffers
+/// apart from input and output) is -1 or 0.
+pub fn write_line(out: &mut String, clients: &Clients, client: &Client, readonly: bool) {
+    use std::fmt::Write;
+    let tracked = clients.tracking.options(client);
+    let by_prefix = tracked.as_ref().is_some_and(|(options, _)| matches!(options.mode, Mode::Prefixes(_)));
+    let redirect = tracked.as_ref().map_or(-1, |(options, _)| options.redirect.unwrap_or(0) as i64);
+    let now_boot_ms = clock::boot_ms();
+    let labels = client.labels.lock().clone();
+    let multi = client.multi.load(Relaxed);
+    let mut flags = String::new();
+    for (set, flag) in [
+        (client.is_subscribed(), 'P'),
+        (multi > 0, 'x'),
+        (client.is_blocked(), 'b'),
+        (readonly, 'r'),
+        (client.no_evict.load(Relaxed), 'e'),
+        (client.no_touch.load(Relaxed), 'T'),
+        (client.is_killed(), 'A'),
+        (clients.monitors.has(client), 'O'),
+        (tracked.is_some(), 't'),
+        (tracked.as_ref().is_some_and(|(_, is_broken)| *is_broken), 'R'),
+        (by_prefix, 'B'),
+    ] {
+        if set {
+            flags.push(flag);
+        }
+    }
+    if flags.is_empty() {
+        flags.push('N');
+    }
+    let [query, queued] = [ClientMemoryKind::Query, ClientMemoryKind::Queued].map(|holding| client.memory.get(holding));
+    let (output, messages) = (client.waiting_bytes(), client.inbox().map_or(0, Inbox::len));
+    let [channels, patterns, shard_channels] = client.inbox().map_or([0; 3], Inbox::counts);
+    let _ = writeln!(
+        out,
+        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} watch={} \
+         qbuf={query} qbuf-free=0 argv-mem=0 multi-mem={queued} rbs=0 rbp=0 obl=0 oll={} omem={output} tot-mem={} \
+         events={} cmd={} user={} redir={redirect} resp={} lib-name={} lib-ver={}",
+        clients.number_of(client.id),
+        client.address,
+        client.local_address,
+        String::from_utf8_lossy(&labels.name),
+        client.age_ms(now_boot_ms) / 1000,
+        client.idle_ms(now_boot_ms) / 1000,
+        client.database.load(Relaxed),
+        multi as i64 - 1,
+        client.watching.load(Relaxed),
+        client.memory.reply_chunks() + messages as u64,
+        query + queued + output + size_of::<Client>() as u64,
+        if output > 0 { "rw" } else { "r" },
+        if labels.last_command.is_empty() { "NULL" } else { labels.last_command },
+        String::from_utf8_lossy(client.user().as_ref().map_or(DEFAULT, |user| &user.name)),
+        client.resp.load(Relaxed),
+        String::from_utf8_lossy(&labels.library_name),
+        String::from_utf8_lossy(&labels.library_version),
+    );
+}

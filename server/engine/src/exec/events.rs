@@ -1,0 +1,132 @@
+//! Keyspace notifications: names the changes that a command makes to keys (`notify-keyspace-events`).
+//!
+//! ```text
+//! command --> changes (keyspace::changes) --> KeyEvent --> pubsub::key_events --> subscribers of all nodes
+//! ```
+//! A command's row says how its changes are named ([`Event`]). Only the replica that answers the command records
+//! events, so each is published once.
+
+use crate::{CommandSpec, Family};
+use larder_base::clock::UnixMs;
+use larder_base::ids::DatabaseNo;
+use larder_config::key_events::Classes;
+use larder_keyspace::changes::{Change, How};
+use larder_keyspace::{Keyspace, changes};
+use larder_protocol::Args;
+use smallvec::SmallVec;
+
+/// A keyspace notification.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyEvent {
+    pub class: Classes,
+    pub name: &'static str,
+    pub database: DatabaseNo,
+    pub key: Vec<u8>,
+    /// The client that caused it ([`Context::by`](crate::Context::by)).
+    pub by: u64,
+}
+
+/// The event of FLUSHALL and similar commands. It is not published and only invalidates client-side caches.
+pub const CLEARED: &str = "cleared";
+
+/// How a command's changes are named. Removing a key causes `del`, also when a collection becomes empty.
+#[derive(Clone, Copy)]
+pub enum Event {
+    /// The command's name.
+    Own,
+    /// A fixed name.
+    Named(&'static str),
+    /// The names that this function returns. Several changes are ordered by the returned number, lowest first.
+    By(fn(Args<'_>, &Change) -> (u8, &'static [&'static str])),
+    /// The changes are not published.
+    Silent,
+}
+
+/// Appends the events for the changes that a command of client `by` made. `is_there` returns whether a key exists now.
+pub fn name(
+    spec: &CommandSpec,
+    (args, by): (Args<'_>, u64),
+    changes: &[Change],
+    mut is_there: impl FnMut(DatabaseNo, &[u8]) -> bool,
+    out: &mut Vec<KeyEvent>,
+) {
+    let mut ordered: SmallVec<[(u8, KeyEvent); 4]> = SmallVec::new();
+    for change in changes {
+        let mut names: SmallVec<[&'static str; 4]> = SmallVec::new();
+        let mut order = 0;
+        if change.how == How::Added && !matches!(spec.event, Event::Silent) {
+            names.push("new");
+        }
+        match (change.how, spec.event) {
+            (How::Expired, _) => names.push("expired"),
+            (How::FieldsExpired, _) => names.extend(["hexpired", "del"]),
+            (How::Cleared, _) => names.push(CLEARED),
+            (How::Missed, _) => names.push("keymiss"),
+            (How::Named(name), _) => names.push(name),
+            // It has no name, and only invalidates client-side caches.
+            (_, Event::Silent) => names.push(""),
+            (_, Event::By(by)) => {
+                let named = by(args, change);
+                order = named.0;
+                names.extend(named.1.iter().copied());
+            }
+            (How::Removed, _) => names.push("del"),
+            (_, Event::Named(name)) => names.push(name),
+            (_, Event::Own) => names.push(spec.name),
+        }
+        if matches!(change.how, How::Added | How::Changed) && !is_there(change.database, &change.key) {
+            names.push("del");
+        }
+        ordered.extend(names.into_iter().map(|name| {
+            let class = class_of(name, spec.family);
+            (order, KeyEvent { class, name, database: change.database, key: change.key.clone(), by })
+        }));
+    }
+    ordered.sort_by_key(|(order, _)| *order);
+    out.extend(ordered.into_iter().map(|(_, event)| event));
+}
+
+/// Runs `work` on `keyspace` at `now`, and passes its changes to [`name`].
+pub fn noting<R>(
+    spec: &CommandSpec,
+    (args, by): (Args<'_>, u64),
+    (keyspace, now): (&mut Keyspace, UnixMs),
+    out: &mut Vec<KeyEvent>,
+    work: impl FnOnce(&mut Keyspace) -> R,
+) -> R {
+    let recording = changes::record();
+    let result = work(keyspace);
+    let (changes, selected) = (recording.end(), keyspace.database());
+    let is_there = |database, key: &[u8]| {
+        keyspace.select(database);
+        keyspace.peek(key, now).is_some()
+    };
+    name(spec, (args, by), &changes, is_there, out);
+    keyspace.select(selected);
+    result
+}
+
+fn class_of(name: &str, family: Family) -> Classes {
+    match name {
+        "" | CLEARED => Classes::default(),
+        "new" => Classes::NEW,
+        "overwritten" => Classes::OVERWRITTEN,
+        "type_changed" => Classes::TYPE_CHANGED,
+        "keymiss" => Classes::MISSED,
+        "expired" => Classes::EXPIRED,
+        "evicted" => Classes::EVICTED,
+        "del" | "expire" | "persist" | "rename_from" | "rename_to" | "move_from" | "move_to" | "copy_to"
+        | "restore" => Classes::GENERIC,
+        "sortstore" => Classes::LIST,
+        "hexpired" => Classes::HASH,
+        _ => match family {
+            Family::String | Family::Bitmap | Family::HyperLogLog => Classes::STRING,
+            Family::List => Classes::LIST,
+            Family::Set => Classes::SET,
+            Family::Hash => Classes::HASH,
+            Family::SortedSet | Family::Geo => Classes::SORTED_SET,
+            Family::Stream => Classes::STREAM,
+            _ => Classes::GENERIC,
+        },
+    }
+}

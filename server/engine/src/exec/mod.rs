@@ -1,0 +1,18 @@
+//! Execution of one command on a keyspace.
+
+pub mod block;
+pub mod budget;
+pub mod change_count;
+pub mod context;
+pub mod dice;
+pub mod effort;
+pub mod error;
+pub mod event_stream;
+pub mod events;
+pub mod extended;
+pub mod glob;
+pub mod key_costs;
+pub mod key_samples;
+pub mod number;
+pub mod observers;
+pub mod run;

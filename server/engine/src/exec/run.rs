@@ -1,0 +1,145 @@
+//! Runs a command on a partition's items. Connections, log entries and the retries of blocked commands all do it
+//! through here.
+
+use super::{change_count, events};
+use crate::spec::{DataFn, Handler};
+use crate::{CommandError, CommandSpec, Context};
+use larder_keyspace::changes;
+use larder_keyspace::changes::Recording;
+use larder_protocol::{Args, ReplyBuffer};
+use larder_telemetry::Stats;
+use std::ops::AddAssign;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+/// A data handler, and whether it may write.
+pub type Run = (DataFn, bool);
+
+impl Handler {
+    /// The handler for one partition's items; `None` if the command does not work on items.
+    pub fn data(&self) -> Option<Run> {
+        match self {
+            Self::Read(run) | Self::ReadFanout(run, _) | Self::ReadAll(run, _) | Self::Scan(run) => Some((*run, false)),
+            Self::Write(run) | Self::WriteFanout(run, _) | Self::WriteAll(run, _) => Some((*run, true)),
+            Self::Container(_) | Self::Connection(_) | Self::Control(_) => None,
+        }
+    }
+}
+
+/// The outcome of one or more executed commands.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Ran {
+    /// Whether the last command was answered with an error.
+    pub failed: bool,
+    /// Whether that error was caused by a reply that exceeded its limit.
+    pub cut: bool,
+    /// Whether the command was aborted without effect and must be restarted on an offload thread.
+    pub again: bool,
+    /// Lookups of read commands that found a key.
+    pub hits: u64,
+    /// Lookups of read commands that found none.
+    pub misses: u64,
+    /// Keys and elements that were stored or removed.
+    pub changes: u64,
+}
+
+impl AddAssign for Ran {
+    fn add_assign(&mut self, other: Self) {
+        (self.failed, self.cut, self.again) = (other.failed, other.cut, other.again);
+        self.hits += other.hits;
+        self.misses += other.misses;
+        self.changes += other.changes;
+    }
+}
+
+impl Ran {
+    /// Adds the changes to the statistics.
+    pub fn count_changes(self, stats: &Stats) {
+        if self.changes > 0 {
+            stats.changes.fetch_add(self.changes, Relaxed);
+        }
+    }
+
+    /// Adds the lookups and the changes to the statistics.
+    pub fn count_into(self, stats: &Stats) {
+        self.count_changes(stats);
+        if self.hits > 0 {
+            stats.keyspace_hits.fetch_add(self.hits, Relaxed);
+        }
+        if self.misses > 0 {
+            stats.keyspace_misses.fetch_add(self.misses, Relaxed);
+        }
+    }
+}
+
+/// Runs one command. If it fails, or its reply is longer than `room`, an error replaces what was written of the reply.
+#[inline]
+pub fn run_one(
+    spec: &'static CommandSpec,
+    (run, writes): Run,
+    mut context: Context<'_>,
+    args: Args<'_>,
+    out: &mut ReplyBuffer,
+    room: usize,
+) -> Ran {
+    let mark = out.len();
+    out.bound(room);
+    if let Some(effects) = context.effects.as_deref().filter(|_| writes) {
+        // A write must make the same random choices when it is replayed. Reads need not.
+        context.seed = effects.seed();
+    }
+    // A script's changes are recorded by the commands that it calls.
+    let recording = (context.events.is_some() && !spec.runs_scripts).then(changes::record);
+    let counting = context.hot_keys.filter(|_| !spec.runs_scripts).map(|hot_keys| (hot_keys, Instant::now()));
+    let sample = context.sample.filter(|_| !spec.runs_scripts);
+    let mut result = run(&mut context, args, out);
+    if let Some(recording) = recording {
+        tell(spec, &mut context, args, recording);
+    }
+    let cut = out.unbound() && result.is_ok();
+    let changes = match context.changes {
+        Some(changes) => changes,
+        None if !writes || spec.runs_scripts || result.is_err() => 0,
+        None if cut => 1,
+        None => change_count::of(spec, args, &out.as_slice()[mark..]),
+    };
+    if cut {
+        result = Err(if writes { CommandError::DoneReplyTooLong } else { CommandError::ReplyTooLong });
+    }
+    let failed = result.is_err();
+    let again = result == Err(CommandError::BeginAgain);
+    // A script records its own calls.
+    if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts) {
+        effects.note_prepared(spec, args);
+    }
+    if let Err(error) = result {
+        out.truncate(mark);
+        error.write(out);
+    }
+    if let Some(sample) = sample.filter(|_| !again) {
+        sample.take(spec, &mut context, args);
+    }
+    if let Some((hot_keys, begun)) = counting {
+        hot_keys.count(spec, args, begun, out.len() - mark);
+    }
+    Ran { failed, cut, again, hits: context.hits, misses: context.misses, changes }
+}
+
+#[cold]
+fn tell(spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>, recording: Recording) {
+    let changes = recording.end();
+    let (Some(events), now, by) = (context.events.as_deref_mut(), context.now, context.by) else { return };
+    let selected = context.keyspace.database();
+    let keyspace = &mut *context.keyspace;
+    events::name(
+        spec,
+        (args, by),
+        &changes,
+        |database, key| {
+            keyspace.select(database);
+            keyspace.peek(key, now).is_some()
+        },
+        events,
+    );
+    context.keyspace.select(selected);
+}

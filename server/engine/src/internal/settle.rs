@@ -1,0 +1,40 @@
+//! SETTLE: resolves arguments of a command that refer to the moment at which it arrived (XREAD's `$`).
+//!
+//! A node whose client is to wait at another node has them resolved before the wait begins, so that they mean the same
+//! to every leader that handles the wait.
+
+use crate::exec::number;
+use crate::spec::{blocking, table};
+use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+
+/// SETTLE id arg [arg ...]
+pub static SETTLE: CommandSpec = CommandSpec {
+    name: "settle",
+    id: 0xFF03,
+    arity: Arity::AtLeast(2),
+    flags: Flags::READONLY,
+    keys: KeySpec::None,
+    family: Family::Generic,
+    since: "internal",
+    complexity: "O(N), N keys",
+    summary: "Resolve the time-dependent arguments of a blocking command.",
+    handler: Handler::Read(read),
+    ..CommandSpec::BASE
+};
+
+const NONE: CommandError = CommandError::text("ERR no command whose arguments are settled");
+
+/// Replies with positions among the command's arguments and the values to put there, alternating.
+fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let id = u16::try_from(number::integer(&args[1])?).map_err(|_| NONE)?;
+    let settle = table::by_id(id).and_then(blocking::of).and_then(|blocking| blocking.settle).ok_or(NONE)?;
+    // The id takes the place of the name, so positions stay right.
+    let meant = (settle.now)(context, args.from(1));
+    reply.array_header(2 * meant.len());
+    for (at, text) in meant {
+        reply.bulk(at.to_string().as_bytes());
+        reply.bulk(&text);
+    }
+    Ok(())
+}

@@ -1,0 +1,175 @@
+//! Publishes keyspace notifications to the subscribers of all nodes.
+//!
+//! ```text
+//! __keyspace@0__:KEY   <- the event's name
+//! __keyevent@0__:EVENT <- the key
+//! ```
+//! At the commit, the replica that answers a command notifies this node's subscribers, and the other nodes through
+//! their send queues, in order with published messages. An event is encoded as `database: u16, by: u64, length: u8,
+//! name, length: u32, key`. The name is empty if the event is not to be published.
+//!
+//! The same events drive the invalidations of client-side caching (`commands::tracking`).
+
+use super::subscriptions::{Message, Topic};
+use crate::bus::exchange;
+use crate::exec::events::{CLEARED, KeyEvent};
+use crate::node::NodePort;
+use bytes::{Buf, BufMut, Bytes};
+use larder_base::ids::PartitionId;
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use larder_config::key_events::Classes;
+use larder_config::{SettingName, Settings, setting};
+use larder_protocol::slot_of;
+use smallvec::SmallVec;
+
+/// Publishes events of commands that this node has answered. `level` is the cluster's feature level.
+pub fn tell(node: &dyn NodePort, level: Level, events: &[KeyEvent]) {
+    if events.is_empty() {
+        return;
+    }
+    let (classes, clients) = (node.settings().live().key_events(), node.clients());
+    let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
+    let (keep_there, keep_here) = (clients.interest.holds(node.world()), clients.tracking.any());
+    let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
+    let (mut encoded, mut changes) = (Vec::new(), Changes::new());
+    let mut last: Option<(&[u8], u64)> = None;
+    for event in events {
+        // NOLOOP does not hide an expiry from the client whose command has found it.
+        let by = if event.class == Classes::EXPIRED { 0 } else { event.by };
+        let is_change = event.class != Classes::MISSED
+            && !(planted(Bug::ExpiryInvalidatesNothing) && event.class == Classes::EXPIRED)
+            && !(planted(Bug::EvictionInvalidatesNothing) && event.class == Classes::EVICTED);
+        // One invalidation is enough for consecutive changes of a key by one client.
+        let is_repeated =
+            last.is_some_and(|(key, client)| key == event.key && (client == by || planted(Bug::OwnChangeHidesTheNext)));
+        let is_new = event.name == CLEARED || is_change && !is_repeated;
+        if is_new && keep_here {
+            note_change(node, &mut changes, event.name.as_bytes(), (&event.key, by));
+        }
+        if others && is_published(event) || is_new && keep_there {
+            let name = if is_published(event) || event.name == CLEARED { event.name } else { "" };
+            encode(&mut encoded, (event.database.0, by), name, &event.key);
+        }
+        if is_change || planted(Bug::MissHidesWrite) {
+            last = Some((&event.key, by));
+        }
+    }
+    clients.tracking.changed(clients, &changes);
+    if !encoded.is_empty() {
+        clients.other_nodes.send_key_events(&encoded, keep_there, level);
+    }
+    for event in events.iter().filter(|event| here && is_published(event)) {
+        deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, None);
+    }
+}
+
+/// Changed keys, each with the client of this node that has changed it, or 0.
+type Changes<'a> = SmallVec<[(&'a [u8], u64); 4]>;
+
+/// Adds an event to the changes that invalidate client-side caches.
+fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], (key, by): (&'a [u8], u64)) {
+    if name == CLEARED.as_bytes() {
+        node.clients().tracking.forget_all(node.clients());
+    } else {
+        changes.push((key, own(node, by)));
+    }
+}
+
+fn encode(out: &mut Vec<u8>, (database, by): (u16, u64), name: &str, key: &[u8]) {
+    out.reserve(15 + name.len() + key.len());
+    out.put_u16_le(database);
+    out.put_u64_le(by);
+    out.put_u8(name.len() as u8);
+    out.put_slice(name.as_bytes());
+    out.put_u32_le(key.len() as u32);
+    out.put_slice(key);
+}
+
+/// The database, client, name and key of each encoded event.
+pub fn decode(mut events: &[u8]) -> impl Iterator<Item = (u16, u64, &[u8], &[u8])> {
+    std::iter::from_fn(move || {
+        let (database, by) = (events.try_get_u16_le().ok()?, events.try_get_u64_le().ok()?);
+        let length = usize::from(events.try_get_u8().ok()?);
+        let name = events.split_off(..length)?;
+        let length = events.try_get_u32_le().ok()? as usize;
+        Some((database, by, name, events.split_off(..length)?))
+    })
+}
+
+/// The local id of client `by` if it is connected to this node, else 0.
+fn own(node: &dyn NodePort, by: u64) -> u64 {
+    if by >> 40 == u64::from(node.topology().me.0) { by & ((1 << 40) - 1) } else { 0 }
+}
+
+fn deliver(
+    node: &dyn NodePort,
+    classes: Classes,
+    database: u16,
+    name: &[u8],
+    key: &[u8],
+    remote_partition: Option<PartitionId>,
+) {
+    let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
+        let mut channel = SmallVec::<[u8; 128]>::from_slice(kind);
+        channel.extend_from_slice(itoa::Buffer::new().format(database).as_bytes());
+        channel.extend_from_slice(b"__:");
+        channel.extend_from_slice(name);
+        let (topic, channel) = (Topic::Channel, &channel);
+        exchange::deliver(node, Message { topic, channel, payload, remote_partition, buffer: None });
+    };
+    if classes.has(Classes::BY_KEY) {
+        publish(b"__keyspace@", key, name);
+    }
+    if classes.has(Classes::BY_EVENT) {
+        publish(b"__keyevent@", name, key);
+    }
+}
+
+/// Publishes the events of another node to the subscribers of this one.
+pub fn hear(node: &dyn NodePort, events: &[u8]) {
+    let (classes, clients) = (node.settings().live().key_events(), node.clients());
+    if clients.tracking.any() {
+        let mut changes = Changes::new();
+        for (_, by, name, key) in decode(events).filter(|(_, _, name, _)| *name != b"keymiss") {
+            note_change(node, &mut changes, name, (key, by));
+        }
+        clients.tracking.changed(clients, &changes);
+    }
+    if clients.subscriptions.want_key_events() {
+        let topology = node.topology();
+        for (database, _, name, key) in decode(events) {
+            if !name.is_empty() && name != CLEARED.as_bytes() {
+                deliver(node, classes, database, name, key, Some(topology.partition_of(slot_of(key))));
+            }
+        }
+    }
+}
+
+/// The settings that are cluster-wide, because a subscriber on any node receives the events of all nodes.
+const SHARED: [SettingName; 3] = [
+    setting!("notify-keyspace-events"),
+    setting!("notify-keyspace-stream"),
+    setting!("notify-keyspace-stream-max-len"),
+];
+
+/// Whether all nodes share the setting that is called `name`.
+pub fn is_shared(name: &str) -> bool {
+    SHARED.iter().any(|setting| setting.to_string().eq_ignore_ascii_case(name))
+}
+
+/// Encodes those of the cluster-wide settings that were set explicitly on this node; empty if there are none.
+pub fn shared(settings: &Settings) -> Bytes {
+    let given = SHARED.into_iter().filter(|setting| settings.is_given(*setting));
+    let pairs: Vec<(String, String)> = given.map(|setting| (setting.to_string(), settings.get(setting))).collect();
+    if pairs.is_empty() { Bytes::new() } else { serde_json::to_vec(&pairs).unwrap_or_default().into() }
+}
+
+/// Adopts the settings that another node has sent.
+pub fn choose(node: &dyn NodePort, pairs: &[u8]) {
+    let pairs: Vec<(String, String)> = serde_json::from_slice(pairs).unwrap_or_default();
+    let pairs: Vec<_> = pairs.into_iter().filter(|(name, _)| is_shared(name)).collect();
+    if !pairs.is_empty() && node.settings().set(&pairs).is_ok() {
+        node.settings_changed();
+    }
+}

@@ -1,0 +1,276 @@
+//! The pub/sub subscriptions of this node's clients, and local delivery.
+
+use super::inbox::{COPIED_BYTES_MAX, Frame};
+use crate::bus::news::News;
+use crate::bus::other_nodes::{OtherNodes, Told};
+use crate::client::session::Client;
+use crate::exec::glob;
+use bytes::Bytes;
+use larder_base::ids::PartitionId;
+use parking_lot::RwLock;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Memory overhead per subscription.
+const SUBSCRIPTION_BYTES: usize = 256;
+/// Fan-out from which the system calls for sending dominate the cost of a message.
+const MANY: usize = 16;
+
+/// The kind of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// SUBSCRIBE.
+    Channel,
+    /// PSUBSCRIBE.
+    Pattern,
+    /// SSUBSCRIBE, whose namespace is separate from that of SUBSCRIBE.
+    ShardChannel,
+}
+
+impl Topic {
+    /// In the order of their numbers.
+    pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
+
+    /// Whether a name can match the channels of keyspace notifications.
+    pub fn may_get_key_events(self, name: &[u8]) -> bool {
+        const BEGINNING: &[u8] = b"__key";
+        match self {
+            Self::Channel => name.starts_with(BEGINNING),
+            Self::Pattern => {
+                let literal = name.iter().take_while(|byte| !b"*?[\\".contains(byte));
+                literal.zip(BEGINNING).all(|(one, other)| one == other)
+            }
+            Self::ShardChannel => false,
+        }
+    }
+}
+
+/// A published message.
+#[derive(Debug, Clone, Copy)]
+pub struct Message<'a> {
+    /// Channel or ShardChannel.
+    pub topic: Topic,
+    pub channel: &'a [u8],
+    pub payload: &'a [u8],
+    /// The partition of its key, if it is a keyspace notification from another node. Clients of the cluster port
+    /// subscribe at every master, so they receive it only if they follow that partition on this node.
+    pub remote_partition: Option<PartitionId>,
+    /// The buffer that contains channel and payload, if a long message may reference it instead of copying.
+    pub buffer: Option<&'a Bytes>,
+}
+
+impl Message<'_> {
+    fn len(&self) -> usize {
+        self.channel.len() + self.payload.len()
+    }
+
+    /// Whether it is copied for each subscriber, which takes less time than sharing it.
+    fn is_short(&self) -> bool {
+        self.len() <= COPIED_BYTES_MAX
+    }
+}
+
+/// A queued message that subscribers share. Its bytes are charged until the last of them has dequeued it.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    topic: Topic,
+    channel: Bytes,
+    payload: Bytes,
+    sum: Arc<AtomicUsize>,
+}
+
+impl Waiting {
+    pub(super) fn new(message: Message<'_>, sum: &Arc<AtomicUsize>) -> Arc<Self> {
+        sum.fetch_add(message.len(), Ordering::Relaxed);
+        let keep = |part| message.buffer.map_or_else(|| Bytes::copy_from_slice(part), |buffer| buffer.slice_ref(part));
+        let (channel, payload) = (keep(message.channel), keep(message.payload));
+        Arc::new(Self { topic: message.topic, channel, payload, sum: Arc::clone(sum) })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.channel.len() + self.payload.len()
+    }
+
+    pub(super) fn message(&self) -> Message<'_> {
+        let Self { topic, channel, payload, .. } = self;
+        Message { topic: *topic, channel, payload, remote_partition: None, buffer: None }
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.sum.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
+}
+
+/// Subscribers of one name, by the number of their connection.
+type Subscribers = BTreeMap<u64, Arc<Client>>;
+
+/// All subscriptions of a node's clients.
+#[derive(Debug, Default)]
+pub struct Subscriptions {
+    /// By [`Topic`].
+    names: RwLock<[HashMap<Bytes, Subscribers>; 3]>,
+    bytes: Arc<AtomicUsize>,
+    /// Number of subscriptions that can match keyspace notifications.
+    for_key_events: AtomicUsize,
+}
+
+/// The result of a local delivery.
+#[derive(Debug, Default)]
+pub struct Delivered {
+    /// Number of receivers. A client counts once for each of its subscriptions that matches.
+    pub receivers: u64,
+    /// Clients that exceeded their output buffer limit and are being closed.
+    pub too_slow: Vec<Arc<Client>>,
+}
+
+impl Subscriptions {
+    /// Subscribes a client, and notifies the other nodes. `None` if it had subscribed before.
+    pub fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &OtherNodes) -> Option<Told> {
+        let own = Bytes::copy_from_slice(name);
+        client.open_inbox().add(topic, &own).then(|| self.attach((topic, own), client, others))
+    }
+
+    /// Ends a subscription, and notifies the other nodes. `None` if there was none.
+    pub fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
+        client.inbox().filter(|inbox| inbox.remove(topic, name))?;
+        self.detach((topic, name), client, others)
+    }
+
+    /// Starts delivering a name's messages to a client, and notifies the other nodes.
+    pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &OtherNodes) -> Told {
+        let inbox = client.open_inbox();
+        inbox.count_copies_in(&self.bytes);
+        // Another client may have opened the inbox just when this one changed its protocol.
+        inbox.set_version(client.version());
+        let mut names = self.names.write();
+        let subscribers = names[topic as usize].entry(name.clone()).or_default();
+        if subscribers.insert(client.id, Arc::clone(client)).is_none() {
+            self.bytes.fetch_add(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+            self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(&name)), Ordering::Release);
+        }
+        // Enqueued under the lock, so that the latest count arrives last.
+        others.tell_all(News::Subscribers { topic, name: &name, number: subscribers.len() as u32 })
+    }
+
+    /// Undoes [`Subscriptions::attach`]. `None` if the client was not attached.
+    pub(super) fn detach(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
+        let names = &mut self.names.write()[topic as usize];
+        let subscribers = names.get_mut(name)?;
+        subscribers.remove(&client.id)?;
+        self.bytes.fetch_sub(name.len() + SUBSCRIPTION_BYTES, Ordering::Relaxed);
+        self.for_key_events.fetch_sub(usize::from(topic.may_get_key_events(name)), Ordering::Release);
+        let number = subscribers.len() as u32;
+        if number == 0 {
+            names.remove(name);
+        }
+        Some(others.tell_all(News::Subscribers { topic, name, number }))
+    }
+
+    /// Ends all subscriptions of a client.
+    pub fn remove_all(&self, client: &Client, others: &OtherNodes) {
+        let Some(inbox) = client.inbox().filter(|inbox| inbox.is_subscribed()) else { return };
+        for topic in Topic::ALL {
+            inbox.names(topic).iter().for_each(|name| drop(self.remove((topic, name), client, others)));
+        }
+    }
+
+    /// Passes the full subscription table to `tell`, as bus messages.
+    pub(crate) fn tell_all(&self, tell: impl Fn(News<'_>)) {
+        let all = self.names.read();
+        tell(News::TableBegins);
+        for (topic, names) in Topic::ALL.into_iter().zip(&*all) {
+            names.iter().for_each(|(name, all)| tell(News::Subscribers { topic, name, number: all.len() as u32 }));
+        }
+        tell(News::TableEnds);
+    }
+
+    /// Whether any subscription can match keyspace notifications.
+    #[inline]
+    pub fn want_key_events(&self) -> bool {
+        self.for_key_events.load(Ordering::Acquire) > 0
+    }
+
+    /// Number of channels, patterns and shard channels that have subscribers.
+    pub fn counts(&self) -> [usize; 3] {
+        self.names.read().each_ref().map(HashMap::len)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.counts() == [0; 3]
+    }
+
+    /// Memory that subscriptions and waiting messages take.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Visits the names of a topic that have subscribers.
+    pub fn each_name(&self, topic: Topic, mut visit: impl FnMut(&[u8])) {
+        self.names.read()[topic as usize].keys().for_each(|name| visit(name));
+    }
+
+    /// Number of subscribers of a name.
+    pub fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
+        self.names.read()[topic as usize].get(name).map_or(0, |subscribers| subscribers.len() as u64)
+    }
+
+    /// Number of receivers of a message. A client counts once for each of its subscriptions that matches.
+    pub(super) fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
+        let names = self.names.read();
+        let patterns = names[Topic::Pattern as usize].iter();
+        let matching = patterns.filter(|(pattern, _)| topic == Topic::Channel && glob::matches(pattern, channel));
+        let all = names[topic as usize].get(channel).into_iter().chain(matching.map(|(_, subscribers)| subscribers));
+        all.map(|subscribers| subscribers.len() as u64).sum()
+    }
+
+    /// Puts a message into each subscriber's inbox. Closes subscribers whose queue exceeds `bytes_max` (0: no limit).
+    pub(crate) fn deliver(&self, message: Message<'_>, bytes_max: u64) -> Delivered {
+        let names = self.names.read();
+        let mut delivered = Delivered::default();
+        let direct = names[message.topic as usize].get(message.channel);
+        let patterns = &names[Topic::Pattern as usize];
+        if direct.is_none() && (patterns.is_empty() || message.topic == Topic::ShardChannel) {
+            return delivered;
+        }
+        let matching = patterns
+            .iter()
+            .filter(|(pattern, _)| message.topic == Topic::Channel && glob::matches(pattern, message.channel));
+        let matching: SmallVec<[_; 4]> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
+        let gets = |client: &&Arc<Client>| {
+            let remote = message.remote_partition.filter(|_| client.uses_cluster_port());
+            !client.is_killed() && remote.is_none_or(|partition| client.open_inbox().follows(partition))
+        };
+        let shared = (!message.is_short()).then(|| Waiting::new(message, &self.bytes));
+        for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {
+            delivered.receivers += subscribers.len() as u64;
+            let frame = match shared {
+                None => Frame::new(message, pattern.map(|pattern| &pattern[..])),
+                Some(_) => Frame::default(),
+            };
+            // Charged before any subscriber can dequeue it.
+            self.bytes.fetch_add(subscribers.len() * frame.len(), Ordering::Relaxed);
+            let mut copies = 0;
+            for client in subscribers.values().filter(gets) {
+                let Some(inbox) = client.inbox() else { continue };
+                if subscribers.len() >= MANY {
+                    inbox.note_many();
+                }
+                let waits = match &shared {
+                    None => inbox.copy(&frame),
+                    Some(waiting) => inbox.share(waiting, pattern),
+                };
+                copies += 1;
+                if waits > bytes_max && bytes_max > 0 {
+                    client.kill();
+                    delivered.too_slow.push(Arc::clone(client));
+                }
+            }
+            self.bytes.fetch_sub((subscribers.len() - copies) * frame.len(), Ordering::Relaxed);
+        }
+        delivered
+    }
+}

@@ -1,0 +1,121 @@
+//! PUBLISH and SPUBLISH in transactions and scripts.
+//!
+//! ```text
+//! PUBLISH in MULTI --> an internal command in the sub-batch --+
+//! PUBLISH in a script ----------------------------------------+--> PendingMessage --commit--> send queues, inboxes
+//! ```
+//! Like keyspace notifications, messages are recorded only by the replica that answers the command, and are sent under
+//! the partition's lock once the log entry is committed. So they leave in log order, at most once, and never for a
+//! transaction that is lost.
+
+use super::delivery::counts_all_nodes;
+use super::subscriptions::Topic;
+use super::{delivery, key_events};
+use crate::bus::feed::Sender;
+use crate::client::session::PortKind;
+use crate::exec::block::BlockReader;
+use crate::exec::events::KeyEvent;
+use crate::node::NodePort;
+use crate::spec::InScripts;
+use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use larder_base::level::Level;
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+
+/// MESSAGE channel payload: PUBLISH in a sub-batch. It is a write so that it has a place in the log and is never sent
+/// twice.
+pub static MESSAGE: CommandSpec = CommandSpec {
+    name: "message",
+    id: 0xFF06,
+    level: Level::TRANSACTIONAL_MESSAGES,
+    arity: Arity::Exactly(3),
+    flags: Flags::WRITE.union(Flags::FAST),
+    family: Family::PubSub,
+    since: "internal",
+    summary: "Publish a message when the transaction commits.",
+    handler: Handler::Write(|context, args, reply| message(context, args, reply, (Topic::Channel, true))),
+    ..CommandSpec::BASE
+};
+
+/// The same for a client of the cluster port, whose reply counts the receivers of one node.
+pub static NODE_MESSAGE: CommandSpec = CommandSpec {
+    name: "nodemessage",
+    id: 0xFF07,
+    handler: Handler::Write(|context, args, reply| message(context, args, reply, (Topic::Channel, false))),
+    ..MESSAGE
+};
+
+/// The same for SPUBLISH.
+pub static SHARD_MESSAGE: CommandSpec = CommandSpec {
+    name: "shardmessage",
+    id: 0xFF08,
+    handler: Handler::Write(|context, args, reply| message(context, args, reply, (Topic::ShardChannel, true))),
+    ..MESSAGE
+};
+
+/// A message whose transaction or script has not committed yet.
+#[derive(Debug)]
+pub struct PendingMessage {
+    topic: Topic,
+    channel: Box<[u8]>,
+    payload: Box<[u8]>,
+    /// Number of the partition's pending keyspace notifications that come before it.
+    pub events_before: usize,
+}
+
+/// The internal command that takes the place of a command in a sub-batch, if that one publishes.
+pub fn command_for(spec: &CommandSpec, port: PortKind) -> Option<&'static CommandSpec> {
+    let InScripts::Publish(topic) = spec.in_scripts else { return None };
+    Some(match topic {
+        Topic::ShardChannel => &SHARD_MESSAGE,
+        _ if counts_all_nodes(topic, port) => &MESSAGE,
+        _ => &NODE_MESSAGE,
+    })
+}
+
+/// Whether a command of a sub-batch is one of these.
+#[inline]
+pub fn is_message(spec: &CommandSpec) -> bool {
+    spec.family == Family::PubSub
+}
+
+/// Whether an encoded batch has one.
+pub fn has_message(block: &[u8]) -> bool {
+    let mut reader = BlockReader::new(block);
+    std::iter::from_fn(|| Some(is_message(reader.next_command().ok()??.spec))).any(|is_message| is_message)
+}
+
+fn message(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    (topic, counts_all): (Topic, bool),
+) -> Result<(), CommandError> {
+    let [here, elsewhere] = record(context, (topic, &args[1], &args[2])).unwrap_or_default();
+    reply.integer((here + if counts_all { elsewhere } else { 0 }) as i64);
+    Ok(())
+}
+
+/// Records a message for the commit. Returns the numbers of its receivers at this node and at the others; `None` if
+/// there can be none.
+pub fn record(context: &mut Context<'_>, (topic, channel, payload): (Topic, &[u8], &[u8])) -> Option<[u64; 2]> {
+    let node = context.scripts?.node()?;
+    let here = node.clients().subscriptions.receivers(topic, channel);
+    let elsewhere = node.clients().other_nodes.receivers(topic, channel).or((here > 0).then_some(0))?;
+    let events_before = context.events.as_ref().map_or(0, |events| events.len());
+    if let Some(messages) = &mut context.messages {
+        messages.push(PendingMessage { topic, channel: channel.into(), payload: payload.into(), events_before });
+    }
+    Some([here, elsewhere])
+}
+
+/// Sends the keyspace notifications and messages of committed commands, in the order in which they were recorded.
+pub fn send(node: &dyn NodePort, level: Level, events: &[KeyEvent], messages: &[PendingMessage]) {
+    let mut sent = 0;
+    for PendingMessage { topic, channel, payload, events_before } in messages {
+        let end = (*events_before).clamp(sent, events.len());
+        key_events::tell(node, level, &events[sent..end]);
+        sent = end;
+        drop(delivery::send(node, (*topic, channel, payload), Sender::Commit));
+    }
+    key_events::tell(node, level, &events[sent..]);
+}

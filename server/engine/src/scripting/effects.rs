@@ -1,0 +1,122 @@
+//! Effects replication: records the writes of a log entry as commands that other replicas and WAL replay can apply.
+
+use crate::CommandSpec;
+use crate::exec::block;
+use crate::exec::block::CommandOptions;
+use crate::internal::settle::SETTLE;
+use crate::pubsub::transactional::is_message;
+use bytes::{Bytes, BytesMut};
+use larder_protocol::Args;
+
+/// The seed for the random choices of a command: the one of its entry, and its position among the entry's commands.
+pub fn seed_of(entry_seed: u64, number: u64) -> u64 {
+    let mut z = entry_seed.wrapping_add(number + 1).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
+
+/// The executed write commands, in order. Replayed on the same state with the same clock and seed, they have the same
+/// effect.
+#[derive(Debug)]
+pub struct Effects {
+    entry_seed: u64,
+    commands: u64,
+    block: BytesMut,
+    /// The options of the next command.
+    options: CommandOptions,
+    /// Whether a request id will precede the sub-batch's commands, if there are any.
+    has_receipt: bool,
+    /// Whether the sub-batch has recorded a message.
+    has_published: bool,
+}
+
+/// Buffer capacity that is retained between entries.
+const KEPT_BYTES_MAX: usize = 16 * 1024;
+
+impl Effects {
+    pub fn new(entry_seed: u64) -> Self {
+        Self {
+            entry_seed,
+            commands: 0,
+            block: BytesMut::new(),
+            options: CommandOptions::default(),
+            has_receipt: false,
+            has_published: false,
+        }
+    }
+
+    /// Sets the options of the next command. A script's calls inherit its scope.
+    #[inline]
+    pub fn prepare(&mut self, options: CommandOptions) {
+        self.options = options;
+    }
+
+    /// The seed for the next command.
+    pub fn seed(&self) -> u64 {
+        seed_of(self.entry_seed, self.commands)
+    }
+
+    /// Records a command that was executed with [`Effects::seed`].
+    pub fn note(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
+        block::encode(&mut self.block, spec, CommandOptions { scope: self.options.scope, ..options }, args);
+        self.commands += 1;
+    }
+
+    /// Records the command that was [prepared](Effects::prepare).
+    pub fn note_prepared(&mut self, spec: &CommandSpec, args: Args<'_>) {
+        if !is_message(spec) {
+            self.note(spec, self.options, args);
+        }
+    }
+
+    /// Records that the sub-batch begins with a request id, which takes a position in the entry and so counts for the
+    /// seeds.
+    pub fn note_receipt(&mut self) {
+        self.has_receipt = true;
+        self.commands += 1;
+    }
+
+    /// Notes that the sub-batch has recorded a message.
+    pub fn note_published(&mut self) {
+        self.has_published = true;
+    }
+
+    /// Ends the sub-batch and returns its commands.
+    pub fn take(&mut self) -> Bytes {
+        // A sub-batch that leaves no trace in the log is sent again if its reply is lost, and would publish twice.
+        // Replicas skip SETTLE.
+        if std::mem::take(&mut self.has_published) && self.block.is_empty() {
+            self.note(&SETTLE, CommandOptions::default(), Args::new(b"0", &[(0, 0), (0, 1)]));
+        }
+        if std::mem::take(&mut self.has_receipt) && self.block.is_empty() {
+            self.commands -= 1;
+        }
+        self.block.split().freeze()
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.commands == 0
+    }
+
+    /// The commands so far.
+    pub fn block(&self) -> &[u8] {
+        &self.block
+    }
+
+    /// The seed of the entry.
+    pub fn entry_seed(&self) -> u64 {
+        self.entry_seed
+    }
+
+    /// Clears the commands and starts the next entry.
+    #[inline]
+    pub fn begin_entry(&mut self, seed: u64) {
+        (self.entry_seed, self.commands) = (seed, 0);
+        self.block.clear();
+        if self.block.capacity() > KEPT_BYTES_MAX {
+            self.block = BytesMut::new();
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Lua scripting: <https://redis.io/docs/latest/develop/programmability/eval-intro/>
+//!
+//! ```text
+//! EVAL, FCALL --> Scripts, Functions (texts, known to all nodes) --> Vm of this thread (crate `larder-lua`)
+//!                                                    | redis.call
+//!                                                  Runner --> handlers of the commands --> keyspace
+//!                                                    | what writes
+//!                                                  Effects --> the log entry
+//! ```
+//! Only one replica of a partition runs a script: the leader, or the replica of a solo partition. The other replicas
+//! apply the write commands that it called, so Lua need not be deterministic (decision 0028).
+
+pub mod effects;
+pub mod functions;
+pub mod limits;
+pub mod repeats;
+pub mod runner;
+pub mod scripts;
+pub mod sharing;
+pub mod vm;

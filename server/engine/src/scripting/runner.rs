@@ -1,0 +1,381 @@
+//! Executes the commands that a script calls.
+
+use super::limits::Run;
+use super::scripts::Scripts;
+use crate::acl::denials::Origin;
+use crate::acl::{Call, User};
+use crate::client::Client;
+use crate::client::client_memory::ClientMemory;
+use crate::client::monitors;
+use crate::client::session::{PortKind, Session};
+use crate::exec::block::CommandOptions;
+use crate::exec::effort::{Effort, LONG};
+use crate::exec::run::run_one;
+use crate::exec::{effort, number};
+use crate::node::{ConnectionContext, Flow};
+use crate::pubsub::subscriptions::Topic;
+use crate::pubsub::transactional;
+use crate::spec::InScripts;
+use crate::spec::key_positions::key_positions;
+use crate::spec::lookup::{Entry, Lookup};
+use crate::{Context, Handler, acl};
+use futures::FutureExt;
+use larder_base::ids::{DatabaseNo, UserNo};
+use larder_base::limits::REPLY_BYTES_MAX;
+use larder_keyspace::Extent;
+use larder_lua::{Host, LogLevel};
+use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+/// Estimated cost of the Lua code between two calls of [`Host::interrupted`].
+const LUA: Effort = 50_000;
+/// The error that aborts a script so that it can be restarted on an offload thread.
+const AGAIN: &str = "AGAIN";
+const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
+const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+/// OOM promises that nothing was written, so a script that has written fails with these instead.
+const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
+const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
+const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
+/// Limit for the memory of a script's messages, which are buffered until it ends.
+const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Memory overhead per buffered message.
+const MESSAGE_BYTES: usize = 96;
+
+/// What a script may do.
+#[derive(Debug, Clone, Copy)]
+pub struct Permits<'a> {
+    pub writes: bool,
+    /// Whether it may run commands that need memory.
+    pub growth: bool,
+    /// The first of its keys, whose slot it may use.
+    pub key: Option<&'a [u8]>,
+    /// Whether it may use keys of other slots, too.
+    pub any_slot: bool,
+}
+
+/// The host of a running script.
+pub struct Runner<'c, 'k> {
+    context: &'c mut Context<'k>,
+    scripts: &'c Scripts,
+    permits: Permits<'c>,
+    database: DatabaseNo,
+    /// Number of commands called, for their seeds.
+    calls: u64,
+    wrote: bool,
+    /// The memory of the partition's items before its first write.
+    memory_before: usize,
+    /// The length of its writes, if they are kept for other replicas or the write-ahead log.
+    logged_bytes: usize,
+    /// Memory of the messages that it has recorded. If there are any, it must not be restarted.
+    published_bytes: usize,
+    /// Estimated cost so far. A clock would also work, but simulations must be deterministic.
+    spent: Effort,
+    /// The running function and its command; `None` for a script.
+    function: Option<(&'c str, Args<'c>)>,
+    /// Set once the script is registered as long-running.
+    run: Option<Arc<Run>>,
+    /// The user whose permissions apply; `None` if unrestricted.
+    user: Option<Arc<User>>,
+    /// Whether the script was aborted for a restart on an offload thread.
+    pub again: bool,
+    /// The first key of another slot that it has used.
+    pub elsewhere: Option<Vec<u8>>,
+}
+
+impl Drop for Runner<'_, '_> {
+    fn drop(&mut self) {
+        if let Some(run) = &self.run {
+            self.scripts.running.remove(run);
+        }
+    }
+}
+
+impl<'c, 'k> Runner<'c, 'k> {
+    pub fn new(
+        context: &'c mut Context<'k>,
+        scripts: &'c Scripts,
+        permits: Permits<'c>,
+        function: Option<(&'c str, Args<'c>)>,
+    ) -> Self {
+        let database = context.keyspace.database();
+        let user = (context.user != UserNo::default()).then(|| {
+            let known = scripts.node().and_then(|node| node.clients().access.numbered(context.user));
+            // The user was deleted, or has not reached this node yet.
+            known.unwrap_or_else(|| Arc::new(User::new(Vec::new(), context.user)))
+        });
+        Self {
+            context,
+            scripts,
+            permits,
+            database,
+            calls: 0,
+            wrote: false,
+            memory_before: 0,
+            logged_bytes: 0,
+            published_bytes: 0,
+            spent: 0,
+            function,
+            run: None,
+            user,
+            again: false,
+            elsewhere: None,
+        }
+    }
+
+    pub fn spent(&self) -> Effort {
+        self.spent
+    }
+
+    /// The command that `args` call, if the script may do so.
+    fn admit(&mut self, args: Args<'_>) -> Result<&'static Entry, &'static str> {
+        let known = |entry: &&Entry| entry.spec.level <= self.context.level;
+        let entry = Lookup::global().find(args).ok().filter(known);
+        let entry = entry.ok_or("ERR Unknown Redis command called from script")?;
+        if !entry.spec.arity.allows(args.len()) {
+            return Err("ERR Wrong number of args calling Redis command from script");
+        }
+        if entry.has(Flags::NOSCRIPT) {
+            return Err(FORBIDDEN);
+        }
+        if !self.permits.writes && (entry.is_write() || entry.spec.paused_as_write) {
+            return Err("ERR Write commands are not allowed from read-only scripts.");
+        }
+        // A script that has already written continues although memory is full, up to the limit of a request.
+        if !self.permits.growth && !self.wrote && entry.has(Flags::DENYOOM) {
+            return Err(FULL);
+        }
+        if self.wrote && entry.is_write() && self.has_written_too_much(entry) {
+            return Err(TOO_MUCH);
+        }
+        if self.elsewhere.is_none() {
+            let mut keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
+            let own = self.permits.key;
+            let elsewhere = keys.find(|key| own != Some(*key) && slot_of(key) != own.map_or(0, slot_of));
+            if !self.permits.any_slot && (elsewhere.is_some() || entry.is_everywhere() && entry.is_write()) {
+                return Err("ERR Script attempted to access a non local key in a cluster node");
+            }
+            self.elsewhere = elsewhere.map(<[u8]>::to_vec);
+        }
+        Ok(entry)
+    }
+
+    /// Nothing is evicted or logged while a script runs, so what it writes adds to what the node holds.
+    fn has_written_too_much(&mut self, entry: &Entry) -> bool {
+        let bytes_max = self.scripts.request_bytes_max();
+        if bytes_max == REPLY_BYTES_MAX {
+            return self.logged_bytes > bytes_max;
+        }
+        // A leader holds logged writes twice as often as a reply: as items, in its log, and on their way to each
+        // follower.
+        self.logged_bytes > bytes_max / 2
+            || entry.has(Flags::DENYOOM) && self.context.keyspace.measure() > self.memory_before + bytes_max
+    }
+
+    /// Whether the script's user may run a command; otherwise the text of the error.
+    fn permit(&self, entry: &Entry, args: Args<'_>) -> Result<(), Vec<u8>> {
+        let Some(user) = &self.user else { return Ok(()) };
+        let call = Call { entry, args, database: self.database };
+        user.check(&call).map_err(|refused| {
+            if let Some(node) = self.scripts.node() {
+                let client = acl::client_of(&*node, self.context.by);
+                acl::note(&*node, refused.denial(&call, &user.name, Origin::Lua), client.as_deref());
+            }
+            [b"ERR ACL failure in script: ", &refused.text(&call, &user.name, false)[..]].concat()
+        })
+    }
+
+    fn data(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
+        let Some(run) = entry.spec.handler.data() else { return false };
+        let context = &mut *self.context;
+        let seed = match &context.effects {
+            Some(effects) if run.1 => effects.seed(),
+            _ => super::effects::seed_of(context.seed, self.calls),
+        };
+        self.calls += 1;
+        if run.1 && !self.wrote {
+            self.memory_before = context.keyspace.measure();
+        }
+        context.keyspace.select(self.database);
+        self.spent = self.spent.saturating_add(match effort::depends_on_keys(entry.spec) {
+            true => effort::of(entry.spec, args, context.keyspace),
+            false => effort::COMMAND,
+        });
+        let (now, touch, databases, level) = (context.now, context.touch, context.databases, context.level);
+        let events = context.events.as_deref_mut();
+        let inner = Context {
+            touch,
+            databases,
+            level,
+            seed,
+            events,
+            hot_keys: context.hot_keys,
+            sample: context.sample,
+            by: context.by,
+            ..Context::new(&mut *context.keyspace, now)
+        };
+        let version = reply.version();
+        let counted = self.scripts.count_call(entry);
+        // A longer reply would not fit into the interpreter.
+        let ran = run_one(entry.spec, run, inner, args, reply, self.scripts.heap_bytes_max.load(Ordering::Relaxed));
+        if ran.cut {
+            reply.truncate(0);
+            reply.error("ERR the reply is longer than the memory that a script may have");
+        } else if ran.failed && self.wrote && reply.as_slice().starts_with(b"-OOM ") {
+            reply.truncate(0);
+            reply.error(TOO_LONG);
+        }
+        counted.end(ran.failed);
+        context.hits += ran.hits;
+        context.misses += ran.misses;
+        *context.changes.get_or_insert(0) += ran.changes;
+        if run.1 {
+            self.wrote = true;
+            if let Some(run) = &self.run {
+                run.wrote.store(true, Ordering::Relaxed);
+            }
+            if let Some(effects) = &mut context.effects {
+                let options = CommandOptions {
+                    version,
+                    no_touch: context.touch.is_none(),
+                    database: self.database,
+                    databases: context.databases,
+                    ..CommandOptions::default()
+                };
+                let before = effects.block().len();
+                effects.note(entry.spec, options, args);
+                self.logged_bytes += effects.block().len() - before;
+            }
+        }
+        true
+    }
+
+    /// Executes a command that does not access data.
+    fn other(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) {
+        match entry.spec.in_scripts {
+            InScripts::Answered(answer) => {
+                if let Err(error) = answer(args, reply) {
+                    error.write(reply);
+                }
+            }
+            InScripts::Select => match number::database(&args[1], self.context.databases) {
+                Ok(database) => {
+                    self.database = database;
+                    reply.ok();
+                }
+                Err(error) => error.write(reply),
+            },
+            InScripts::Publish(topic) => self.publish((topic, &args[1], &args[2]), reply),
+            InScripts::AsOnConnection if self.as_on_connection(entry, args, reply) => {}
+            InScripts::AsOnConnection | InScripts::Refused => reply.error(FORBIDDEN),
+        }
+    }
+
+    /// Runs a command that is about the node. False if its reply would have to be waited for.
+    fn as_on_connection(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
+        let (Handler::Connection(run), Some(node)) = (&entry.spec.handler, self.scripts.node()) else { return false };
+        let nobody = (Ipv4Addr::UNSPECIFIED, 0).into();
+        let client = Client::new(0, nobody, nobody, 0, ClientMemory::new(Arc::default(), Arc::default()));
+        let mut session = Session::new(Arc::new(client), PortKind::Client, true);
+        session.version = reply.version();
+        let mut figures = self.scripts.figures.read().clone();
+        // As for DBSIZE, the keys are those that the script can reach, as they are now.
+        figures.keyspace.databases = self.context.keyspace.figures(self.context.now).into_iter().collect();
+        session.in_script = Some(Box::new(figures));
+        self.spent = self.spent.saturating_add(LUA);
+        let mark = reply.len();
+        match run(&mut ConnectionContext { session: &mut session, node: &node }, args, reply) {
+            Ok(Flow::Done) => true,
+            Ok(Flow::Wait(later)) => later.now_or_never().map(|later| reply.raw(&later)).is_some(),
+            Ok(Flow::Close) => false,
+            Err(error) => {
+                reply.truncate(mark);
+                error.write(reply);
+                true
+            }
+        }
+    }
+
+    /// Records a message, which is sent when the script commits, and replies with the number of its receivers.
+    fn publish(&mut self, message: (Topic, &[u8], &[u8]), reply: &mut ReplyBuffer) {
+        let bytes_max = PUBLISHED_BYTES_MAX.min(self.scripts.request_bytes_max());
+        if self.published_bytes > bytes_max {
+            return reply.error(&format!("ERR the script has published more than {} MiB", bytes_max >> 20));
+        }
+        let receivers = transactional::record(self.context, message);
+        if receivers.is_some() {
+            self.published_bytes += message.1.len() + message.2.len() + MESSAGE_BYTES;
+        }
+        reply.integer(receivers.map_or(0, |[here, elsewhere]| here + elsewhere) as i64);
+    }
+}
+
+impl Host for Runner<'_, '_> {
+    fn call(&mut self, args: Args<'_>, reply: &mut ReplyBuffer) {
+        match self.admit(args) {
+            Ok(entry) => {
+                if let Err(text) = self.permit(entry, args) {
+                    return reply.error_bytes(&text);
+                }
+                if self.scripts.is_monitored()
+                    && let Some(node) = self.scripts.node()
+                {
+                    monitors::note_call(&*node, self.database, entry, args);
+                }
+                if !self.data(entry, args, reply) {
+                    self.other(entry, args, reply);
+                }
+            }
+            Err(text) => reply.error(text),
+        }
+    }
+
+    fn may_call(&self, args: Args<'_>) -> Option<bool> {
+        let entry = Lookup::global().find(args).ok()?;
+        let call = Call { entry, args, database: self.database };
+        Some(self.user.as_ref().is_none_or(|user| user.check(&call).is_ok()))
+    }
+
+    fn log(&mut self, level: LogLevel, text: &[u8]) {
+        log(level, text);
+    }
+
+    fn interrupted(&mut self) -> Option<&'static str> {
+        let run = match &self.run {
+            Some(run) => run,
+            None => {
+                // Encoded commands omit their names.
+                let name = |word: &[u8]| if word.is_empty() { b"fcall".to_vec() } else { word.to_vec() };
+                let command = |args: Args<'_>| {
+                    args.iter().take(1).map(name).chain(args.iter().skip(1).map(<[u8]>::to_vec)).collect()
+                };
+                let function = self.function.map(|(name, args)| (name.to_owned(), command(args)));
+                self.run.insert(self.scripts.running.add(Instant::now(), self.wrote, function))
+            }
+        };
+        if run.is_killed() {
+            return Some(KILLED);
+        }
+        self.spent = self.spent.saturating_add(LUA);
+        self.again |= self.context.may_begin_again && !self.wrote && self.published_bytes == 0 && self.spent > LONG;
+        self.again.then_some(AGAIN)
+    }
+}
+
+/// Writes the output of `redis.log` to the node's log.
+pub fn log(level: LogLevel, text: &[u8]) {
+    let text = String::from_utf8_lossy(text);
+    match level {
+        LogLevel::Debug | LogLevel::Verbose => tracing::debug!("script: {text}"),
+        LogLevel::Notice => tracing::info!("script: {text}"),
+        LogLevel::Warning => tracing::warn!("script: {text}"),
+    }
+}
+
+/// Whether the partition holds the whole keyspace.
+pub fn holds_all(context: &Context<'_>) -> bool {
+    context.keyspace.extent() == Extent::All
+}

@@ -1,0 +1,100 @@
+//! The command table.
+//!
+//! The handlers are in a crate above this one, so a program calls `larder_commands::install` before it starts a node. Everything
+//! below that crate finds commands here, by id or by name.
+
+use super::{CommandSpec, Handler};
+use crate::internal;
+use crate::node::NodePort;
+use bytes::Bytes;
+use std::sync::{LazyLock, OnceLock};
+
+/// What the crate of the handlers provides.
+#[derive(Clone, Copy)]
+pub struct CommandSet {
+    /// The top-level commands, by family.
+    pub families: &'static [&'static [&'static CommandSpec]],
+    /// The internal commands, indexed by `id - FIRST_ID`.
+    pub internal: &'static [&'static CommandSpec],
+    /// Executes a request from the cluster bus.
+    pub answer_peer: fn(&dyn NodePort, Bytes) -> Bytes,
+}
+
+static INSTALLED: OnceLock<CommandSet> = OnceLock::new();
+
+/// Sets the commands of this process. Calls after the first have no effect.
+pub fn install(commands: CommandSet) {
+    INSTALLED.get_or_init(|| commands);
+}
+
+pub(crate) fn installed() -> &'static CommandSet {
+    INSTALLED.get().expect("larder_commands::install() is called before a command is looked up")
+}
+
+/// The top-level command with this name, for code that issues a command of its own.
+///
+/// # Panics
+/// If there is no such command.
+pub fn by_name(name: &'static str) -> &'static CommandSpec {
+    super::lookup::Lookup::global().command(name.as_bytes()).expect("a command of the table").spec
+}
+
+/// All top-level commands.
+pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
+    installed().families.iter().flat_map(|family| family.iter().copied())
+}
+
+/// Commands and subcommands that have an id, indexed by it.
+static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
+    let mut table = Vec::new();
+    let mut place = |spec: &'static CommandSpec| {
+        if spec.id != 0 {
+            assert!(spec.id < internal::FIRST_ID, "id {} is for internal mutations", spec.id);
+            let id = usize::from(spec.id);
+            table.resize(table.len().max(id + 1), None);
+            assert!(table[id].replace(spec).is_none(), "id {id} is given twice");
+        }
+    };
+    for spec in all() {
+        place(spec);
+        if let Handler::Container(subcommands) = spec.handler {
+            subcommands.iter().for_each(|spec| place(spec));
+        }
+    }
+    table
+});
+
+/// The command, subcommand or internal mutation with `id`.
+pub fn by_id(id: u16) -> Option<&'static CommandSpec> {
+    match id.checked_sub(internal::FIRST_ID) {
+        Some(internal) => installed().internal.get(usize::from(internal)).copied(),
+        None => BY_ID.get(usize::from(id)).copied().flatten(),
+    }
+}
+
+/// Every command and subcommand with its full name (`client|list`), in the order of the table. Call counters are
+/// indexed by the position in this list. A subcommand without a name stands for the container called without one, and
+/// has its name.
+pub fn named() -> &'static [(String, &'static CommandSpec)] {
+    static NAMED: LazyLock<Vec<(String, &'static CommandSpec)>> = LazyLock::new(|| {
+        let mut named = Vec::new();
+        for spec in all() {
+            named.push((spec.name.to_string(), spec));
+            for sub in subcommands(spec) {
+                let separator = if sub.name.is_empty() { "" } else { "|" };
+                named.push((format!("{}{separator}{}", spec.name, sub.name), sub));
+            }
+        }
+        named
+    });
+    &NAMED
+}
+
+/// The subcommands of a container; none of other commands.
+pub fn subcommands(spec: &'static CommandSpec) -> impl Iterator<Item = &'static CommandSpec> {
+    let subcommands: &[_] = match spec.handler {
+        Handler::Container(subcommands) => subcommands,
+        _ => &[],
+    };
+    subcommands.iter().copied()
+}

@@ -1,0 +1,81 @@
+//! REDIRECT to a client of another node, which happens when a load balancer separates an application's two connections.
+//!
+//! The reader's node tracks the keys and sends invalidations to the target's node, whose invalidation watchdog
+//! (`vigil`) covers the target like a local reader. While the reader's node does not respond, the watchdog flushes the
+//! target's cache repeatedly, because the reader may still be reading.
+//!
+//! ```text
+//! request: 35, number of the target: u64, the reader's node: u32     reply: 1 if the target is there
+//! ```
+
+use super::{Tracking, What, push, push_redirected};
+use crate::client::session::{Client, Clients};
+use crate::node::NodePort;
+use bytes::{Buf, Bytes};
+use larder_base::ids::NodeNo;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Opcode of the request that registers a redirect target.
+pub const ASK: u8 = 35;
+
+/// A local client that clients of other nodes redirect to.
+#[derive(Debug)]
+pub(super) struct Target {
+    client: Arc<Client>,
+    /// The nodes of those clients.
+    from: BTreeSet<NodeNo>,
+}
+
+/// Registers the client with this number as a redirect target on its node. False if there is no such client.
+pub async fn ask(node: &Arc<dyn NodePort>, number: u64) -> bool {
+    let request = [&[ASK][..], &number.to_le_bytes(), &node.topology().me.0.to_le_bytes()].concat();
+    let Some(replies) = node.ask_other_nodes(request.into()) else { return false };
+    replies.await.iter().any(|reply| !reply.is_empty())
+}
+
+/// Handles a request to register a redirect target.
+pub fn answer(node: &dyn NodePort, mut request: &[u8]) -> Bytes {
+    let (clients, tracking) = (node.clients(), &node.clients().tracking);
+    let (Ok(number), Ok(from)) = (request.try_get_u64_le(), request.try_get_u32_le()) else { return Bytes::new() };
+    // Looked up under the lock, so that the cleanup of a disconnecting client comes after the insertion.
+    let mut table = tracking.table.lock();
+    let Some(target) = clients.numbered(number) else { return Bytes::new() };
+    target.open_inbox_for_it();
+    table
+        .targets
+        .entry(target.id)
+        .or_insert(Target { client: target, from: BTreeSet::new() })
+        .from
+        .insert(NodeNo(from));
+    tracking.any.store(true, Ordering::SeqCst);
+    tracking.wake.notify_one();
+    Bytes::from_static(&[1])
+}
+
+impl Tracking {
+    /// Flushes the cache of each target that has a reader on a node whose invalidations `may_be_missing`.
+    pub(super) fn warn_targets(&self, may_be_missing: impl Fn(NodeNo) -> bool) {
+        for Target { client, from } in self.table.lock().targets.values() {
+            if from.iter().copied().any(&may_be_missing) {
+                push(client, What::Everything, true);
+            }
+        }
+    }
+
+    /// Delivers an invalidation of one key, or of all, to a local target. False if the target has disconnected.
+    pub fn pass_on(&self, clients: &Clients, number: u64, key: Option<&[u8]>) -> bool {
+        match key {
+            Some(key) => push_redirected(clients, number, What::Keys(&[key])),
+            None => push_redirected(clients, number, What::Everything),
+        }
+    }
+
+    /// Notifies the readers that redirect to a client of another node that it has disconnected.
+    pub fn lose_target(&self, number: u64) {
+        let mut table = self.table.lock();
+        let readers = table.clients.values_mut().filter(|tracked| tracked.options.redirect == Some(number));
+        readers.for_each(|tracked| tracked.break_redirect(number));
+    }
+}

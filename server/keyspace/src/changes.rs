@@ -1,0 +1,128 @@
+//! Records the key changes of a command, for keyspace notifications and client-side caching (`commands::events`).
+//!
+//! A command runs on one thread under its partition's lock, so the record is thread-local. Unless [`record`] is active,
+//! a change costs one flag check.
+
+use larder_base::ids::DatabaseNo;
+use std::cell::{Cell, RefCell};
+
+/// The kind of a key change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum How {
+    /// The key was created.
+    Added,
+    /// The value or the deadline changed. If a collection became empty, the key was removed.
+    Changed,
+    Removed,
+    /// The key expired.
+    Expired,
+    /// The key was a hash, and was removed because all its fields expired.
+    FieldsExpired,
+    /// A read did not find the key.
+    Missed,
+    /// The database was flushed or swapped.
+    Cleared,
+    /// An event that the command names itself.
+    Named(&'static str),
+}
+
+/// One change of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    pub database: DatabaseNo,
+    pub key: Vec<u8>,
+    pub how: How,
+}
+
+impl Change {
+    fn is_of(&self, database: DatabaseNo, key: &[u8]) -> bool {
+        self.database == database && self.key == key
+    }
+}
+
+thread_local! {
+    static RECORDING: Cell<bool> = const { Cell::new(false) };
+    static CHANGES: RefCell<Vec<Change>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A guard: changes on this thread are recorded until it is dropped.
+pub struct Recording(());
+
+/// Starts recording changes on this thread.
+pub fn record() -> Recording {
+    RECORDING.set(true);
+    Recording(())
+}
+
+impl Recording {
+    /// Stops recording and returns the changes in the order in which they happened.
+    pub fn end(self) -> Vec<Change> {
+        CHANGES.take()
+    }
+}
+
+impl Drop for Recording {
+    fn drop(&mut self) {
+        RECORDING.set(false);
+        CHANGES.with_borrow_mut(Vec::clear);
+    }
+}
+
+/// Records a change of a key.
+#[inline]
+pub fn note(database: DatabaseNo, key: &[u8], how: How) {
+    if RECORDING.get() {
+        write(database, key, how);
+    }
+}
+
+/// Like [`note`], for an in-place edit. Creating an item and then editing it counts as one change.
+#[inline]
+pub fn note_edit(database: DatabaseNo, key: &[u8]) {
+    if RECORDING.get() && !CHANGES.with_borrow(|all| all.last().is_some_and(|last| last.is_of(database, key))) {
+        write(database, key, How::Changed);
+    }
+}
+
+/// The number of changes recorded so far.
+pub fn count() -> usize {
+    CHANGES.with_borrow(Vec::len)
+}
+
+/// Like [`note`], but inserts the change at index `place`, an earlier result of [`count`].
+pub fn insert(place: usize, database: DatabaseNo, key: &[u8], how: How) {
+    if RECORDING.get() {
+        CHANGES.with_borrow_mut(|changes| changes.insert(place, Change { database, key: key.to_vec(), how }));
+    }
+}
+
+#[cold]
+fn write(database: DatabaseNo, key: &[u8], how: How) {
+    CHANGES.with_borrow_mut(|changes| changes.push(Change { database, key: key.to_vec(), how }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Deadline, HashSeed, Keyspace};
+
+    #[test]
+    fn changes_are_noted_while_they_are_recorded() {
+        let mut keyspace = Keyspace::new(HashSeed::default());
+        keyspace.set_string(b"before", b"v", Deadline::Clear, None);
+        let recording = record();
+        keyspace.set_string(b"k", b"v", Deadline::Clear, None);
+        keyspace.set_deadline(b"k", Some(9));
+        assert!(!keyspace.remove(b"x"));
+        keyspace.select(DatabaseNo(3));
+        keyspace.set_string(b"k", b"v", Deadline::At(5), None);
+        keyspace.reap(b"k", 5);
+        keyspace.select(DatabaseNo::FIRST);
+        keyspace.remove(b"k");
+        let noted: Vec<_> = recording.end().into_iter().map(|change| (change.database.0, change.how)).collect();
+        let expected = [(0, How::Added), (0, How::Changed), (3, How::Added), (3, How::Expired), (0, How::Removed)];
+        assert_eq!(noted, expected);
+        keyspace.remove(b"before");
+        assert_eq!(record().end(), []);
+    }
+}

@@ -1,0 +1,220 @@
+//! Incrementally decodes the output of `encoding`.
+
+use super::hash::{LargeHash, timed};
+use super::list::LargeList;
+use super::set::{LargeSet, integers};
+use super::sorted_set::{self, LargeSortedSet, Scoring};
+use super::stream::encoding::StreamDecoder;
+use super::{Large, Stored, compact, form, listpack};
+use crate::HashSeed;
+
+/// Decodes a collection from [`encode`](super::encoding::encode). Returns `None` if the bytes are something else. Never
+/// panics, and takes no more memory than a small multiple of their length.
+pub(crate) fn decode(bytes: &[u8], seed: HashSeed) -> Option<Stored> {
+    let mut decoder = Decoder::new(seed);
+    decoder.feed(bytes)?;
+    decoder.finish()
+}
+
+/// An incremental decoder for one collection.
+pub(crate) struct Decoder {
+    seed: HashSeed,
+    /// The bytes of an element that is not complete yet. For a small collection, all bytes so far.
+    rest: Vec<u8>,
+    body: Body,
+}
+
+enum Body {
+    /// No bytes have arrived yet.
+    Unknown,
+    Small,
+    Large {
+        large: Box<Unfinished>,
+        /// How many elements are still to come.
+        left: usize,
+    },
+}
+
+enum Unfinished {
+    Hash { hash: LargeHash, timed: bool },
+    Set(LargeSet),
+    SortedSet(LargeSortedSet),
+    List(LargeList),
+    Stream(Box<StreamDecoder>),
+}
+
+impl Decoder {
+    pub(crate) fn new(seed: HashSeed) -> Self {
+        Self { seed, rest: Vec::new(), body: Body::Unknown }
+    }
+
+    /// Decodes the next fragment; returns `None` if it is invalid.
+    pub(crate) fn feed(&mut self, part: &[u8]) -> Option<()> {
+        if self.rest.is_empty() {
+            let read = self.read(part)?;
+            self.rest.extend_from_slice(&part[read..]);
+        } else {
+            let mut bytes = std::mem::take(&mut self.rest);
+            bytes.extend_from_slice(part);
+            let read = self.read(&bytes)?;
+            bytes.drain(..read);
+            self.rest = bytes;
+        }
+        Some(())
+    }
+
+    /// Decodes all complete elements; returns how many bytes they took.
+    fn read(&mut self, bytes: &[u8]) -> Option<usize> {
+        let mut reader = Reader::new(bytes);
+        let mut read = 0;
+        while !reader.is_empty() {
+            match self.element(&mut reader) {
+                // A small collection is decoded when all of it is there.
+                _ if matches!(self.body, Body::Small) => return Some(0),
+                Some(()) => read = bytes.len() - reader.left(),
+                None if reader.is_short => break,
+                None => return None,
+            }
+        }
+        Some(read)
+    }
+
+    fn element(&mut self, reader: &mut Reader<'_>) -> Option<()> {
+        let (large, left) = match &mut self.body {
+            Body::Unknown => {
+                self.body = begin(reader, self.seed)?;
+                return Some(());
+            }
+            Body::Small => return None,
+            Body::Large { large, left } => (large, left),
+        };
+        if let Unfinished::Stream(stream) = &mut **large {
+            return stream.element(reader);
+        }
+        let after = left.checked_sub(1)?;
+        match &mut **large {
+            Unfinished::Hash { hash, timed } => {
+                let (field, value) = (reader.bytes()?, reader.bytes()?);
+                let deadline = if *timed { reader.varint()? as u64 } else { 0 };
+                hash.add(field, value, Some(deadline).filter(|deadline| *deadline != 0)).then_some(())?;
+            }
+            Unfinished::Set(set) => set.add(reader.bytes()?).then_some(())?,
+            Unfinished::SortedSet(set) => {
+                let member = reader.bytes()?;
+                let score = f64::from_bits(u64::from_le_bytes(reader.take(8)?.try_into().ok()?));
+                (!score.is_nan() && set.set(member, score) == Scoring::Added).then_some(())?;
+            }
+            Unfinished::List(list) => {
+                let (count, entries) = (reader.varint()?, reader.bytes()?);
+                (count > 0 && listpack::check(entries) == Some(count)).then_some(())?;
+                list.push_node(entries, count);
+            }
+            Unfinished::Stream(_) => {}
+        }
+        *left = after;
+        Some(())
+    }
+
+    /// Returns the collection, or `None` if it is incomplete.
+    pub(crate) fn finish(self) -> Option<Stored> {
+        let (large, left) = match self.body {
+            Body::Unknown => return None,
+            Body::Small => return is_sound(&self.rest).then_some(Stored::Compact(self.rest)),
+            Body::Large { large, left } => (large, left),
+        };
+        let large = match *large {
+            Unfinished::Hash { hash, .. } => Large::Hash(hash),
+            Unfinished::Set(set) => Large::Set(set),
+            Unfinished::SortedSet(set) => Large::SortedSet(set),
+            Unfinished::List(list) => Large::List(list),
+            Unfinished::Stream(stream) => Large::Stream(Box::new(stream.finish()?)),
+        };
+        (left == 0 && self.rest.is_empty() && !large.is_empty()).then(|| Stored::Large(Box::new(large)))
+    }
+}
+
+/// Decodes the header that precedes the elements.
+fn begin(reader: &mut Reader<'_>, seed: HashSeed) -> Option<Body> {
+    let form = reader.take(1)?[0];
+    if form & form::LARGE == 0 {
+        return Some(Body::Small);
+    }
+    let count = reader.varint()?;
+    let mut left = count;
+    let large = match form & !form::LARGE {
+        form::HASH => Unfinished::Hash { hash: LargeHash::new(seed), timed: false },
+        form::TIMED_HASH => Unfinished::Hash { hash: LargeHash::new(seed), timed: true },
+        form::SET => Unfinished::Set(LargeSet::new(seed)),
+        form::SORTED_SET => Unfinished::SortedSet(LargeSortedSet::new(seed)),
+        form::STREAM => {
+            left = 0;
+            Unfinished::Stream(Box::new(StreamDecoder::new(count)))
+        }
+        form if form & !form::LISTPACK == form::LIST => Unfinished::List(LargeList::new(form & form::LISTPACK != 0)),
+        _ => return None,
+    };
+    Some(Body::Large { large: Box::new(large), left })
+}
+
+/// Whether these bytes are a valid small collection with at least one element.
+pub(crate) fn is_sound(bytes: &[u8]) -> bool {
+    if bytes.is_empty() {
+        return false;
+    }
+    match form::of(bytes) {
+        form::LIST | form::INTEGERS if form::is_wide(bytes) => false,
+        form::INTEGERS => bytes.len() > compact::HEAD && integers::is_sound(bytes),
+        form::LIST | form::SET => compact::is_sound(bytes) && compact::count(bytes) > 0,
+        form::HASH => compact::is_sound(bytes) && compact::count(bytes) > 0 && compact::count(bytes).is_multiple_of(2),
+        form::TIMED_HASH => compact::is_sound(bytes) && compact::count(bytes) > 0 && timed::is_sound(bytes),
+        form::SORTED_SET => compact::is_sound(bytes) && compact::count(bytes) > 0 && sorted_set::are_scores(bytes),
+        _ => false,
+    }
+}
+
+/// Reads what a `Sink` has written.
+pub(crate) struct Reader<'a> {
+    bytes: &'a [u8],
+    /// Whether a read failed only because bytes are missing, so that it may succeed with more of them.
+    is_short: bool,
+}
+
+impl<'a> Reader<'a> {
+    fn new(bytes: &'a [u8]) -> Self {
+        Self { bytes, is_short: false }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    fn left(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(super) fn varint(&mut self) -> Option<usize> {
+        let mut number = 0usize;
+        for shift in (0..56).step_by(7) {
+            let byte = self.take(1)?[0];
+            number |= usize::from(byte & 0x7F) << shift;
+            if byte & 0x80 == 0 {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        let Some((bytes, rest)) = self.bytes.split_at_checked(length) else {
+            self.is_short = true;
+            return None;
+        };
+        self.bytes = rest;
+        Some(bytes)
+    }
+
+    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
+        let length = self.varint()?;
+        self.take(length)
+    }
+}

@@ -1,0 +1,160 @@
+//! Large hashes: the fields, and separately the deadlines of those that have one.
+
+use super::deadlines::FieldDeadlines;
+use crate::HashSeed;
+use crate::collections::dense::{Dense, Named};
+use crate::collections::listpack::Element;
+use crate::collections::small::Small;
+use larder_base::clock::UnixMs;
+
+pub(super) struct Field {
+    name: Small,
+    value: Small,
+}
+
+impl Named for Field {
+    fn name(&self) -> &[u8] {
+        self.name.bytes()
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.name.heap_bytes() + self.value.heap_bytes()
+    }
+
+    fn ask(&self) {
+        self.name.ask();
+        self.value.ask();
+    }
+}
+
+impl Field {
+    pub(super) fn pair(&self) -> (Element<'_>, Element<'_>) {
+        (Element::Bytes(self.name.bytes()), Element::Bytes(self.value.bytes()))
+    }
+
+    pub(super) fn value(&self) -> Element<'_> {
+        Element::Bytes(self.value.bytes())
+    }
+}
+
+pub struct LargeHash {
+    pub(super) fields: Dense<Field>,
+    /// `None` if no field has a deadline.
+    deadlines: Option<Box<FieldDeadlines>>,
+}
+
+impl LargeHash {
+    pub(in crate::collections) fn new(seed: HashSeed) -> Self {
+        Self { fields: Dense::new(seed), deadlines: None }
+    }
+
+    /// The number of fields, including expired ones that have not been removed yet.
+    pub(in crate::collections) fn len(&self) -> usize {
+        self.fields.len()
+    }
+
+    pub(in crate::collections) fn bytes(&self) -> usize {
+        self.fields.bytes() + self.deadlines.as_ref().map_or(0, |deadlines| deadlines.bytes())
+    }
+
+    /// Whether some field has a deadline.
+    pub(in crate::collections) fn is_timed(&self) -> bool {
+        self.deadlines.is_some()
+    }
+
+    #[inline]
+    pub(super) fn deadline(&self, place: u32) -> Option<UnixMs> {
+        self.deadlines.as_ref().and_then(|deadlines| deadlines.get(place))
+    }
+
+    /// Field, value and deadline at an index.
+    pub(in crate::collections) fn element(&self, place: usize) -> Option<(&[u8], &[u8], Option<UnixMs>)> {
+        let field = (place < self.len()).then(|| self.fields.at(place as u32))?;
+        Some((field.name.bytes(), field.value.bytes(), self.deadline(place as u32)))
+    }
+
+    /// Prefetches what lookups of these fields will read.
+    pub(in crate::collections) fn ask_all<'a>(&self, fields: impl Iterator<Item = &'a [u8]>) {
+        self.fields.ask_all(fields);
+    }
+
+    /// Prefetches the field at an index.
+    pub(in crate::collections) fn ask(&self, place: usize) {
+        self.fields.ask(place);
+    }
+
+    /// The soonest deadline of a field.
+    pub(crate) fn first_deadline(&self) -> Option<UnixMs> {
+        self.deadlines.as_ref().and_then(|deadlines| deadlines.first()).map(|(deadline, _)| deadline)
+    }
+
+    /// How many fields have expired at `now`.
+    pub(super) fn due(&self, now: UnixMs) -> usize {
+        self.deadlines.as_ref().map_or(0, |deadlines| deadlines.due(now))
+    }
+
+    /// Adds a field, or changes its value and keeps its deadline. Returns its index, and whether it was added.
+    pub(super) fn put(&mut self, field: &[u8], value: &[u8]) -> (u32, bool) {
+        match self.fields.find(field) {
+            Some(place) => {
+                self.fields.change(place, |field| field.value = Small::new(value));
+                (place, false)
+            }
+            None => (self.fields.push(Field { name: Small::new(field), value: Small::new(value) }), true),
+        }
+    }
+
+    /// Adds a field. Returns false if it existed already.
+    pub(in crate::collections) fn add(&mut self, field: &[u8], value: &[u8], deadline: Option<UnixMs>) -> bool {
+        let (place, added) = self.put(field, value);
+        if deadline.is_some() {
+            self.set_deadline(place, deadline);
+        }
+        added
+    }
+
+    pub(super) fn set_deadline(&mut self, place: u32, deadline: Option<UnixMs>) {
+        if deadline.is_none() && self.deadlines.is_none() {
+            return;
+        }
+        let deadlines = self.deadlines.get_or_insert_default();
+        deadlines.set(place, deadline);
+        if deadlines.len() == 0 {
+            self.deadlines = None;
+        }
+    }
+
+    pub(super) fn remove_at(&mut self, place: u32) {
+        let last = self.len() as u32 - 1;
+        self.fields.remove(place);
+        self.set_deadline(place, None);
+        if place != last
+            && let Some(deadlines) = &mut self.deadlines
+        {
+            deadlines.moved(last, place);
+        }
+    }
+
+    /// Removes at most `limit` of the fields that have expired at `now`; returns how many.
+    pub(super) fn drop_due(&mut self, now: UnixMs, limit: usize) -> usize {
+        let mut dropped = 0;
+        while dropped < limit
+            && let Some((deadline, place)) = self.deadlines.as_ref().and_then(|deadlines| deadlines.first())
+            && deadline <= now
+        {
+            self.remove_at(place);
+            dropped += 1;
+        }
+        dropped
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn check(&self) {
+        let deadlines = self.deadlines.as_ref().map_or(0, |deadlines| {
+            deadlines.check();
+            assert_ne!(deadlines.len(), 0);
+            deadlines.bytes()
+        });
+        assert_eq!(self.fields.check() + deadlines, self.bytes());
+    }
+}

@@ -1,0 +1,453 @@
+//! Sorted sets: members sorted by score, and those with equal scores by their bytes.
+
+use super::dense::{Dense, Named};
+use super::listpack::{self, Element, Elements, Needle};
+use super::small::Small;
+use super::tree::{Entry, Tree, order_bits};
+use super::{Edit, Large, Stored, compact, form};
+use crate::HashSeed;
+use std::cmp::Ordering;
+
+pub struct Scored {
+    member: Small,
+    score: f64,
+}
+
+impl Named for Scored {
+    fn name(&self) -> &[u8] {
+        self.member.bytes()
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.member.heap_bytes()
+    }
+
+    fn ask(&self) {
+        self.member.ask();
+    }
+}
+
+pub struct LargeSortedSet {
+    members: Dense<Scored>,
+    order: Tree,
+}
+
+/// The outcome of [`SortedSetMut::set`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scoring {
+    /// The member is new.
+    Added,
+    /// The member had another score.
+    Updated,
+    /// The member had this score already.
+    Same,
+}
+
+/// A member that a search compares with. Its bytes are only read if needed, since they are far from the tree's entries
+/// in memory.
+#[derive(Clone, Copy)]
+pub enum Candidate<'a> {
+    /// The bytes of a member of a small set.
+    Read(&'a [u8]),
+    /// A large set, and the member's index.
+    Kept(&'a LargeSortedSet, u32),
+}
+
+impl<'a> Candidate<'a> {
+    #[inline]
+    pub fn bytes(self) -> &'a [u8] {
+        match self {
+            Self::Read(bytes) => bytes,
+            Self::Kept(set, place) => set.members.at(place).name(),
+        }
+    }
+}
+
+/// Compares entries of the tree with a member that has this score: by score, then by bytes.
+fn comparison(members: &Dense<Scored>, score: f64, member: &[u8]) -> impl Fn(Entry) -> Ordering {
+    let bits = order_bits(score);
+    move |entry| entry.bits().cmp(&bits).then_with(|| members.at(entry.place).name().cmp(member))
+}
+
+impl LargeSortedSet {
+    pub(super) fn new(seed: HashSeed) -> Self {
+        Self { members: Dense::new(seed), order: Tree::new() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.members.bytes() + self.order.bytes()
+    }
+
+    /// The member at an index of `members`, which are not in the order of scores.
+    pub(super) fn member(&self, place: usize) -> Option<(&[u8], f64)> {
+        let scored = (place < self.len()).then(|| self.members.at(place as u32))?;
+        Some((scored.member.bytes(), scored.score))
+    }
+
+    /// Prefetches what lookups of these members will read.
+    pub(super) fn ask_all<'a>(&self, members: impl Iterator<Item = &'a [u8]>) {
+        self.members.ask_all(members);
+    }
+
+    /// Prefetches the member at an index.
+    pub(super) fn ask(&self, place: usize) {
+        self.members.ask(place);
+    }
+
+    fn add(&mut self, member: &[u8], score: f64) {
+        let place = self.members.push(Scored { member: Small::new(member), score });
+        self.link(place, member, score);
+    }
+
+    fn link(&mut self, place: u32, member: &[u8], score: f64) {
+        self.order.insert(Entry::new(score, place), &comparison(&self.members, score, member));
+    }
+
+    fn unlink(&mut self, place: u32) {
+        let scored = self.members.at(place);
+        let removed = self.order.remove(&comparison(&self.members, scored.score, scored.name()));
+        debug_assert_eq!(removed.place, place);
+    }
+
+    pub(super) fn set(&mut self, member: &[u8], score: f64) -> Scoring {
+        let Some(place) = self.members.find(member) else {
+            self.add(member, score);
+            return Scoring::Added;
+        };
+        if self.members.at(place).score == score {
+            return Scoring::Same;
+        }
+        self.unlink(place);
+        self.members.change(place, |scored| scored.score = score);
+        self.link(place, member, score);
+        Scoring::Updated
+    }
+
+    fn remove(&mut self, member: &[u8]) -> bool {
+        let Some(place) = self.members.find(member) else { return false };
+        self.unlink(place);
+        let last = self.len() as u32 - 1;
+        if place != last {
+            let scored = self.members.at(last);
+            self.order.set_place(&comparison(&self.members, scored.score, scored.name()), place);
+        }
+        self.members.remove(place);
+        true
+    }
+
+    fn count_before(&self, before: &dyn Fn(f64, Candidate<'_>) -> bool) -> usize {
+        self.order.count_before(&|entry| before(entry.score(), Candidate::Kept(self, entry.place)))
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn check(&self) {
+        let order: Vec<_> = self.order.check();
+        let key = |entry: &Entry| (entry.bits(), self.members.at(entry.place).name());
+        assert!(order.is_sorted_by(|a, b| key(a) < key(b)));
+        assert_eq!(order.len(), self.len());
+        assert!(order.iter().all(|entry| entry.bits() == order_bits(self.members.at(entry.place).score)));
+        assert_eq!(self.members.check() + self.order.bytes(), self.bytes());
+    }
+}
+
+/// The score's entry in a small sorted set: an integer if possible (0 for a negative zero, as in Redis), otherwise the
+/// eight bytes of the float.
+fn score_entry(score: f64) -> listpack::Entry {
+    const EXACT: f64 = (1u64 << 53) as f64;
+    if score.fract() == 0.0 && score.abs() <= EXACT {
+        listpack::integer_entry(score as i64)
+    } else {
+        listpack::bytes_entry(&score.to_bits().to_le_bytes())
+    }
+}
+
+fn score_of(element: Element<'_>) -> f64 {
+    match element {
+        Element::Integer(number) => number as f64,
+        Element::Bytes(bytes) => bytes.try_into().map_or(f64::NAN, |bits| f64::from_bits(u64::from_le_bytes(bits))),
+    }
+}
+
+/// Validates untrusted bytes: every second entry must be a valid score.
+pub(super) fn are_scores(bytes: &[u8]) -> bool {
+    let scores = compact::elements(bytes).skip(1).step_by(2);
+    compact::count(bytes).is_multiple_of(2) && scores.into_iter().all(|score| !score_of(score).is_nan())
+}
+
+#[derive(Clone, Copy)]
+pub enum SortedSetRef<'a> {
+    Compact(&'a [u8]),
+    Large(&'a LargeSortedSet),
+}
+
+impl<'a> SortedSetRef<'a> {
+    /// The number of members.
+    #[expect(clippy::len_without_is_empty, reason = "an empty collection does not exist")]
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Compact(bytes) => compact::count(bytes) / 2,
+            Self::Large(set) => set.len(),
+        }
+    }
+
+    fn compact_pairs(bytes: &'a [u8]) -> impl Iterator<Item = (Element<'a>, f64)> {
+        let mut elements: Elements<'a> = compact::elements(bytes);
+        std::iter::from_fn(move || Some((elements.next()?, score_of(elements.next()?))))
+    }
+
+    pub fn score(&self, member: &[u8]) -> Option<f64> {
+        match *self {
+            Self::Compact(bytes) => {
+                let at = compact::find(bytes, &Needle::new(member), 2)?;
+                Some(score_of(listpack::read(bytes, listpack::skip(bytes, at)).0))
+            }
+            Self::Large(set) => set.members.get(member).map(|scored| scored.score),
+        }
+    }
+
+    /// A member's rank, counted from the lowest score, and its score.
+    pub fn rank(&self, member: &[u8]) -> Option<(usize, f64)> {
+        match *self {
+            Self::Compact(bytes) => {
+                let needle = Needle::new(member);
+                let mut pairs = Self::compact_pairs(bytes).enumerate();
+                pairs.find(|(_, (other, _))| needle.is(*other)).map(|(rank, (_, score))| (rank, score))
+            }
+            Self::Large(set) => {
+                let score = set.members.get(member)?.score;
+                let compare = comparison(&set.members, score, member);
+                Some((set.order.count_before(&|entry| compare(entry).is_lt()), score))
+            }
+        }
+    }
+
+    /// The number of members before a point. `before` must return true for all of these, and false for all others.
+    pub fn count_before(&self, before: &dyn Fn(f64, Candidate<'_>) -> bool) -> usize {
+        match *self {
+            Self::Compact(bytes) => {
+                let mut text = Default::default();
+                let mut pairs = Self::compact_pairs(bytes);
+                let first_after =
+                    pairs.position(|(member, score)| !before(score, Candidate::Read(member.bytes(&mut text))));
+                first_after.unwrap_or(self.len())
+            }
+            Self::Large(set) => set.count_before(before),
+        }
+    }
+
+    /// Visits up to `count` members, starting at rank `from`. With `reverse`, they are visited in descending order;
+    /// `from` still counts from the lowest score.
+    pub fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(Element<'a>, f64)) {
+        match *self {
+            Self::Compact(bytes) if !reverse => {
+                Self::compact_pairs(bytes).skip(from).take(count).for_each(|(member, score)| visit(member, score));
+            }
+            Self::Compact(bytes) => {
+                let mut elements = compact::elements(bytes).rev().skip(2 * (self.len().saturating_sub(from + 1)));
+                for _ in 0..count {
+                    let (Some(score), Some(member)) = (elements.next(), elements.next()) else { return };
+                    visit(member, score_of(score));
+                }
+            }
+            Self::Large(set) => set.order.visit(from, count, reverse, &mut |entry| {
+                let scored = set.members.at(entry.place);
+                visit(Element::Bytes(scored.name()), scored.score);
+            }),
+        }
+    }
+
+    /// The member at an index in stored order, which depends on the set's history and is the same on all replicas. For
+    /// random choices.
+    ///
+    /// # Panics
+    /// If there are not that many members.
+    pub fn at(&self, place: usize) -> (Element<'a>, f64) {
+        match *self {
+            Self::Compact(bytes) => Self::compact_pairs(bytes).nth(place).expect("the place is within the set"),
+            Self::Large(set) => {
+                let scored = set.members.at(place as u32);
+                (Element::Bytes(scored.member.bytes()), scored.score)
+            }
+        }
+    }
+
+    /// Whether [`SortedSetRef::at`] takes O(1).
+    pub fn is_indexed(&self) -> bool {
+        matches!(self, Self::Large(_))
+    }
+
+    /// One step of ZSCAN; returns the next position, or 0 at the end. A small set is visited in one step.
+    pub fn scan(&self, from: u64, count: usize, visit: &mut dyn FnMut(Element<'_>, f64)) -> u64 {
+        match self {
+            Self::Compact(_) => {
+                self.visit(0, self.len(), false, &mut |member, score| visit(member, score));
+                0
+            }
+            Self::Large(set) => {
+                set.members.scan(from, count, &mut |scored| visit(Element::Bytes(scored.name()), scored.score))
+            }
+        }
+    }
+
+    /// The encoding's name in Redis.
+    pub fn encoding(&self) -> &'static str {
+        match self {
+            Self::Compact(bytes) if !form::is_wide(bytes) => "listpack",
+            _ => "skiplist",
+        }
+    }
+}
+
+/// A sorted set that a command is changing.
+pub struct SortedSetMut<'a, 'b>(pub &'b mut Edit<'a>);
+
+impl SortedSetMut<'_, '_> {
+    pub fn read(&self) -> SortedSetRef<'_> {
+        match &*self.0.stored {
+            Stored::Compact(bytes) => SortedSetRef::Compact(bytes),
+            Stored::Large(large) => match &**large {
+                Large::SortedSet(set) => SortedSetRef::Large(set),
+                _ => unreachable!("the kind was checked"),
+            },
+        }
+    }
+
+    /// Announces that `count` members are about to be added. Redis chooses the encoding for all of them at once
+    /// (`zsetTypeMaybeConvert`).
+    pub fn expect(&mut self, count: usize) {
+        if count > self.0.limits.sorted_set_entries as usize {
+            self.enlarge();
+        }
+    }
+
+    /// Converts the set to a large one, in which a command then collects its result.
+    pub fn begin_result(&mut self) {
+        self.enlarge();
+    }
+
+    /// Must be called when the result is complete: converts the set to a small one if it fits (Redis:
+    /// `zsetConvertToListpackIfNeeded`).
+    pub fn end_result(&mut self) {
+        let (set, limits) = (self.read(), self.0.limits);
+        let fits = set.len() <= limits.sorted_set_entries as usize;
+        let (mut small, mut fits) = (compact::new(form::SORTED_SET), fits);
+        let mut text = Default::default();
+        if fits {
+            set.visit(0, set.len(), false, &mut |member, score| {
+                let member = member.bytes(&mut text);
+                if member.len() > limits.sorted_set_value_bytes as usize {
+                    small[0] |= form::WIDE;
+                }
+                fits &= limits.may_be_small(small.len() + member.len(), form::is_wide(&small));
+                if fits {
+                    compact::push(&mut small, &[&listpack::entry(member), &score_entry(score)]);
+                }
+            });
+        }
+        if fits {
+            *self.0.stored = Stored::Compact(small);
+        }
+    }
+
+    /// Sets a member's score, which must not be NaN.
+    pub fn set(&mut self, member: &[u8], score: f64) -> Scoring {
+        debug_assert!(!score.is_nan());
+        let limits = self.0.limits;
+        let is_long = member.len() > limits.sorted_set_value_bytes as usize;
+        let stays_small = self.0.stays_small(member.len(), is_long);
+        let scoring = match &mut *self.0.stored {
+            Stored::Large(large) => match &mut **large {
+                Large::SortedSet(set) => set.set(member, score),
+                _ => unreachable!("the kind was checked"),
+            },
+            Stored::Compact(bytes) => match compact::find(bytes, &Needle::new(member), 2) {
+                Some(at) if score_of(listpack::read(bytes, listpack::skip(bytes, at)).0) == score => Scoring::Same,
+                Some(at) => {
+                    compact::remove(bytes, at, 2);
+                    Self::insert_compact(bytes, member, score);
+                    Scoring::Updated
+                }
+                None if compact::count(bytes) / 2 < limits.sorted_set_entries as usize && stays_small => {
+                    Self::insert_compact(bytes, member, score);
+                    if is_long {
+                        self.0.widen();
+                    }
+                    Scoring::Added
+                }
+                None => {
+                    self.enlarge();
+                    self.set(member, score)
+                }
+            },
+        };
+        self.0.changed |= scoring != Scoring::Same;
+        scoring
+    }
+
+    fn insert_compact(bytes: &mut Vec<u8>, member: &[u8], score: f64) {
+        let (mut at, bits) = (compact::HEAD, order_bits(score));
+        let mut text = Default::default();
+        let mut elements = compact::elements(bytes);
+        while let (Some(other), Some(other_score)) = (elements.next(), elements.next()) {
+            if (order_bits(score_of(other_score)), other.bytes(&mut text)) > (bits, member) {
+                break;
+            }
+            at = elements.at();
+        }
+        let mut entries = listpack::entry(member);
+        entries.extend_from_slice(&score_entry(score));
+        bytes.reserve_exact(entries.len());
+        listpack::insert(bytes, at, &entries);
+        let count = compact::count(bytes);
+        compact::set_count(bytes, count + 2);
+    }
+
+    /// Removes a member; returns false if there is none.
+    pub fn remove(&mut self, member: &[u8]) -> bool {
+        let removed = match &mut *self.0.stored {
+            Stored::Large(large) => match &mut **large {
+                Large::SortedSet(set) => set.remove(member),
+                _ => unreachable!("the kind was checked"),
+            },
+            Stored::Compact(bytes) => {
+                let at = compact::find(bytes, &Needle::new(member), 2);
+                at.map(|at| compact::remove(bytes, at, 2)).is_some()
+            }
+        };
+        self.0.changed |= removed;
+        removed
+    }
+
+    /// Removes `count` members from rank `from` on.
+    pub fn remove_ranks(&mut self, from: usize, count: usize) {
+        if let Stored::Compact(bytes) = &mut *self.0.stored {
+            if count > 0 {
+                let at = listpack::nth(bytes, compact::HEAD, 2 * from);
+                compact::remove(bytes, at, 2 * count);
+                self.0.changed = true;
+            }
+            return;
+        }
+        let mut members = Vec::with_capacity(count);
+        self.read().visit(from, count, false, &mut |member, _| members.push(member.to_vec()));
+        members.iter().for_each(|member| {
+            self.remove(member);
+        });
+    }
+
+    /// Converts the set to a large one.
+    fn enlarge(&mut self) {
+        if let Stored::Compact(bytes) = &*self.0.stored {
+            let mut large = LargeSortedSet::new(self.0.seed);
+            let mut text = Default::default();
+            for (member, score) in SortedSetRef::compact_pairs(bytes) {
+                large.set(member.bytes(&mut text), score);
+            }
+            *self.0.stored = Stored::Large(Box::new(Large::SortedSet(large)));
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! The databases that SELECT chooses among.
+//!
+//! Each database has its own items, watches and, during a snapshot, snapshot reader. Those of the selected database are
+//! stored inline in the region; those of the others are boxed. So an item of database 0 costs no extra byte, and a
+//! command on it costs only a check of the selection. Swapping, flushing and counting a database take O(1). A database
+//! with no items, watches or snapshot reader takes no memory.
+
+use super::arena::{Mark, Ref};
+use super::changes::{self, How};
+use super::items::Items;
+use super::order::{Ranked, Walk};
+use super::store::{Region, item_digest, mark_of, mix, victim};
+use super::view::View;
+use super::watch::Watches;
+use super::{EvictionOrder, Lot, Victim};
+use larder_base::clock::UnixMs;
+use larder_base::ids::DatabaseNo;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+struct Database {
+    items: Items,
+    watches: Watches,
+    view: Option<Box<View>>,
+}
+
+impl Database {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.items.bytes() + self.view.as_ref().map_or(0, |view| size_of::<View>() + view.bytes())
+    }
+
+    /// Whether the database can be dropped: it has no items, watches or snapshot reader.
+    fn is_idle(&self) -> bool {
+        self.items.table.len() == 0 && self.watches.is_empty() && self.view.is_none()
+    }
+}
+
+/// The databases that are not selected and not idle, sorted by number.
+#[derive(Default)]
+pub(super) struct Others {
+    list: Vec<(DatabaseNo, Box<Database>)>,
+    bytes: usize,
+}
+
+impl Others {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn bytes_of(database: &Database) -> usize {
+        database.bytes() + size_of::<(DatabaseNo, Box<Database>)>()
+    }
+
+    fn find(&self, database: DatabaseNo) -> Result<usize, usize> {
+        self.list.binary_search_by_key(&database, |(number, _)| *number)
+    }
+
+    fn get(&self, database: DatabaseNo) -> Option<&Database> {
+        self.find(database).ok().map(|at| &*self.list[at].1)
+    }
+
+    fn take(&mut self, database: DatabaseNo) -> Option<Box<Database>> {
+        let at = self.find(database).ok()?;
+        let (_, taken) = self.list.remove(at);
+        self.bytes -= Self::bytes_of(&taken);
+        Some(taken)
+    }
+
+    /// Adds a database that is not in the list, unless it is idle.
+    fn put(&mut self, number: DatabaseNo, database: Box<Database>) {
+        if database.is_idle() {
+            return;
+        }
+        let at = self.find(number).unwrap_or_else(|at| at);
+        self.bytes += Self::bytes_of(&database);
+        self.list.insert(at, (number, database));
+    }
+}
+
+/// Statistics of a database, in one partition or in several.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DatabaseFigures {
+    /// Items, including expired ones that have not been removed yet.
+    pub keys: u64,
+    /// Items with a deadline.
+    pub expires: u64,
+    /// Hashes with a deadline on at least one field.
+    pub subexpiry: u64,
+    /// Sum of the remaining TTLs.
+    pub ttl_sum_ms: u128,
+}
+
+impl DatabaseFigures {
+    fn of(items: &Items, now: UnixMs) -> Self {
+        let expires = items.deadlines.len() as u64;
+        Self {
+            keys: items.table.len() as u64,
+            expires,
+            subexpiry: items.field_deadlines.len() as u64,
+            ttl_sum_ms: items.deadlines.sum().saturating_sub(u128::from(now) * u128::from(expires)),
+        }
+    }
+
+    /// Adds the stats of another partition.
+    pub fn add(&mut self, other: &Self) {
+        self.keys += other.keys;
+        self.expires += other.expires;
+        self.subexpiry += other.subexpiry;
+        self.ttl_sum_ms += other.ttl_sum_ms;
+    }
+
+    pub fn average_ttl_ms(&self) -> u64 {
+        self.ttl_sum_ms.checked_div(u128::from(self.expires)).unwrap_or(0) as u64
+    }
+}
+
+/// Methods that deal with databases.
+impl Region {
+    pub fn database(&self) -> DatabaseNo {
+        self.database
+    }
+
+    /// Selects the database that methods work on from now on.
+    #[inline]
+    pub fn select(&mut self, database: DatabaseNo) {
+        if database != self.database {
+            self.switch(database);
+        }
+    }
+
+    #[inline(never)]
+    fn switch(&mut self, to: DatabaseNo) {
+        let mut other = self.take_other(to);
+        std::mem::swap(&mut self.items, &mut other.items);
+        std::mem::swap(&mut self.watches, &mut other.watches);
+        std::mem::swap(&mut self.view, &mut other.view);
+        let from = std::mem::replace(&mut self.database, to);
+        self.others.put(from, other);
+    }
+
+    fn take_other(&mut self, database: DatabaseNo) -> Box<Database> {
+        let taken = self.others.take(database);
+        taken.unwrap_or_else(|| {
+            Box::new(Database { items: self.empty_items(database), watches: Watches::default(), view: None })
+        })
+    }
+
+    /// Selects each database that is not idle in turn, the selected one first, and calls `visit`.
+    pub(super) fn each_database(&mut self, mut visit: impl FnMut(&mut Self)) {
+        visit(self);
+        if self.others.is_empty() {
+            return;
+        }
+        let selected = self.database;
+        let others: SmallVec<[DatabaseNo; 16]> = self.others.list.iter().map(|(number, _)| *number).collect();
+        for database in others {
+            self.select(database);
+            visit(self);
+        }
+        self.select(selected);
+    }
+
+    fn all_items(&self) -> impl Iterator<Item = (DatabaseNo, &Items)> {
+        let others = self.others.list.iter().map(|(number, database)| (*number, &database.items));
+        std::iter::once((self.database, &self.items)).chain(others)
+    }
+
+    /// Calls `visit` with the items of every database. Reading an order refines it, so its memory usage may change
+    /// slightly.
+    fn refine<T>(&mut self, visit: impl FnOnce(&mut dyn Iterator<Item = (DatabaseNo, &mut Items)>) -> T) -> T {
+        let others = self.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
+        let result = visit(&mut std::iter::once((self.database, &mut self.items)).chain(others));
+        self.account_again();
+        result
+    }
+
+    /// Updates the memory accounting after orders were read.
+    pub(super) fn account_again(&mut self) {
+        self.others.bytes = self.others.list.iter().map(|(_, database)| Others::bytes_of(database)).sum();
+    }
+
+    /// A pseudo-random number below `end`.
+    pub(super) fn roll_below(&mut self, end: usize) -> usize {
+        self.items.dice_below(end)
+    }
+
+    /// Whether the open snapshot reader has more data.
+    pub(super) fn has_unread(&self) -> bool {
+        !self.unread_views().is_empty()
+    }
+
+    pub(super) fn items_of(&self, database: DatabaseNo) -> Option<&Items> {
+        if database == self.database { Some(&self.items) } else { self.others.get(database).map(|other| &other.items) }
+    }
+
+    pub fn total_len(&self) -> usize {
+        self.all_items().map(|(_, items)| items.table.len()).sum()
+    }
+
+    pub fn len_of(&self, database: DatabaseNo) -> usize {
+        self.items_of(database).map_or(0, |items| items.table.len())
+    }
+
+    /// The databases that have items, with their statistics.
+    pub fn figures(&self, now: UnixMs) -> impl Iterator<Item = (DatabaseNo, DatabaseFigures)> {
+        let some = self.all_items().filter(|(_, items)| items.table.len() > 0);
+        some.map(move |(database, items)| (database, DatabaseFigures::of(items, now)))
+    }
+
+    /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
+    pub fn held_expiries(&self) -> usize {
+        let held = larder_base::limits::HELD_EXPIRY_MS;
+        let hashes =
+            |items: &Items| items.field_deadlines.due(held.end - 1) - items.field_deadlines.due(held.start - 1);
+        self.all_items().map(|(_, items)| items.deadlines.held() + hashes(items)).sum()
+    }
+
+    /// Whether `key` of a database holds an item whose deadline has passed at `now`.
+    pub fn is_due_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
+        self.items_of(database).is_some_and(|items| {
+            items.find(items.heap.hash(key), key).is_some_and(|(_, at)| items.heap.is_due(at, now))
+        })
+    }
+
+    /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of
+    /// them. An open snapshot reader moves with its items.
+    pub fn swap_databases(&mut self, one: DatabaseNo, other: DatabaseNo) {
+        if one == other {
+            return;
+        }
+        changes::note(one, b"", How::Cleared);
+        let selected = self.database;
+        self.select(one);
+        let mut taken = self.take_other(other);
+        let there = |key: &[u8]| {
+            [&self.items, &taken.items].iter().any(|items| items.find(items.heap.hash(key), key).is_some())
+        };
+        self.watches.signal_all(there);
+        taken.watches.signal_all(there);
+        std::mem::swap(&mut self.items, &mut taken.items);
+        std::mem::swap(&mut self.view, &mut taken.view);
+        self.others.put(other, taken);
+        // Eviction policies belong to database numbers, so they are not swapped.
+        if self.policies.of(one) != self.policies.of(other) {
+            self.keep_uses();
+            self.select(other);
+            self.keep_uses();
+        }
+        self.select(selected);
+    }
+
+    /// [`Region::clear`] for all databases.
+    pub fn clear_all(&mut self) -> impl Send + use<> {
+        let mut held = Vec::new();
+        self.each_database(|keyspace| held.push(keyspace.clear()));
+        held
+    }
+
+    /// Returns up to `limit` keys, from all databases, that [`Region::reap`] has work for at `now`: first expired
+    /// items, earliest deadline first, then hashes with expired fields.
+    pub fn due(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
+        let several = !self.others.is_empty();
+        let mut found: Vec<(UnixMs, DatabaseNo, Vec<u8>)> = Vec::new();
+        self.refine(|all| {
+            for (database, items) in all {
+                let before = found.len();
+                items.walk_due(now, |heap, (deadline, at)| {
+                    let more = found.len() - before < limit;
+                    if more {
+                        found.push((deadline, database, heap.key(at).to_vec()));
+                    }
+                    more
+                });
+            }
+        });
+        let order = |found: &mut Vec<(UnixMs, DatabaseNo, Vec<u8>)>, limit| {
+            if several {
+                found.sort_by_key(|(deadline, ..)| *deadline);
+                found.truncate(limit);
+            }
+        };
+        order(&mut found, limit);
+        let left = limit - found.len();
+        let mut fields = Vec::new();
+        for (database, items) in self.all_items() {
+            let due = items.field_deadlines.soonest_first().take(left).take_while(|(deadline, _)| *deadline <= now);
+            fields.extend(due.map(|(deadline, at)| (deadline, database, items.heap.key(at).to_vec())));
+        }
+        order(&mut fields, left);
+        found.into_iter().chain(fields).map(|(_, database, key)| (database, key)).collect()
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub fn next_deadline(&mut self) -> Option<UnixMs> {
+        let fields = |items: &Items| items.field_deadlines.soonest_first().next().map(|(deadline, _)| deadline);
+        self.refine(|all| all.flat_map(|(_, items)| [items.soonest(), fields(items)]).flatten().min())
+    }
+
+    /// [`Region::victims_of`] for several databases.
+    pub(super) fn victims_of_several(
+        &mut self,
+        lot: Lot,
+        order: EvictionOrder,
+        volatile: bool,
+        take: &mut dyn FnMut(Victim<'_>) -> bool,
+    ) {
+        match order {
+            EvictionOrder::Recency | EvictionOrder::Deadline => {
+                victims_in_order(std::iter::once(&mut *self), lot, order, take);
+                self.account_again();
+            }
+            _ => self.victims_of_samples(lot, order, volatile, take),
+        }
+    }
+
+    /// Takes each victim from a randomly chosen database, weighted by the number of candidates there.
+    fn victims_of_samples(
+        &mut self,
+        lot: Lot,
+        order: EvictionOrder,
+        volatile: bool,
+        take: &mut dyn FnMut(Victim<'_>) -> bool,
+    ) {
+        let selected = self.database;
+        let population = |items: &Items| if volatile { items.deadlines.len() } else { items.table.len() };
+        let wanted = self.all_items().filter(|(database, _)| self.policies.has(lot, *database));
+        let mut databases: Vec<(DatabaseNo, usize, SmallVec<[Ref; 16]>)> =
+            wanted.map(|(database, items)| (database, population(items), SmallVec::new())).collect();
+        loop {
+            let total: usize = databases.iter().map(|(_, left, _)| left).sum();
+            if total == 0 {
+                break;
+            }
+            let mut chosen = self.items.dice_below(total);
+            let found = databases.iter_mut().find(|(_, left, _)| {
+                let here = chosen < *left;
+                chosen = chosen.saturating_sub(*left);
+                here
+            });
+            let Some((database, left, offered)) = found else { break };
+            self.select(*database);
+            let Some(at) = self.worst_of_a_sample(order, volatile, offered) else {
+                *left = 0;
+                continue;
+            };
+            *left -= 1;
+            offered.push(at);
+            if !take(victim(*database, &self.items.heap, at)) {
+                break;
+            }
+        }
+        self.select(selected);
+    }
+
+    /// Whether an awaited key of any database was touched: changed, stored or removed.
+    #[inline]
+    pub fn has_touched(&self) -> bool {
+        self.watches.has_touched() || self.others.list.iter().any(|(_, other)| other.watches.has_touched())
+    }
+
+    /// Returns the awaited keys that were touched since the last call, with the numbers of their first touches.
+    pub fn take_touched(&mut self) -> Vec<(u64, DatabaseNo, Arc<[u8]>)> {
+        let mut touched = Vec::new();
+        self.each_database(|keyspace| {
+            let database = keyspace.database;
+            touched.extend(keyspace.watches.take_touched().into_iter().map(|(turn, key)| (turn, database, key)));
+        });
+        touched
+    }
+
+    pub(super) fn views(&self) -> impl Iterator<Item = &View> {
+        let others = self.others.list.iter().map(|(_, database)| &database.view);
+        std::iter::once(&self.view).chain(others).filter_map(|view| view.as_deref())
+    }
+
+    /// The databases whose snapshot readers have more data, each with the size of its backlog.
+    pub(super) fn unread_views(&self) -> SmallVec<[(DatabaseNo, usize); 16]> {
+        let others = self.others.list.iter().map(|(number, database)| (*number, &database.view));
+        let all = std::iter::once((self.database, &self.view)).chain(others);
+        let views = all.filter_map(|(number, view)| Some((number, view.as_deref()?)));
+        views.filter(|(_, view)| view.has_more()).map(|(number, view)| (number, view.backlog_bytes())).collect()
+    }
+
+    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
+    /// replicas that applied the same entries.
+    pub fn digest(&self) -> u64 {
+        self.all_items().fold(0, |sum, (database, items)| {
+            let of_item = |at: Ref| match (database, item_digest(items.heap.key(at), items.heap.item(at))) {
+                (DatabaseNo::FIRST, digest) => digest,
+                (DatabaseNo(number), digest) => mix(digest ^ mix(u64::from(number))),
+            };
+            items.table.items().fold(sum, |sum: u64, at| sum.wrapping_add(of_item(at)))
+        })
+    }
+}
+
+/// Offers the items of several regions, from all databases of an eviction group, in eviction order until `take` returns
+/// false. The caller must call [`Region::account_again`] afterwards.
+pub(super) fn victims_in_order<'a>(
+    regions: impl Iterator<Item = &'a mut Region>,
+    lot: Lot,
+    order: EvictionOrder,
+    take: &mut dyn FnMut(Victim<'_>) -> bool,
+) {
+    let mark = mark_of(order);
+    let mut lines: Vec<Line<'_>> = Vec::new();
+    for region in regions {
+        let others = region.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
+        let all = std::iter::once((region.database, &mut region.items)).chain(others);
+        let wanted = all.filter(|(database, _)| region.policies.has(lot, *database));
+        lines.extend(wanted.map(|(database, items)| Line::new(database, items, mark)));
+    }
+    loop {
+        let first = lines.iter_mut().filter_map(|line| Some((line.head?, line))).min_by_key(|(head, _)| *head);
+        let Some(((_, at), line)) = first else { break };
+        if !take(victim(line.database, &line.items.heap, at)) {
+            break;
+        }
+        line.head = line.items.next(mark, &mut line.walk);
+    }
+    lines.into_iter().for_each(|line| line.items.end(mark, line.walk));
+}
+
+/// A walk through one database's items in order, with the next item already looked up.
+struct Line<'a> {
+    database: DatabaseNo,
+    items: &'a mut Items,
+    walk: Walk,
+    head: Option<Ranked>,
+}
+
+impl<'a> Line<'a> {
+    fn new(database: DatabaseNo, items: &'a mut Items, mark: Mark) -> Self {
+        let mut walk = Walk::default();
+        let head = items.next(mark, &mut walk);
+        Self { database, items, walk, head }
+    }
+}
+
+#[cfg(test)]
+#[path = "databases_tests.rs"]
+mod tests;
+
+#[cfg(any(test, feature = "testing"))]
+impl Others {
+    /// Bytes of the boxes and the list, without the contents of the databases; to recompute the memory accounting.
+    pub(super) fn own_bytes(&self) -> usize {
+        self.list.len() * (size_of::<(DatabaseNo, Box<Database>)>() + size_of::<Database>())
+    }
+}

@@ -1,0 +1,208 @@
+//! Which keys a partition holds, and how merges and splits move them. Keys move as whole regions, so the time does not
+//! depend on the number of items.
+//!
+//! ```text
+//! first partition:  Own ---------------- gather ---> All ---- part ----> Own
+//! each other one:   Own --close--> Closed --gather--> Nothing --part--> Returned --open--> Own
+//! ```
+//! The partition map epoch ([`Layout`]) counts merges and splits. A step from an earlier epoch has no effect.
+
+use super::sizes::Sizes;
+use super::store::Region;
+use super::{HashSeed, Keyspace, reclaim};
+use larder_base::layout::Layout;
+
+/// Which keys a partition holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(u8)]
+pub enum Extent {
+    /// The keys of its own slots.
+    #[default]
+    Own = 0,
+    /// The keys of all partitions.
+    All = 1,
+    /// No keys: they are merged into the first partition.
+    Nothing = 2,
+    /// Its own keys, frozen: the first partition is about to take them over.
+    Closed = 3,
+    /// Its own keys, returned by the first partition. The partition is about to be reopened.
+    Returned = 4,
+}
+
+impl Extent {
+    /// The extent with this number, if there is one.
+    pub fn from_number(number: u8) -> Option<Self> {
+        [Self::Own, Self::All, Self::Nothing, Self::Closed, Self::Returned]
+            .into_iter()
+            .find(|extent| *extent as u8 == number)
+    }
+
+    /// Whether the partition cannot serve commands, because its keys are in the first partition or in transit.
+    #[inline]
+    pub fn is_elsewhere(self) -> bool {
+        matches!(self, Self::Nothing | Self::Closed | Self::Returned)
+    }
+
+    /// Whether the keys are in transit: a merge or split has started and must be completed.
+    pub fn is_between(self) -> bool {
+        matches!(self, Self::Closed | Self::Returned)
+    }
+}
+
+/// The parameters for creating an empty keyspace that can load the items of another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shape {
+    pub extent: Extent,
+    /// The partition map epoch that the partition applied last.
+    pub layout: Layout,
+    /// The number of regions: one for each partition whose keys the keyspace can hold.
+    pub regions: u16,
+}
+
+impl Shape {
+    /// The shape of a partition whose keys have never been merged.
+    pub const FIRST: Self = Self { extent: Extent::Own, layout: Layout(0), regions: 1 };
+
+    /// The shape of an empty partition, in a cluster of `partitions` partitions, once the epoch `layout` is fully
+    /// applied.
+    pub fn of(layout: Layout, is_first: bool, partitions: u16) -> Self {
+        match (layout.is_together(), is_first) {
+            (false, _) => Self { layout, ..Self::FIRST },
+            (true, true) => Self { extent: Extent::All, layout, regions: partitions },
+            (true, false) => Self { extent: Extent::Nothing, layout, regions: 1 },
+        }
+    }
+}
+
+/// Which keys a command needs to find in a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[repr(u8)]
+pub enum Scope {
+    /// The keys of the partition's own slots. It may hold others, too.
+    #[default]
+    Own = 0,
+    /// Possibly keys of other partitions. Only the first partition qualifies, and only while partitions are merged.
+    All = 1,
+    /// Exactly the partition's own keys, because the command is sent to every partition.
+    OwnOnly = 2,
+    /// No keys: the command addresses the partition itself.
+    Nothing = 3,
+}
+
+impl Keyspace {
+    /// An empty keyspace for a partition's own keys.
+    pub fn new(seed: HashSeed) -> Self {
+        Self {
+            own: Region::new(seed),
+            others: Vec::new(),
+            extent: Extent::Own,
+            layout: Layout::default(),
+            latest: 0,
+            sizes: Sizes::default(),
+        }
+    }
+
+    /// An empty keyspace of this shape.
+    pub fn of_shape(seed: HashSeed, Shape { extent, layout, regions }: Shape) -> Self {
+        let others = if extent == Extent::All { 1..regions } else { 0..0 };
+        Self { extent, layout, others: others.map(|_| Region::new(seed)).collect(), ..Self::new(seed) }
+    }
+
+    pub fn shape(&self) -> Shape {
+        Shape { extent: self.extent, layout: self.layout, regions: self.regions() }
+    }
+
+    #[inline]
+    pub fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    /// The partition map epoch that the partition applied last.
+    pub fn layout(&self) -> Layout {
+        self.layout
+    }
+
+    /// Whether this keyspace is responsible for all keys in `scope`, whether or not they exist.
+    #[inline]
+    pub fn serves(&self, scope: Scope) -> bool {
+        match self.extent {
+            Extent::Own => scope != Scope::All,
+            Extent::All => scope != Scope::OwnOnly,
+            Extent::Nothing | Extent::Closed | Extent::Returned => scope == Scope::Nothing,
+        }
+    }
+
+    /// Freezes the items until [`Keyspace::gather`] takes them.
+    pub fn close(&mut self, layout: Layout) {
+        if layout > self.layout {
+            self.layout = layout;
+            if self.extent == Extent::Own {
+                self.extent = Extent::Closed;
+            }
+        }
+    }
+
+    /// Detaches and returns the items of a closed partition, which the first partition has received from another
+    /// source. Watched keys count as changed.
+    pub fn give_up(&mut self) -> Self {
+        self.abandon_watches();
+        let shape = Shape { extent: Extent::Nothing, layout: self.layout, regions: 1 };
+        let mut empty = Self::of_shape(self.seed(), shape);
+        empty.select(self.database());
+        empty.succeed(self);
+        std::mem::replace(self, empty)
+    }
+
+    /// Reopens the items that [`Keyspace::part`] has returned to this partition. Returns false if they have not been
+    /// returned.
+    pub fn open(&mut self, layout: Layout) -> bool {
+        if layout > self.layout {
+            if !matches!(self.extent, Extent::Own | Extent::Returned) {
+                return false;
+            }
+            (self.extent, self.layout) = (Extent::Own, layout);
+        }
+        true
+    }
+
+    /// Merges the keyspaces of all other partitions, given in order, into this one, and leaves them empty. Watched and
+    /// awaited keys move with the items.
+    pub fn gather(&mut self, others: &mut [&mut Self], layout: Layout) {
+        let seed = self.seed();
+        self.others = others
+            .iter_mut()
+            .map(|other| {
+                other.select(self.database());
+                // A snapshot in progress restarts from the keyspace that is left, which is empty.
+                reclaim::later(other.close_view());
+                let mut empty = Self::of_shape(seed, Shape { extent: Extent::Nothing, layout, regions: 1 });
+                empty.succeed(other);
+                std::mem::replace(*other, empty).own
+            })
+            .collect();
+        (self.extent, self.layout, self.sizes) = (Extent::All, layout, Sizes::default());
+        let latest = self.others.iter().enumerate().max_by_key(|(_, region)| region.tick);
+        self.latest = latest.filter(|(_, region)| region.tick > self.own.tick).map_or(0, |(at, _)| at + 1);
+    }
+
+    /// Splits a merged keyspace: returns the keys of all other partitions to their keyspaces, given in order. The
+    /// region for a `None` is dropped. The keyspaces get the extent and epoch in `given`. Watched keys count as
+    /// changed.
+    pub fn part(&mut self, others: Vec<Option<&mut Self>>, layout: Layout, given: (Extent, Layout)) {
+        self.abandon_watches();
+        reclaim::later(self.close_view());
+        for (region, other) in std::mem::take(&mut self.others).into_iter().zip(others) {
+            let Some(other) = other else {
+                reclaim::later(region);
+                continue;
+            };
+            let database = other.database();
+            let (extent, layout) = given;
+            let mut own = Self { own: region, extent, layout, ..Self::new(other.seed()) };
+            own.succeed(other);
+            own.select(database);
+            reclaim::later(std::mem::replace(other, own));
+        }
+        (self.extent, self.layout, self.latest) = (Extent::Own, layout, 0);
+    }
+}

@@ -1,0 +1,234 @@
+//! Item storage: chunks and overflow values. Sufficient for reading items.
+
+use super::arena::{Arena, Ref};
+use super::chunk::{self, Parts, Shape, Window};
+use super::collections::Large;
+use super::memory::prefetch::prefetch;
+use super::outside::{Body, OverflowValue, OverflowValues};
+use super::recency::Uses;
+use super::store::is_due;
+use super::table::Hashes;
+use super::{HashSeed, ItemRef, ValueRef, collections};
+use larder_base::clock::{Tick, UnixMs};
+use siphasher::sip::SipHasher13;
+
+/// The beginning of a chunk. It nearly always contains the whole key.
+const CHUNK_HEAD_BYTES: usize = 64;
+
+pub(super) struct Heap {
+    pub(super) arena: Arena,
+    pub(super) outsides: OverflowValues,
+    /// The deadlines that can be stored in four bytes.
+    pub(super) window: Window,
+    /// The format of the access records in chunks.
+    pub(super) uses: Uses,
+    hasher: SipHasher13,
+}
+
+impl Hashes for Heap {
+    fn hash(&self, at: Ref) -> u64 {
+        self.hash_at(at)
+    }
+
+    fn ask(&self, at: Ref) {
+        let chunk = self.arena.chunk(at);
+        prefetch(chunk.get(..CHUNK_HEAD_BYTES).unwrap_or(chunk));
+    }
+}
+
+impl Heap {
+    pub(super) fn new(seed: HashSeed) -> Self {
+        Self {
+            arena: Arena::new(),
+            outsides: OverflowValues::default(),
+            window: Window::default(),
+            uses: Uses::new(),
+            hasher: SipHasher13::new_with_key(&seed.0),
+        }
+    }
+
+    pub(super) fn hash(&self, key: &[u8]) -> u64 {
+        self.hasher.hash(key)
+    }
+
+    pub(super) fn hash_at(&self, at: Ref) -> u64 {
+        self.hash(self.key(at))
+    }
+
+    #[inline]
+    pub(super) fn parts(&self, at: Ref) -> (&[u8], Parts) {
+        let chunk = self.arena.chunk(at);
+        (chunk, Parts::of(chunk))
+    }
+
+    pub(super) fn outside(&self, at: Ref) -> Option<&OverflowValue> {
+        let (chunk, parts) = self.parts(at);
+        parts.is_outside().then(|| self.outsides.get(parts.outside(chunk)))
+    }
+
+    #[inline]
+    pub(super) fn key(&self, at: Ref) -> &[u8] {
+        let (chunk, parts) = self.parts(at);
+        if parts.is_outside()
+            && let Some(key) = &self.outsides.get(parts.outside(chunk)).key
+        {
+            return key;
+        }
+        parts.key(chunk)
+    }
+
+    pub(super) fn deadline(&self, at: Ref) -> Option<UnixMs> {
+        let (chunk, parts) = self.parts(at);
+        parts.deadline(chunk, self.window)
+    }
+
+    /// The soonest deadline of an item's fields, if it is a hash with a deadline on some field.
+    #[inline]
+    pub(super) fn field_deadline(&self, at: Ref) -> Option<UnixMs> {
+        let (chunk, parts) = self.parts(at);
+        if parts.is_collection() { self.collection_field_deadline(chunk, parts) } else { None }
+    }
+
+    #[inline(never)]
+    fn collection_field_deadline(&self, chunk: &[u8], parts: Parts) -> Option<UnixMs> {
+        if !parts.is_outside() {
+            return collections::first_field_deadline(parts.value(chunk));
+        }
+        match &self.outsides.get(parts.outside(chunk)).body {
+            Body::Run(_) => None,
+            Body::Bytes(bytes) => collections::first_field_deadline(bytes),
+            Body::Large(large) => match &**large {
+                Large::Hash(hash) => hash.first_deadline(),
+                _ => None,
+            },
+        }
+    }
+
+    /// Whether an item no longer exists at `now`: its own deadline has passed, or those of all its fields.
+    #[inline]
+    pub(super) fn is_due(&self, at: Ref, now: UnixMs) -> bool {
+        let (chunk, parts) = self.parts(at);
+        is_due(parts.deadline(chunk, self.window), now)
+            || (parts.is_collection() && self.all_fields_due(chunk, parts, now))
+    }
+
+    /// Whether an item is a hash all of whose fields have expired at `now`.
+    #[inline(never)]
+    fn all_fields_due(&self, chunk: &[u8], parts: Parts, now: UnixMs) -> bool {
+        is_due(self.collection_field_deadline(chunk, parts), now)
+            && matches!(self.uncommon(chunk, parts), ValueRef::Hash(hash) if hash.at_instant(now).is_empty())
+    }
+
+    /// The item without the hash fields that have expired at `now`.
+    #[inline]
+    pub(super) fn item_at(&self, at: Ref, now: UnixMs) -> ItemRef<'_> {
+        let item = self.item(at);
+        match item.value {
+            ValueRef::Hash(hash) => ItemRef { value: ValueRef::Hash(hash.at_instant(now)), ..item },
+            _ => item,
+        }
+    }
+
+    /// Records when an item was used last, and how often, if uses are counted.
+    #[inline]
+    pub(super) fn write_use(&mut self, at: Ref, tick: Tick, count: u16) {
+        self.uses.write(self.arena.chunk_mut(at), tick, count);
+    }
+
+    pub(super) fn last_access(&self, at: Ref) -> Tick {
+        self.uses.last_access(self.arena.chunk(at))
+    }
+
+    #[inline]
+    pub(super) fn item(&self, at: Ref) -> ItemRef<'_> {
+        let (chunk, parts) = self.parts(at);
+        let value = if parts.is_plain() { ValueRef::String(parts.value(chunk)) } else { self.uncommon(chunk, parts) };
+        ItemRef { value, deadline: parts.deadline(chunk, self.window), last_access: self.uses.last_access(chunk) }
+    }
+
+    /// Reads a value on the slow path: an overflow value or a collection.
+    #[inline(never)]
+    fn uncommon<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> ValueRef<'a> {
+        let bytes = if parts.is_outside() {
+            match &self.outsides.get(parts.outside(chunk)).body {
+                Body::Run(run) => run.bytes(self.arena.frames()),
+                Body::Bytes(bytes) => bytes,
+                Body::Large(large) => return collections::large_ref(large),
+            }
+        } else {
+            parts.value(chunk)
+        };
+        if parts.is_collection() { collections::compact_ref(bytes) } else { ValueRef::String(bytes) }
+    }
+
+    pub(super) fn value_mut(&mut self, at: Ref) -> &mut [u8] {
+        let parts = Parts::of(self.arena.chunk(at));
+        if parts.is_outside() {
+            let name = parts.outside(self.arena.chunk(at));
+            self.outsides.value_mut(name, self.arena.frames_mut())
+        } else {
+            parts.value_mut(self.arena.chunk_mut(at))
+        }
+    }
+
+    /// Whether the key of this chunk's item is stored in its overflow value.
+    #[inline]
+    pub(super) fn is_key_outside(&self, chunk: &[u8], parts: Parts) -> bool {
+        parts.is_outside() && self.outsides.get(parts.outside(chunk)).key.is_some()
+    }
+
+    /// The shape that an item needs for its present value and this deadline.
+    pub(super) fn shape_wanted(&self, at: Ref, deadline: Option<UnixMs>) -> Shape {
+        let (key, (chunk, parts)) = (self.key(at).len(), self.parts(at));
+        let deadline = self.window.bytes_of(deadline);
+        let value = match self.outside(at).map(|outside| &outside.body) {
+            Some(Body::Large(_)) => return Shape::large(key, deadline),
+            Some(Body::Run(run)) => run.len(),
+            Some(Body::Bytes(bytes)) => bytes.len(),
+            None => parts.value(chunk).len(),
+        };
+        Shape::new(key, value, deadline).collection(parts.is_collection())
+    }
+
+    /// The size of an item's chunk and overflow value.
+    pub(super) fn item_bytes(&self, at: Ref) -> usize {
+        let outside = self.outside(at).map_or(0, |outside| size_of::<OverflowValue>() + outside.bytes());
+        self.arena.chunk(at).len() + outside
+    }
+
+    /// Allocates a chunk and writes everything to it but the use and the value.
+    pub(super) fn create(
+        &mut self,
+        shape: &Shape,
+        key: &[u8],
+        deadline: Option<UnixMs>,
+        body: impl FnOnce() -> Body,
+    ) -> Ref {
+        let at = self.arena.allocate(shape.bytes());
+        let outside = if shape.outside {
+            let key = shape.key_outside.then(|| key.into());
+            self.outsides.insert(OverflowValue { owner: at, key, body: body() })
+        } else {
+            0
+        };
+        let chunk = self.arena.chunk_mut(at);
+        chunk::write(chunk, shape, key, outside);
+        Parts::of(chunk).write_deadline(chunk, deadline);
+        at
+    }
+
+    /// Removes an item's overflow value, before its chunk is freed.
+    pub(super) fn take_outside(&mut self, at: Ref) -> Option<OverflowValue> {
+        let (chunk, parts) = self.parts(at);
+        if !parts.is_outside() {
+            return None;
+        }
+        let name = parts.outside(chunk);
+        let (outside, moved) = self.outsides.remove(name);
+        if let Some(owner) = moved {
+            let chunk = self.arena.chunk_mut(owner);
+            Parts::of(chunk).write_outside(chunk, name);
+        }
+        Some(outside)
+    }
+}

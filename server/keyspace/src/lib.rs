@@ -1,0 +1,238 @@
+//! The items of one partition: hash table, LRU order, deadlines, memory accounting, eviction and snapshots.
+//!
+//! This module does not depend on the server. The caller passes in the time and tick, holds the lock, and decides which
+//! items are evicted or expired. Nothing here runs on its own, so replicas that apply the same changes hold the same
+//! items.
+//!
+//! ```text
+//! hash of the key --table--> chunk: last access, deadline, key, value    --> overflow values: long strings,
+//!                                                                            large collections
+//!                            ^ recency, deadlines: orders of the pages that hold the chunks
+//! ```
+//! Each database has its own set of these structures (`databases`); commands work on the selected one. While partitions
+//! are merged, one keyspace holds the regions of all partitions (`regions` is the public interface; `extent` moves
+//! regions). `store` is one region, and `items` keeps its structures consistent. Each other module is one structure
+//! that does not depend on the others. `model` is a naive keyspace with the same contract, for tests.
+
+use collections::hash::HashRef;
+use collections::list::ListRef;
+use collections::set::SetRef;
+use collections::sorted_set::SortedSetRef;
+use collections::stream::StreamRef;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::DatabaseNo;
+use siphasher::sip::SipHasher13;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// The cluster's secret seed for the key hash. It is the same on every replica, and therefore so is SCAN's order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HashSeed(pub [u8; 16]);
+
+impl HashSeed {
+    /// The hash of `key`: SipHash-1-3, so that an attacker cannot construct colliding keys without the seed.
+    #[inline]
+    pub fn hash(&self, key: &[u8]) -> u64 {
+        SipHasher13::new_with_key(&self.0).hash(key)
+    }
+}
+
+/// A value as a command sees it.
+#[derive(Clone, Copy)]
+pub enum ValueRef<'a> {
+    String(&'a [u8]),
+    Hash(HashRef<'a>),
+    List(ListRef<'a>),
+    Set(SetRef<'a>),
+    SortedSet(SortedSetRef<'a>),
+    Stream(StreamRef<'a>),
+}
+
+impl ValueRef<'_> {
+    fn encoded(self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        collections::encoding::encode(self, &mut bytes);
+        bytes
+    }
+}
+
+impl PartialEq for ValueRef<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        matches!(self, Self::String(_)) == matches!(other, Self::String(_)) && self.encoded() == other.encoded()
+    }
+}
+
+impl Eq for ValueRef<'_> {}
+
+impl std::fmt::Debug for ValueRef<'_> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kind = match self {
+            Self::String(_) => "String",
+            Self::Hash(_) => "Hash",
+            Self::List(_) => "List",
+            Self::Set(_) => "Set",
+            Self::SortedSet(_) => "SortedSet",
+            Self::Stream(_) => "Stream",
+        };
+        write!(formatter, "{kind}({})", self.encoded().escape_ascii())
+    }
+}
+
+/// An item returned by [`Keyspace::get`].
+#[derive(Debug, Clone, Copy)]
+pub struct ItemRef<'a> {
+    pub value: ValueRef<'a>,
+    pub deadline: Option<UnixMs>,
+    /// The last access before this lookup.
+    pub last_access: Tick,
+}
+
+/// What a write does to the item's deadline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deadline {
+    /// Leaves it as it is (KEEPTTL, APPEND, INCR). A new item has none.
+    Keep,
+    Clear,
+    At(UnixMs),
+}
+
+/// Which items may be evicted, and in which order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum EvictionPolicy {
+    /// No items: writes that need memory are refused.
+    #[default]
+    NoEviction,
+    /// Any item, least recently used first, exactly.
+    AllKeysLru,
+    /// Items with a deadline, least recently used first, exactly.
+    VolatileLru,
+    /// Items with a deadline, the soonest deadline first.
+    VolatileTtl,
+    /// Any item, at random.
+    AllKeysRandom,
+    /// Items with a deadline, at random.
+    VolatileRandom,
+    /// Any item: the least frequently used of a sample.
+    AllKeysLfu,
+    /// Items with a deadline: the least frequently used of a sample.
+    VolatileLfu,
+    /// Any item: the one with the fewest uses per byte in a sample (GDSF, see `frequency`).
+    AllKeysGdsf,
+    /// Items with a deadline: the one with the fewest uses per byte in a sample (GDSF).
+    VolatileGdsf,
+}
+
+/// The criterion by which a policy orders its victims.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EvictionOrder {
+    /// The last access, exactly.
+    Recency,
+    /// The deadline, exactly.
+    Deadline,
+    Random,
+    /// How often an item was used (LFU).
+    Frequency,
+    /// How often an item was used, relative to its size (GDSF).
+    SizeAndFrequency,
+}
+
+impl EvictionPolicy {
+    /// `None` if nothing is evicted.
+    pub fn order(self) -> Option<EvictionOrder> {
+        match self {
+            Self::NoEviction => None,
+            Self::AllKeysLru | Self::VolatileLru => Some(EvictionOrder::Recency),
+            Self::VolatileTtl => Some(EvictionOrder::Deadline),
+            Self::AllKeysRandom | Self::VolatileRandom => Some(EvictionOrder::Random),
+            Self::AllKeysLfu | Self::VolatileLfu => Some(EvictionOrder::Frequency),
+            Self::AllKeysGdsf | Self::VolatileGdsf => Some(EvictionOrder::SizeAndFrequency),
+        }
+    }
+
+    /// Whether the policy needs to know how often items were used.
+    pub fn counts_uses(self) -> bool {
+        matches!(self.order(), Some(EvictionOrder::Frequency | EvictionOrder::SizeAndFrequency))
+    }
+
+    /// The access tracking that this policy needs.
+    fn kept(self) -> Kept {
+        match self.order() {
+            Some(EvictionOrder::Recency) => Kept::Order,
+            Some(EvictionOrder::Frequency) => Kept::Counter,
+            Some(EvictionOrder::SizeAndFrequency) => Kept::Hits,
+            _ => Kept::Nothing,
+        }
+    }
+
+    /// Whether only items with a deadline are evicted.
+    pub fn is_volatile(self) -> bool {
+        matches!(
+            self,
+            Self::VolatileLru | Self::VolatileTtl | Self::VolatileRandom | Self::VolatileLfu | Self::VolatileGdsf
+        )
+    }
+}
+
+/// The next item to be evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Victim<'a> {
+    pub database: DatabaseNo,
+    pub key: &'a [u8],
+    /// Victims of several partitions are compared by this (LRU policies).
+    pub last_access: Tick,
+    pub deadline: Option<UnixMs>,
+}
+
+/// Set once a watched key has changed.
+pub type WatchToken = Arc<AtomicBool>;
+
+mod ahead;
+mod arena;
+mod arriving;
+mod bucket;
+#[cfg(test)]
+mod cases;
+pub mod changes;
+mod chunk;
+pub mod collections;
+mod databases;
+mod deadlines;
+mod edits;
+mod extent;
+mod frames;
+mod frequency;
+mod heap;
+mod item_deadlines;
+mod items;
+#[cfg(test)]
+mod measure;
+mod memory;
+#[cfg(test)]
+mod model;
+mod order;
+mod outside;
+mod piece;
+mod policies;
+mod recency;
+pub mod reclaim;
+mod regions;
+mod sizes;
+mod spare_areas;
+mod store;
+mod survey;
+mod table;
+#[cfg(test)]
+mod tests;
+mod victims;
+mod view;
+mod views;
+mod watch;
+pub use arriving::{Arriving, MalformedPiece};
+pub use databases::DatabaseFigures;
+pub use edits::{Built, Reaped, WrongKind};
+pub use extent::{Extent, Scope, Shape};
+pub use frequency::LfuParameters;
+pub use memory::{Allocator, configure_allocator, give_back_freed};
+pub use policies::{Lot, Policies};
+use recency::Kept;
+pub use regions::Keyspace;

@@ -1,0 +1,221 @@
+//! The allocator, its settings, and returning its free memory to the system.
+
+use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes};
+use mimalloc::MiMalloc;
+use std::alloc::{GlobalAlloc, Layout};
+
+/// Like C's `malloc`, mimalloc aligns blocks of at least this size to this many bytes.
+const ALIGNED_BYTES: usize = 16;
+
+/// Blocks from this size on are mapped from the OS individually. mimalloc copies a growing block and retains the old
+/// one for a while, so a buffer that doubles would take up to three times its length.
+const MAPPED_BYTES_MIN: usize = 16 * 1024 * 1024;
+/// Mappings begin at a page, and no system has smaller pages than this.
+const MAPPED_ALIGN_MAX: usize = 4096;
+
+#[inline]
+fn is_mapped(size: usize, align: usize) -> bool {
+    size >= MAPPED_BYTES_MIN && align <= MAPPED_ALIGN_MAX
+}
+
+/// An allocator that maps each block separately. Blocks grow without copying, and return to the OS when freed.
+#[cfg(target_os = "linux")]
+struct Mapped;
+#[cfg(not(target_os = "linux"))]
+use std::alloc::System as Mapped;
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+// SAFETY: each block is a private mapping of its own, of the layout's size. `is_mapped` admits no alignment beyond a
+// page.
+unsafe impl GlobalAlloc for Mapped {
+    #[cold]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
+        let (anywhere, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        // SAFETY: the system chooses addresses that are not in use.
+        unsafe { mmap_anonymous(anywhere, layout.size(), access, MapFlags::PRIVATE) }
+            .unwrap_or(std::ptr::null_mut())
+            .cast()
+    }
+
+    #[cold]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the contract of `alloc`. A new mapping reads as zeros.
+        unsafe { self.alloc(layout) }
+    }
+
+    #[cold]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the block is a whole mapping, which the caller uses no more. If the system refuses, it stays mapped.
+        let _ = unsafe { rustix::mm::munmap(block.cast(), layout.size()) };
+    }
+
+    #[cold]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        use rustix::mm::{MremapFlags, mremap};
+        // SAFETY: the block is a whole mapping, and the caller uses the new address from now on. A failure leaves it as
+        // it is.
+        unsafe { mremap(block.cast(), layout.size(), size, MremapFlags::MAYMOVE) }
+            .unwrap_or(std::ptr::null_mut())
+            .cast()
+    }
+}
+
+/// The global allocator: mimalloc, with an explicit alignment only where its natural one may be too small. Aligned
+/// allocation is slower, and Lua specifies an alignment for every object.
+pub struct Allocator;
+
+#[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+// SAFETY: the layout of a block says which of the two allocators it comes from, and both align it as the layout says.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: any size may be asked for.
+        unsafe {
+            match layout.align() <= ALIGNED_BYTES.min(layout.size()) {
+                _ if is_mapped(layout.size(), layout.align()) => Mapped.alloc(layout),
+                true => libmimalloc_sys::mi_malloc(layout.size()).cast(),
+                false => MiMalloc.alloc(layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`.
+        unsafe {
+            match is_mapped(layout.size(), layout.align()) {
+                true => Mapped.alloc_zeroed(layout),
+                false => MiMalloc.alloc_zeroed(layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: mimalloc frees a block regardless of which of its functions allocated it.
+        unsafe {
+            match is_mapped(layout.size(), layout.align()) {
+                true => Mapped.dealloc(block, layout),
+                false => MiMalloc.dealloc(block, layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: the caller guarantees that the new size forms a valid layout. A block that changes allocator is
+        // copied up to the smaller of the two sizes.
+        unsafe {
+            match (is_mapped(layout.size(), layout.align()), is_mapped(size, layout.align())) {
+                (false, false) => MiMalloc.realloc(block, layout, size),
+                (true, true) => Mapped.realloc(block, layout, size),
+                (false, true) | (true, false) => {
+                    let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                    if !moved.is_null() {
+                        moved.copy_from_nonoverlapping(block, layout.size().min(size));
+                        self.dealloc(block, layout);
+                    }
+                    moved
+                }
+            }
+        }
+    }
+}
+
+/// The delay after which freed memory is returned to the OS. With mimalloc's default of one second, an idle node would
+/// keep the memory that it needed to start, and a full one the memory of item sizes that it no longer stores. No delay
+/// at all would cost page faults, because each log entry reuses the memory that the previous one freed.
+const PURGE_DELAY_MS: i64 = 100;
+/// `mi_option_purge_delay`, which the binding does not name: the option before this one.
+const PURGE_DELAY: mi_option_t = mi_option_use_numa_nodes - 1;
+
+/// Sets the allocator's purge delay, unless `MIMALLOC_PURGE_DELAY` is set. Must be called before other threads are
+/// started.
+#[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
+pub fn configure_allocator() {
+    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+        // SAFETY: the function stores a number in a table of the allocator, without synchronisation. No other thread is
+        // there yet to read it.
+        unsafe { mi_option_set(PURGE_DELAY, PURGE_DELAY_MS) }
+    }
+}
+
+/// Returns freed memory of all threads to the system at once, instead of after the allocator's delay. Takes about a
+/// millisecond for every ten megabytes.
+///
+/// Otherwise the first thread to allocate after the delay would do this work, and that thread serves clients.
+#[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
+pub fn give_back_freed() {
+    // SAFETY: the function takes no address, may be called on any thread at any time, and does not touch memory in use.
+    // If the program uses another allocator, this one's heap is empty.
+    unsafe { libmimalloc_sys::mi_collect(true) }
+}
+
+/// Frees the empty pages that the allocator caches for this thread.
+#[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
+pub(crate) fn release_unused() {
+    // SAFETY: as above.
+    unsafe { libmimalloc_sys::mi_collect(false) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::alloc::{GlobalAlloc, Layout};
+
+    #[test]
+    #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+    fn blocks_of_all_sizes_are_aligned() {
+        for (size, align) in
+            (1..=1100).chain([70_001, 1 << 20]).flat_map(|size| [2, 8, 16, 64].map(|align| (size, align)))
+        {
+            let layout = Layout::from_size_align(size, align).unwrap();
+            // SAFETY: the size is not zero, and each block is freed once.
+            unsafe {
+                let blocks = [(); 5].map(|()| super::Allocator.alloc(layout));
+                assert!(blocks.iter().all(|block| !block.is_null() && block.addr() % align == 0), "{layout:?}");
+                blocks.into_iter().for_each(|block| super::Allocator.dealloc(block, layout));
+            }
+        }
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+    fn a_block_keeps_its_content_while_it_grows_and_shrinks() {
+        const MAPPED: usize = super::MAPPED_BYTES_MIN;
+        let layout = |size| Layout::from_size_align(size, 8).unwrap();
+        // SAFETY: the block is used within its present size, and freed once.
+        unsafe {
+            let (mut block, mut before) = (super::Allocator.alloc_zeroed(layout(MAPPED)), MAPPED);
+            assert_eq!(block.add(MAPPED - 1).read(), 0);
+            block.write_bytes(7, 100);
+            for size in [100, MAPPED - 1, MAPPED, 3 * MAPPED + 5, MAPPED + 1, 100] {
+                block = super::Allocator.realloc(block, layout(before), size);
+                assert_eq!(std::slice::from_raw_parts(block, 100), [7; 100], "{size}");
+                block.add(size - 1).write(7);
+                before = size;
+            }
+            super::Allocator.dealloc(block, layout(before));
+        }
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
+    fn the_delay_is_the_option_that_is_set() {
+        // SAFETY: it reads a number.
+        let delay = || unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };
+        // The allocator's default value confirms that this is the right option.
+        assert!([10, 1000].contains(&delay()), "{}", delay());
+        super::configure_allocator();
+        assert_eq!(delay(), super::PURGE_DELAY_MS);
+    }
+
+    #[test]
+    fn what_is_in_use_stays() {
+        let kept: Vec<Vec<u8>> = (0..100).map(|number| vec![number; 10_000]).collect();
+        drop(vec![1u8; 10_000_000]);
+        super::give_back_freed();
+        assert!(kept.iter().enumerate().all(|(number, bytes)| bytes.iter().all(|byte| usize::from(*byte) == number)));
+    }
+}

@@ -1,0 +1,12 @@
+//! Memory operations for which stable Rust has no safe functions: allocating, prefetching, and returning memory to the
+//! OS.
+//!
+//! This is the only `unsafe` code of the crate. Operations that some platforms lack have safe fallbacks.
+
+mod allocator;
+mod area;
+pub(crate) mod prefetch;
+
+pub(crate) use allocator::release_unused;
+pub use allocator::{Allocator, configure_allocator, give_back_freed};
+pub(crate) use area::{Area, HUGE_BYTES};

@@ -1,0 +1,54 @@
+//! Prefetching memory.
+//!
+//! A lookup among a million keys spends nearly all of its time waiting for memory: for the bucket, then for the chunk.
+//! The commands of a batch are known before the first one runs, so the client executor can overlap their cache misses.
+//! Ordinary loads would not do: the atomic operation that takes a partition's lock waits for earlier loads, but not for
+//! prefetches.
+
+/// The most cache lines to prefetch: enough for an item of 16 + 64 bytes, and some more.
+const LINES_MAX: usize = 4;
+const LINE_BYTES: usize = 64;
+
+/// Prefetches the first few cache lines of `bytes`. Has no observable effect but on time.
+#[inline]
+pub(crate) fn prefetch(bytes: &[u8]) {
+    for line in bytes.chunks(LINE_BYTES).take(LINES_MAX) {
+        prefetch_line(&line[0]);
+    }
+    if let Some(last) = bytes.get(..LINES_MAX * LINE_BYTES).unwrap_or(bytes).last() {
+        prefetch_line(last);
+    }
+}
+
+/// Prefetches the cache line in which a value begins.
+#[inline]
+pub(crate) fn prefetch_line<T>(value: &T) {
+    prefetch_address(value);
+}
+
+#[inline]
+#[cfg(target_arch = "x86_64")]
+#[expect(unsafe_code, reason = "a prefetch reads nothing")]
+pub(crate) fn prefetch_address<T>(address: *const T) {
+    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+    // SAFETY: the instruction is a hint that never faults, whatever the address.
+    unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) }
+}
+
+/// Does nothing: on other machines, stable Rust has no prefetch.
+#[inline]
+#[cfg(not(target_arch = "x86_64"))]
+pub(crate) fn prefetch_address<T>(_address: *const T) {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_length_is_fine() {
+        for length in [0, 1, 63, 64, 65, 255, 256, 257, 4096] {
+            prefetch(&vec![7; length]);
+        }
+        prefetch_line(&());
+    }
+}

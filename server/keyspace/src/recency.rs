@@ -1,0 +1,212 @@
+//! Access tracking: the format of the access record in chunks, and the LRU order.
+
+use super::arena::{Arena, Mark, NO_MARK, Ref};
+use super::chunk::{self, Parts, USE_BITS};
+use super::order::{Order, Rank, Ranked, Walk};
+use larder_base::clock::{TICKS_PER_MS, Tick};
+
+/// The access tracking mode, which determines the format of a chunk's [`Use`](chunk::Use).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kept {
+    /// The tick of the last access. Items are also ordered by it.
+    Order,
+    /// The last access to 10 ms (32 bits), and the LFU counter.
+    Counter,
+    /// The last access to 10 ms (32 bits), and the number of uses (16 bits).
+    Hits,
+    /// The tick of the last access, without an order.
+    Nothing,
+}
+
+impl Kept {
+    /// Whether uses are counted, so that fewer bits are left for the last access.
+    pub(super) fn counts(self) -> bool {
+        matches!(self, Self::Counter | Self::Hits)
+    }
+}
+
+/// The unit of the last access while uses are counted, in ticks.
+pub(super) const COARSE: Tick = 10 * TICKS_PER_MS;
+const USE_MASK: u64 = (1 << USE_BITS) - 1;
+
+/// Reads and writes the access records in chunks.
+pub(super) struct Uses {
+    kept: Kept,
+    /// Upper bound of all access times. Chunks hold only the low bits of a time; it is read as the latest time up to
+    /// this one that has them.
+    newest: Tick,
+}
+
+impl Uses {
+    pub(super) fn new() -> Self {
+        Self { kept: Kept::Nothing, newest: 0 }
+    }
+
+    #[inline]
+    pub(super) fn kept(&self) -> Kept {
+        self.kept
+    }
+
+    /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer,
+    /// only the remainder of its idle time is seen.
+    #[inline]
+    pub(super) fn last_access(&self, chunk: &[u8]) -> Tick {
+        let said = chunk::use_of(chunk);
+        if self.kept.counts() {
+            let units = ((self.newest / COARSE) as u32).wrapping_sub(said as u32);
+            (self.newest / COARSE).saturating_sub(u64::from(units)) * COARSE
+        } else {
+            self.newest.saturating_sub(self.newest.wrapping_sub(said) & USE_MASK)
+        }
+    }
+
+    /// How often an item was used; 0 if uses are not counted.
+    pub(super) fn count(&self, chunk: &[u8]) -> u16 {
+        if self.kept.counts() { (chunk::use_of(chunk) >> 32) as u16 } else { 0 }
+    }
+
+    /// Records when an item was used last, and how often, if uses are counted.
+    #[inline]
+    pub(super) fn write(&mut self, chunk: &mut [u8], tick: Tick, count: u16) {
+        self.newest = self.newest.max(tick);
+        let told = if self.kept.counts() {
+            u64::from((self.oldest_told(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
+        } else {
+            self.oldest_told(USE_BITS, 1).max(tick) & USE_MASK
+        };
+        chunk::write_use(chunk, told);
+    }
+
+    /// The earliest time that can be stored in this many bits, in units of `unit` ticks.
+    fn oldest_told(&self, bits: u32, unit: u64) -> Tick {
+        self.newest.saturating_sub(((1 << bits) - 1) * unit)
+    }
+}
+
+/// The LRU order of items, if the policy needs it, and the reads that have not been reported to followers yet.
+pub(super) struct Recency {
+    order: Order,
+    /// Whether the order contains only items with a deadline.
+    volatile: bool,
+    told: Option<UnreportedReads>,
+}
+
+/// Reads that must be reported to followers, which only see writes.
+struct UnreportedReads {
+    /// A read is reported if the item's previous use was before this tick. Otherwise that use was a write or a reported
+    /// read, and the followers' access time is recent enough.
+    since: Tick,
+    /// The hashes of the keys read since then, in the order of their first reads.
+    read: Vec<u64>,
+    /// The hashes of the previous round, which are being reported, the next one last.
+    telling: Vec<u64>,
+}
+
+/// The most reads that wait to be reported. Further ones are never reported.
+const UNTOLD_MAX: usize = 1 << 15;
+
+impl Recency {
+    pub(super) fn new() -> Self {
+        Self { order: Order::new(Mark::Use), volatile: false, told: None }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let told = self.told.as_ref().map_or(0, |told| told.read.capacity() + told.telling.capacity());
+        self.order.bytes() + told * size_of::<u64>()
+    }
+
+    fn rank_of(uses: &Uses, volatile: bool) -> impl Fn(&[u8]) -> Option<Rank> {
+        move |chunk| (!volatile || Parts::of(chunk).has_deadline()).then(|| uses.last_access(chunk))
+    }
+
+    /// Must be called when the item at `at` has moved there, was used, or has a new deadline.
+    #[inline]
+    pub(super) fn note(&mut self, arena: &mut Arena, uses: &Uses, at: Ref) {
+        let rank = Self::rank_of(uses, self.volatile)(arena.chunk(at));
+        if uses.kept == Kept::Order
+            && let Some(rank) = rank
+        {
+            self.order.note(arena, at, rank);
+        }
+    }
+
+    /// Switches the access tracking mode. Last access times are kept. If the kind of count changes, all counts are
+    /// reset to `count`.
+    pub(super) fn keep(&mut self, arena: &mut Arena, uses: &mut Uses, kept: Kept, volatile: bool, count: u16) {
+        if uses.kept == kept && self.volatile == volatile {
+            return;
+        }
+        if uses.kept.counts() != kept.counts() || (kept.counts() && uses.kept != kept) {
+            let mut after = Uses { kept, newest: uses.newest };
+            let chunks: Vec<Ref> = arena.pages().collect();
+            for page in chunks {
+                arena.change_page(page, |chunk| after.write(chunk, uses.last_access(chunk), count));
+            }
+        }
+        uses.kept = kept;
+        *self = Self { volatile, told: self.told.take(), ..Self::new() };
+        match kept {
+            Kept::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
+            _ => self.order.clear(arena),
+        }
+    }
+
+    /// Must be called after items were removed.
+    #[inline]
+    pub(super) fn tidy(&mut self, arena: &Arena) {
+        self.order.tidy(arena);
+    }
+
+    /// The next item of a walk, least recently used first. A walk ends with [`Recency::end`].
+    pub(super) fn next(&mut self, walk: &mut Walk, arena: &mut Arena, uses: &Uses) -> Option<Ranked> {
+        self.order.next(walk, NO_MARK, arena, Self::rank_of(uses, self.volatile))
+    }
+
+    pub(super) fn end(&mut self, walk: Walk) {
+        self.order.end(walk);
+    }
+
+    /// Notes that an item whose key has this hash was read; its previous use was at `before`.
+    #[inline]
+    pub(super) fn read(&mut self, hash: u64, before: Tick) {
+        if let Some(told) = &mut self.told
+            && before < told.since
+            && told.read.len() < UNTOLD_MAX
+        {
+            told.read.push(hash);
+        }
+    }
+
+    /// Assumes that the followers know the present order; reads from now on are noted.
+    pub(super) fn assume_followers_current(&mut self, uses: &Uses) {
+        self.told = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), telling: Vec::new() });
+    }
+
+    /// Passes the hashes of items that were read and not reported yet to `take`, until that returns false (which leaves
+    /// that item for the next call) or none is left.
+    pub(super) fn tell(&mut self, uses: &Uses, mut take: impl FnMut(u64) -> bool) {
+        let Some(told) = &mut self.told else { return self.assume_followers_current(uses) };
+        if told.telling.is_empty() {
+            told.since = uses.newest + 1;
+            std::mem::swap(&mut told.read, &mut told.telling);
+            told.telling.reverse();
+        }
+        while let Some(hash) = told.telling.last() {
+            if !take(*hash) {
+                return;
+            }
+            told.telling.pop();
+        }
+        told.telling.shrink_to(told.read.capacity());
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Recency {
+    /// Checks that no item is missing in the order.
+    pub(super) fn check(&self, arena: &Arena, uses: &Uses) {
+        if uses.kept == Kept::Order {
+            self.order.check(arena, Self::rank_of(uses, self.volatile));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Frees large detached data (a flushed keyspace, a large collection) outside of the partition's lock.
+//!
+//! The process has one thread for this, started on first use. Dropping millions of items, and returning their memory to
+//! the OS, on a serving thread would delay heartbeats. Nothing waits for this thread, so state remains a function of
+//! the log entries.
+
+use super::memory::{give_back_freed, release_unused};
+use larder_telemetry::LAZYFREED_OBJECTS;
+use std::any::Any;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Sender};
+
+/// The data to drop, and a guard to drop once the memory has been returned to the OS. The guard's `Drop` can signal
+/// completion.
+type Garbage = (Box<dyn Any + Send>, Box<dyn Any + Send>);
+
+/// The thread's queue; `None` if the thread could not be started.
+static QUEUE: LazyLock<Option<Sender<Garbage>>> = LazyLock::new(|| {
+    let (queue, garbage) = mpsc::channel::<Garbage>();
+    std::thread::Builder::new().name("reclaim".into()).spawn(move || garbage.iter().for_each(dispose)).ok()?;
+    Some(queue)
+});
+
+/// Values that wait to be dropped.
+static PENDING: AtomicU64 = AtomicU64::new(0);
+
+/// How many values wait to be dropped, and how many were dropped since the start or CONFIG RESETSTAT.
+pub fn figures() -> (u64, u64) {
+    (PENDING.load(Ordering::Acquire), LAZYFREED_OBJECTS.load(Ordering::Relaxed))
+}
+
+/// Counts values as pending until it is dropped, and as freed from then on.
+struct Values(u64);
+
+impl Drop for Values {
+    fn drop(&mut self) {
+        LAZYFREED_OBJECTS.fetch_add(self.0, Ordering::Relaxed);
+        PENDING.fetch_sub(self.0, Ordering::Release);
+    }
+}
+
+/// [`later`] for the values of `count` keys. Only these show in INFO.
+pub fn values_later(garbage: impl Send + 'static, count: usize) {
+    PENDING.fetch_add(count as u64, Ordering::Relaxed);
+    later((garbage, Values(count as u64)));
+}
+
+fn dispose((garbage, told): Garbage) {
+    drop(garbage);
+    give_back_freed();
+    drop(told);
+}
+
+/// Drops `garbage` soon on the other thread, or at once if there is none.
+pub fn later(garbage: impl Send + 'static) {
+    later_telling(garbage, ());
+}
+
+/// Like [`later`], and drops `told` once the memory has been returned to the OS.
+pub fn later_telling(garbage: impl Send + 'static, told: impl Send + 'static) {
+    if let Some(queue) = &*QUEUE {
+        // If sending fails, the error contains the garbage, which is then dropped here.
+        drop(queue.send((Box::new(garbage), Box::new(told))));
+    }
+}
+
+/// Schedules the return of freed memory to the OS, on the reclaim thread. Includes the allocator's cache for the
+/// calling thread, but not those for other threads.
+pub fn give_back() {
+    release_unused();
+    later(());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    #[test]
+    fn it_is_dropped_elsewhere() {
+        struct Witness(mpsc::Sender<std::thread::ThreadId>);
+        impl Drop for Witness {
+            fn drop(&mut self) {
+                let _ = self.0.send(std::thread::current().id());
+            }
+        }
+        let (sender, receiver) = mpsc::channel();
+        super::later(Witness(sender));
+        assert_ne!(receiver.recv().unwrap(), std::thread::current().id());
+    }
+}

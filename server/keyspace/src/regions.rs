@@ -1,0 +1,610 @@
+//! The keyspace as commands see it: the items of one partition or, while partitions are merged, of all partitions.
+//!
+//! A *region* holds the items of one partition's slots; `extent` moves regions. A key's slot determines its region.
+//! With a single region, the slot is not computed.
+
+use super::collections::limits::Limits;
+use super::collections::{CollectionKind, Edit};
+use super::databases::DatabaseFigures;
+use super::extent::Extent;
+use super::sizes::Sizes;
+use super::store::Region;
+use super::{
+    Built, Deadline, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, Reaped, WatchToken, WrongKind, piece,
+};
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::layout::Layout;
+use larder_protocol::{Slot, slot_of};
+use std::sync::Arc;
+
+/// The items that a partition holds, in several databases. Methods work on the selected database unless they say
+/// otherwise.
+pub struct Keyspace {
+    /// The partition's own region; empty if its keys are elsewhere.
+    pub(super) own: Region,
+    /// The regions of the other partitions, in order, if they are here.
+    pub(super) others: Vec<Region>,
+    pub(super) extent: Extent,
+    pub(super) layout: Layout,
+    /// The region that was changed last, as an index into `others` plus 1. It has the latest tick.
+    pub(super) latest: usize,
+    pub(super) sizes: Sizes,
+}
+
+impl Keyspace {
+    /// The number of regions: one for each partition whose keys the keyspace can hold.
+    pub fn regions(&self) -> u16 {
+        self.others.len() as u16 + 1
+    }
+
+    pub(super) fn region(&self, place: usize) -> &Region {
+        if place == 0 { &self.own } else { &self.others[place - 1] }
+    }
+
+    fn place(&self, slot: Slot) -> usize {
+        PartitionId::of_slot(slot, self.regions()).index()
+    }
+
+    /// The region of a slot. Only the check for the common case, a single region, is inlined into callers.
+    #[inline]
+    fn of_slot(&self, slot: impl FnOnce() -> Slot) -> &Region {
+        if self.others.is_empty() { &self.own } else { self.among_several(slot()) }
+    }
+
+    #[inline(never)]
+    fn among_several(&self, slot: Slot) -> &Region {
+        self.region(self.place(slot))
+    }
+
+    #[inline]
+    fn of(&self, key: &[u8]) -> &Region {
+        self.of_slot(|| slot_of(key))
+    }
+
+    pub(super) fn region_mut(&mut self, place: usize) -> &mut Region {
+        self.sizes.note(place);
+        if place == 0 { &mut self.own } else { &mut self.others[place - 1] }
+    }
+
+    /// The region of `key`, for a change. Ticks increase monotonically across all regions.
+    #[inline]
+    pub(super) fn of_mut(&mut self, key: &[u8]) -> &mut Region {
+        if self.others.is_empty() { &mut self.own } else { self.change(key) }
+    }
+
+    #[inline(never)]
+    fn change(&mut self, key: &[u8]) -> &mut Region {
+        let (place, tick) = (self.place(slot_of(key)), self.region(self.latest).tick);
+        self.latest = place;
+        let region = self.region_mut(place);
+        region.tick = region.tick.max(tick);
+        region
+    }
+
+    /// Advances the tick of all regions to at least `tick`, so that later uses get later ticks.
+    pub(super) fn reach(&mut self, tick: Tick) {
+        self.all_mut().for_each(|region| region.tick = region.tick.max(tick));
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Region> {
+        std::iter::once(&self.own).chain(&self.others)
+    }
+
+    pub(super) fn all_mut(&mut self) -> impl Iterator<Item = &mut Region> {
+        self.sizes.note_all();
+        std::iter::once(&mut self.own).chain(&mut self.others)
+    }
+
+    /// The hash of `key`: SipHash-1-3 under the seed. SCAN goes in the order of these hashes, region by region.
+    pub fn hash(&self, key: &[u8]) -> u64 {
+        self.own.hash(key)
+    }
+
+    /// Slot and hash of `key`, for the prefetch methods. With a single region the slot is not needed, and is 0.
+    #[inline]
+    pub fn locate(&self, key: &[u8]) -> (Slot, u64) {
+        (if self.others.is_empty() { 0 } else { slot_of(key) }, self.hash(key))
+    }
+
+    pub fn seed(&self) -> HashSeed {
+        self.own.seed()
+    }
+
+    /// The number of items in the database, including expired ones that have not been removed yet.
+    pub fn len(&self) -> usize {
+        self.all().map(Region::len).sum()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all().all(Region::is_empty)
+    }
+
+    /// The memory usage of all databases: pages, hash table, orders and snapshot readers. Exact except for rounding to
+    /// size classes.
+    #[inline]
+    pub fn memory_bytes(&self) -> usize {
+        let own = self.own.memory_bytes();
+        if self.others.is_empty() { own } else { own + self.others.iter().map(Region::memory_bytes).sum::<usize>() }
+    }
+
+    /// The same as [`Keyspace::memory_bytes`], but looks only at regions that may have changed since the last call.
+    #[inline]
+    pub fn measure(&mut self) -> usize {
+        if self.others.is_empty() { self.own.memory_bytes() } else { self.measure_several() }
+    }
+
+    #[inline(never)]
+    fn measure_several(&mut self) -> usize {
+        let (own, others) = (&self.own, &self.others);
+        let region = |place: usize| if place == 0 { own } else { &others[place - 1] };
+        self.sizes.sum(others.len() + 1, |place| region(place).memory_bytes())
+    }
+
+    /// The memory that a database's items hold.
+    pub fn bytes_of(&self, database: DatabaseNo) -> usize {
+        self.all().map(|region| region.bytes_of(database)).sum()
+    }
+
+    /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
+    /// item.
+    pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {
+        self.of(key).item_bytes(key)
+    }
+
+    /// Looks `key` up. Items and hash fields that have expired at `now` are not found. `touch` makes the item the most
+    /// recently used one.
+    #[inline]
+    pub fn get(&mut self, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
+        self.get_hashed(self.hash(key), key, now, touch)
+    }
+
+    /// [`Keyspace::get`] for callers that know the key's hash already.
+    #[inline]
+    pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
+        self.of_mut(key).get_hashed(hash, key, now, touch)
+    }
+
+    /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
+    /// `now` is not found.
+    pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<ItemRef<'_>> {
+        self.of(key).peek(key, now)
+    }
+
+    /// Whether `key` holds an item that has expired at `now`, and so is hidden.
+    pub fn is_due(&self, key: &[u8], now: UnixMs) -> bool {
+        self.of(key).is_due(key, now)
+    }
+
+    /// [`Keyspace::is_due`] for any database.
+    pub fn is_due_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
+        self.of(key).is_due_in(database, key, now)
+    }
+
+    /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
+    /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
+    /// existing item; a new item becomes the most recent one.
+    pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
+        self.set_string_hashed(self.hash(key), key, value, deadline, touch);
+    }
+
+    /// [`Keyspace::set_string`] for callers that know the key's hash already.
+    pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
+        self.of_mut(key).set_string_hashed(hash, key, value, deadline, touch);
+    }
+
+    /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
+    /// to `edit`. The deadline stays. The key must exist and hold a string.
+    ///
+    /// # Panics
+    /// If the key is absent: callers look it up first.
+    pub fn edit_string(&mut self, key: &[u8], length: usize, touch: Option<Tick>, edit: impl FnOnce(&mut [u8])) {
+        self.of_mut(key).edit_string(key, length, touch, edit);
+    }
+
+    /// Calls `edit` to change the collection at `key`, and removes it if it is empty afterwards. An item that has
+    /// expired at `now` is removed first. If there is no item, `edit` gets an empty collection if `create` is set;
+    /// otherwise the result is `None`.
+    ///
+    /// # Errors
+    /// If the key holds a value of another type.
+    pub fn edit_collection<R>(
+        &mut self,
+        key: &[u8],
+        now: UnixMs,
+        kind: CollectionKind,
+        create: bool,
+        touch: Option<Tick>,
+        edit: impl FnOnce(&mut Edit<'_>) -> R,
+    ) -> Result<Option<R>, WrongKind> {
+        self.edit_collection_hashed((self.hash(key), key), now, kind, create, touch, edit)
+    }
+
+    /// [`Keyspace::edit_collection`] for callers that know the key's hash already.
+    ///
+    /// # Errors
+    /// If the key holds a value of another type.
+    pub fn edit_collection_hashed<R>(
+        &mut self,
+        key: (u64, &[u8]),
+        now: UnixMs,
+        kind: CollectionKind,
+        create: bool,
+        touch: Option<Tick>,
+        edit: impl FnOnce(&mut Edit<'_>) -> R,
+    ) -> Result<Option<R>, WrongKind> {
+        self.of_mut(key.1).edit_collection_hashed(key, now, kind, create, touch, edit)
+    }
+
+    /// Builds a collection that is not in the keyspace.
+    pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> Built {
+        self.own.build(kind, edit)
+    }
+
+    /// Stores a collection, replacing any existing item. An empty collection removes the item.
+    pub fn store_collection(&mut self, key: &[u8], built: Built, deadline: Deadline, touch: Option<Tick>) {
+        self.of_mut(key).store_collection(key, built, deadline, touch);
+    }
+
+    /// Removes a collection, and returns it with its deadline.
+    pub fn take_collection(&mut self, key: &[u8]) -> Option<(Built, Option<UnixMs>)> {
+        self.of_mut(key).take_collection(key)
+    }
+
+    /// A copy of a collection, with its deadline.
+    pub fn copy_collection(&self, key: &[u8]) -> Option<(Built, Option<UnixMs>)> {
+        self.of(key).copy_collection(key)
+    }
+
+    /// Sets or removes an item's deadline; returns false if there is no such item. Its recency stays.
+    pub fn set_deadline(&mut self, key: &[u8], deadline: Option<UnixMs>) -> bool {
+        self.of_mut(key).set_deadline(key, deadline)
+    }
+
+    /// Sets the time of an item's last use, at most to that of the latest use of any item (RESTORE's IDLETIME).
+    pub fn set_last_access(&mut self, key: &[u8], tick: Tick) {
+        self.of_mut(key).set_last_access(key, tick);
+    }
+
+    /// Sets an item's LFU counter, if the policy keeps one (RESTORE's FREQ).
+    pub fn set_frequency(&mut self, key: &[u8], counter: u8) {
+        self.of_mut(key).set_frequency(key, counter);
+    }
+
+    /// An item's LFU counter at `now`, if the policy keeps one. Does not count as a use.
+    pub fn frequency(&self, key: &[u8], now: Tick) -> Option<u8> {
+        self.of(key).frequency(key, now)
+    }
+
+    /// Removes an item, expired or not; returns false if there is none.
+    pub fn remove(&mut self, key: &[u8]) -> bool {
+        self.of_mut(key).remove(key)
+    }
+
+    /// [`Keyspace::remove`] for an item that has expired.
+    pub fn expire(&mut self, key: &[u8], now: UnixMs) {
+        self.of_mut(key).expire(key, now);
+    }
+
+    /// Removes the item if it has expired at `now`, or else up to [`Keyspace::REAPED_FIELDS_MAX`] expired hash fields.
+    pub fn reap(&mut self, key: &[u8], now: UnixMs) -> Reaped {
+        self.of_mut(key).reap(key, now)
+    }
+
+    /// See [`Keyspace::reap`].
+    pub const REAPED_FIELDS_MAX: usize = Region::REAPED_FIELDS_MAX;
+
+    /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
+    /// Every watched key that existed counts as changed.
+    pub fn clear(&mut self) -> impl Send + use<> {
+        self.all_mut().map(Region::clear).collect::<Vec<_>>()
+    }
+
+    /// [`Keyspace::clear`] for all databases.
+    pub fn clear_all(&mut self) -> impl Send + use<> {
+        self.all_mut().map(Region::clear_all).collect::<Vec<_>>()
+    }
+
+    /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones
+    /// were in the way. The choice is among the next few items, in hash order, after a point given by the seed. So it
+    /// is nearly uniform (exactly so among up to [`Keyspace::RANDOM_WINDOW`] keys), and the same on every replica that
+    /// holds the same items.
+    pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
+        if self.others.is_empty() {
+            return self.own.random_key(seed, now);
+        }
+        // Larger regions are chosen more often. One may hold nothing but expired items.
+        let mut chosen = seed.checked_rem(self.len() as u64)? as usize;
+        let first = self.all().position(|region| {
+            let here = chosen < region.len();
+            chosen = chosen.saturating_sub(region.len());
+            here
+        });
+        let regions = self.others.len() + 1;
+        (0..regions).find_map(|turn| self.region((first? + turn) % regions).random_key(seed, now))
+    }
+
+    /// The number of items among which [`Keyspace::random_key`] chooses with equal probability.
+    pub const RANDOM_WINDOW: usize = Region::RANDOM_WINDOW;
+
+    /// Visits items, region by region and in the order of their hashes, from scan position `from` on: at least `count`
+    /// of them, and at least one, unless the end comes first. Items with the same position are visited together. Those
+    /// expired at `now` are not shown. Returns the position from which to continue, or 0 at the end of the last region.
+    ///
+    /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the
+    /// number of the region. An item that exists from the first step to the last is visited at least once.
+    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], ItemRef<'_>)) -> u64 {
+        let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
+        let mut seen = 0;
+        while place <= self.others.len() {
+            let next = self.region(place).scan(from, count - seen, now, &mut |key, item| {
+                seen += 1;
+                visit(key, item);
+            });
+            let begin = |place: usize| (place as u64) << Self::SCAN_BITS;
+            (place, from) = if next == 0 { (place + 1, 0) } else { (place, next) };
+            if place <= self.others.len() && (from != 0 || seen >= count) {
+                return begin(place) | from;
+            }
+        }
+        0
+    }
+
+    /// Visits the keys of all items that have not expired at `now`.
+    pub fn each_key(&self, now: UnixMs, visit: &mut dyn FnMut(&[u8])) {
+        for region in self.all() {
+            region.scan(0, usize::MAX, now, &mut |key, _| visit(key));
+        }
+    }
+
+    /// The bits of a scan position within a region.
+    pub const SCAN_BITS: u32 = Region::SCAN_BITS;
+
+    /// Sets the policies, which determine what [`Keyspace::victims_of`] offers. May visit every item once: to build the
+    /// order of recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the
+    /// policy allows.
+    pub fn set_policies(&mut self, policies: &Policies) {
+        self.all_mut().for_each(|region| region.set_policies(policies));
+    }
+
+    /// [`Keyspace::set_policies`] with the same one for all databases.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn set_policy(&mut self, policy: EvictionPolicy) {
+        self.set_policies(&Policies::common(policy));
+    }
+
+    pub fn policies(&self) -> &Policies {
+        &self.own.policies
+    }
+
+    /// The policy of the selected database.
+    pub fn policy(&self) -> EvictionPolicy {
+        self.own.policy()
+    }
+
+    /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
+    pub fn succeed(&mut self, other: &Self) {
+        self.all_mut().for_each(|region| region.succeed(&other.own));
+    }
+
+    /// The sizes up to which collections are stored as small ones.
+    pub fn limits(&self) -> &Limits {
+        self.own.limits()
+    }
+
+    /// Sets the sizes up to which collections are small, for those that change from now on. Returns the former limits.
+    /// All replicas must apply an entry under the same limits.
+    pub fn set_limits(&mut self, limits: Limits) -> Limits {
+        for region in &mut self.others {
+            region.set_limits(limits);
+        }
+        self.own.set_limits(limits)
+    }
+
+    pub fn set_lfu(&mut self, lfu: LfuParameters) {
+        self.all_mut().for_each(|region| region.set_lfu(lfu));
+    }
+
+    /// Sets `token` when `key` is next changed or removed, for whatever reason.
+    pub fn watch(&mut self, key: &[u8], token: &WatchToken) {
+        self.of_mut(key).watch(key, token);
+    }
+
+    /// Undoes [`Keyspace::watch`].
+    pub fn unwatch(&mut self, key: &[u8], token: &WatchToken) {
+        self.of_mut(key).unwatch(key, token);
+    }
+
+    /// Marks `key` as awaited by a blocking command such as BLPOP. From now on, touches of `key` are recorded.
+    pub fn expect(&mut self, key: &Arc<[u8]>) {
+        self.of_mut(key).expect(key);
+    }
+
+    /// Undoes [`Keyspace::expect`], when no client waits for `key` any more.
+    pub fn remove_awaited(&mut self, key: &[u8]) {
+        self.of_mut(key).remove_awaited(key);
+    }
+
+    /// Whether an awaited key of any database was touched: changed, stored or removed.
+    #[inline]
+    pub fn has_touched(&self) -> bool {
+        self.own.has_touched() || self.others.iter().any(Region::has_touched)
+    }
+
+    /// Returns the awaited keys that were touched since the last call, in the order of their first touch.
+    pub fn take_touched(&mut self) -> Vec<(DatabaseNo, Arc<[u8]>)> {
+        let mut touched: Vec<_> = self.all_mut().flat_map(Region::take_touched).collect();
+        touched.sort_by_key(|(turn, ..)| *turn);
+        touched.into_iter().map(|(_, database, key)| (database, key)).collect()
+    }
+
+    /// Treats every watched key as changed, since this keyspace is about to be replaced by another.
+    pub fn abandon_watches(&mut self) {
+        self.all_mut().for_each(Region::abandon_watches);
+    }
+
+    pub fn database(&self) -> DatabaseNo {
+        self.own.database()
+    }
+
+    /// Selects the database that methods work on from now on.
+    #[inline]
+    pub fn select(&mut self, database: DatabaseNo) {
+        if database != self.own.database() {
+            self.all_mut().for_each(|region| region.select(database));
+        }
+    }
+
+    /// The number of items in all databases.
+    pub fn total_len(&self) -> usize {
+        self.all().map(Region::total_len).sum()
+    }
+
+    pub fn len_of(&self, database: DatabaseNo) -> usize {
+        self.all().map(|region| region.len_of(database)).sum()
+    }
+
+    /// The databases that have items, with their statistics.
+    pub fn figures(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseFigures)> {
+        let mut all: Vec<(DatabaseNo, DatabaseFigures)> = self.own.figures(now).collect();
+        for (database, figures) in self.others.iter().flat_map(|region| region.figures(now)) {
+            match all.iter_mut().find(|(known, _)| *known == database) {
+                Some((_, sum)) => sum.add(&figures),
+                None => all.push((database, figures)),
+            }
+        }
+        all
+    }
+
+    /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
+    pub fn held_expiries(&self) -> usize {
+        self.own.held_expiries() + self.others.iter().map(|region| region.held_expiries()).sum::<usize>()
+    }
+
+    /// Swaps the items of two databases. A watched or awaited key of either counts as changed if it exists in one of
+    /// them. An open snapshot reader moves with its items.
+    pub fn swap_databases(&mut self, one: DatabaseNo, other: DatabaseNo) {
+        self.all_mut().for_each(|region| region.swap_databases(one, other));
+    }
+
+    /// Returns up to `limit` keys, from all databases, that [`Keyspace::reap`] has work for at `now`: first expired
+    /// items, earliest deadline first, then hashes with expired fields. Regions take turns at being searched first.
+    pub fn due(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
+        let regions = self.others.len() + 1;
+        let mut due = Vec::new();
+        for turn in 0..regions {
+            let left = limit - due.len();
+            if left == 0 {
+                break;
+            }
+            due.extend(self.region_mut((turn + now as usize) % regions).due(now, left));
+        }
+        due
+    }
+
+    /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace
+    /// keeps changing.
+    ///
+    /// # Panics
+    /// If a snapshot reader is open already.
+    pub fn open_view(&mut self) {
+        self.all_mut().for_each(Region::open_view);
+    }
+
+    /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
+    pub fn is_viewed(&self) -> bool {
+        self.own.is_viewed
+    }
+
+    /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
+    /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
+    /// [`Arriving::load`](super::Arriving::load), in order.
+    ///
+    /// # Panics
+    /// If no snapshot reader is open.
+    pub fn read_view(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
+        let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
+        let count = unread.len();
+        // The largest backlog is read first, because the sender aborts if the backlog grows too large.
+        let Some(next) = unread.iter_mut().max_by_key(|region| region.view_backlog_bytes()) else {
+            piece::write_header(out, DatabaseNo::FIRST);
+            return false;
+        };
+        next.read_view(bytes, out) || count > 1
+    }
+
+    /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
+    pub fn view_backlog_bytes(&self) -> usize {
+        self.all().map(Region::view_backlog_bytes).sum()
+    }
+
+    /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
+    /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
+    pub fn close_view(&mut self) -> impl Send + use<> {
+        self.all_mut().map(Region::close_view).collect::<Vec<_>>()
+    }
+
+    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
+    /// replicas that applied the same entries.
+    pub fn digest(&self) -> u64 {
+        self.all().fold(0, |sum, region| sum.wrapping_add(region.digest()))
+    }
+
+    /// Step 1 for a key of this slot and hash: prefetches the hash table's bucket.
+    #[inline]
+    pub fn prefetch_bucket(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_bucket(hash);
+    }
+
+    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Keyspace::prefetch_bucket`].
+    #[inline]
+    pub fn prefetch_page(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_page(hash);
+    }
+
+    /// Step 3: prefetches the item. Reads the entry of [`Keyspace::prefetch_page`].
+    #[inline]
+    pub fn prefetch_item(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_item(hash);
+    }
+
+    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
+    /// [`Keyspace::prefetch_item`].
+    #[inline]
+    pub fn prefetch_outside(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_outside(hash);
+    }
+
+    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_outside`].
+    #[inline]
+    pub fn prefetch_value(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_value(hash);
+    }
+
+    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
+    /// [`Keyspace::prefetch_value`].
+    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.of_slot(|| slot).prefetch_members(hash, members);
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Keyspace {
+    /// Checks that all structures agree, and that the memory accounting equals its recomputed value.
+    ///
+    /// # Panics
+    /// If they do not.
+    pub fn check_invariants(&mut self) {
+        assert_eq!(self.measure(), self.memory_bytes());
+        self.all_mut().for_each(Region::check_invariants);
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub fn next_deadline(&mut self) -> Option<UnixMs> {
+        self.all_mut().filter_map(Region::next_deadline).min()
+    }
+}
+
+#[cfg(test)]
+#[path = "regions_tests.rs"]
+mod tests;

@@ -1,0 +1,496 @@
+//! A region: the items of one partition's slots, with their watches, snapshot reader and eviction policies.
+
+use super::arena::{Mark, Ref};
+use super::changes::{self, How};
+use super::collections::limits::Limits;
+use super::databases::Others;
+use super::deadlines::Deadlines;
+use super::heap::Heap;
+use super::items::{Content, Items};
+use super::recency::Kept;
+use super::table::Table;
+use super::view::View;
+use super::watch::Watches;
+use super::{
+    Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
+};
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::DatabaseNo;
+use larder_base::planted::{Bug, planted};
+use siphasher::sip::SipHasher13;
+use smallvec::SmallVec;
+use std::hash::Hasher;
+use std::sync::Arc;
+
+/// The items of one partition, in several databases. Methods work on the selected database unless they say otherwise.
+pub struct Region {
+    seed: HashSeed,
+    /// This and the next three fields belong to the selected database; `others` has those of the other databases.
+    pub(super) items: Items,
+    pub(super) watches: Watches,
+    pub(super) view: Option<Box<View>>,
+    pub(super) database: DatabaseNo,
+    pub(super) others: Others,
+    /// Whether a snapshot reader is open. There is one for all databases.
+    pub(super) is_viewed: bool,
+    pub(super) policies: Policies,
+    /// The tick of the last use.
+    pub(super) tick: Tick,
+    /// The sizes up to which collections are stored as small ones.
+    pub(super) limits: Limits,
+}
+
+impl Region {
+    pub fn new(seed: HashSeed) -> Self {
+        Self {
+            seed,
+            items: Items::new(seed),
+            watches: Watches::default(),
+            view: None,
+            database: DatabaseNo::FIRST,
+            others: Others::default(),
+            is_viewed: false,
+            policies: Policies::default(),
+            tick: 0,
+            limits: Limits::DEFAULT,
+        }
+    }
+
+    /// The hash of `key`: SipHash-1-3 under the seed. SCAN goes in the order of these hashes.
+    pub fn hash(&self, key: &[u8]) -> u64 {
+        self.items.heap.hash(key)
+    }
+
+    pub fn seed(&self) -> HashSeed {
+        self.seed
+    }
+
+    /// The number of items in the database, including expired ones that have not been removed yet.
+    pub fn len(&self) -> usize {
+        self.items.table.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn expires(&self) -> usize {
+        self.items.deadlines.len()
+    }
+
+    /// The memory usage of all databases: pages, hash table, orders and snapshot readers. Exact except for rounding to
+    /// size classes.
+    pub fn memory_bytes(&self) -> usize {
+        let view = self.view.as_ref().map_or(0, |view| size_of::<View>() + view.bytes());
+        size_of::<Self>() + self.items.bytes() + view + self.others.bytes()
+    }
+
+    /// The memory usage of a database's items. Exact, except for the overhead of empty databases.
+    pub fn bytes_of(&self, database: DatabaseNo) -> usize {
+        self.items_of(database).map_or(0, Items::bytes)
+    }
+
+    /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
+    /// item.
+    pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {
+        let (_, at) = self.items.find(self.hash(key), key)?;
+        Some(self.bytes_at(at))
+    }
+
+    pub(super) fn bytes_at(&self, at: Ref) -> usize {
+        let heap = &self.items.heap;
+        let fields = if heap.field_deadline(at).is_some() { Deadlines::ENTRY_BYTES } else { 0 };
+        heap.item_bytes(at) + Table::ITEM_BYTES + fields
+    }
+
+    /// Looks `key` up. Items and hash fields that have expired at `now` are not found. `touch` makes the item the most
+    /// recently used one.
+    #[cfg(test)]
+    pub fn get(&mut self, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
+        self.get_hashed(self.hash(key), key, now, touch)
+    }
+
+    /// [`Region::get`] for callers that know the key's hash already.
+    #[inline]
+    pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
+        let (_, at) = self.items.find(hash, key)?;
+        if self.items.heap.is_due(at, now) && !planted(Bug::DueIsShown) {
+            return None;
+        }
+        let last_access = self.items.heap.last_access(at);
+        if let Some(tick) = touch
+            && !planted(Bug::ReadDoesNotTouch)
+        {
+            let tick = self.use_at(Some(tick));
+            self.items.recency.read(hash, last_access);
+            self.items.touch(at, tick);
+        }
+        Some(ItemRef { last_access, ..self.items.heap.item_at(at, now) })
+    }
+
+    /// The tick for the next use, `touch` being the clock's. Ticks always increase, so they give the order of uses even
+    /// if several uses share a tick of the clock, or the clock was set back.
+    #[inline]
+    pub(super) fn use_at(&mut self, touch: Option<Tick>) -> Tick {
+        self.tick = (self.tick + 1).max(touch.unwrap_or(0));
+        self.tick
+    }
+
+    /// Whether `key` holds an item that has expired at `now`, and so is hidden.
+    pub fn is_due(&self, key: &[u8], now: UnixMs) -> bool {
+        self.items.find(self.hash(key), key).is_some_and(|(_, at)| self.items.heap.is_due(at, now))
+    }
+
+    /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
+    /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
+    /// existing item; a new item becomes the most recent one.
+    pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
+        self.set_string_hashed(self.hash(key), key, value, deadline, touch);
+    }
+
+    /// [`Region::set_string`] for callers that know the key's hash already.
+    pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
+        self.watches.signal(key);
+        let tick = self.use_at(touch);
+        let Some((place, at)) = self.items.find(hash, key) else {
+            changes::note(self.database, key, How::Added);
+            let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
+            if let Some(view) = &mut self.view {
+                view.added(hash, key);
+            }
+            self.items.insert(hash, key, Content::Value(value), deadline, tick);
+            return;
+        };
+        changes::note(self.database, key, How::Changed);
+        self.preserve(hash, at);
+        let deadline = match deadline {
+            Deadline::Keep => self.items.heap.deadline(at),
+            Deadline::Clear => None,
+            Deadline::At(at) => Some(at),
+        };
+        self.items.write((place, at), key, Content::Value(value), deadline, touch.map(|_| tick), |_| {});
+    }
+
+    /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
+    /// to `edit`. The deadline stays. The key must exist and hold a string.
+    ///
+    /// # Panics
+    /// If the key is absent: callers look it up first.
+    pub fn edit_string(&mut self, key: &[u8], length: usize, touch: Option<Tick>, edit: impl FnOnce(&mut [u8])) {
+        let hash = self.hash(key);
+        let (place, at) = self.items.find(hash, key).expect("the caller has looked the key up");
+        changes::note_edit(self.database, key);
+        self.watches.signal(key);
+        let touch = touch.map(|tick| self.use_at(Some(tick)));
+        self.preserve(hash, at);
+        let deadline = self.items.heap.deadline(at);
+        self.items.write((place, at), key, Content::Resized(length), deadline, touch, edit);
+    }
+
+    /// Sets or removes an item's deadline; returns false if there is no such item. Its recency stays.
+    pub fn set_deadline(&mut self, key: &[u8], deadline: Option<UnixMs>) -> bool {
+        let hash = self.hash(key);
+        let Some((place, at)) = self.items.find(hash, key) else { return false };
+        changes::note(self.database, key, How::Changed);
+        self.watches.signal(key);
+        self.preserve(hash, at);
+        self.items.write((place, at), key, Content::Kept, deadline, None, |_| {});
+        true
+    }
+
+    /// Sets the time of an item's last use, at most to that of the latest use of any item (RESTORE's IDLETIME).
+    pub fn set_last_access(&mut self, key: &[u8], tick: Tick) {
+        if let Some((_, at)) = self.items.find(self.hash(key), key) {
+            self.items.set_last_access(at, tick.min(self.tick));
+        }
+    }
+
+    /// Removes an item, expired or not; returns false if there is none.
+    pub fn remove(&mut self, key: &[u8]) -> bool {
+        self.remove_as(key, |_, _| How::Removed)
+    }
+
+    /// [`Region::remove`] for an item that has expired at `now`.
+    pub fn expire(&mut self, key: &[u8], now: UnixMs) {
+        self.remove_as(key, |heap, at| if is_due(heap.deadline(at), now) { How::Expired } else { How::FieldsExpired });
+    }
+
+    fn remove_as(&mut self, key: &[u8], how: impl FnOnce(&Heap, Ref) -> How) -> bool {
+        let hash = self.hash(key);
+        let Some((place, at)) = self.items.find(hash, key) else { return false };
+        changes::note(self.database, key, how(&self.items.heap, at));
+        self.watches.signal(key);
+        self.preserve(hash, at);
+        self.items.remove(hash, (place, at));
+        true
+    }
+
+    /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
+    /// Every watched key that existed counts as changed.
+    pub fn clear(&mut self) -> impl Send + use<> {
+        changes::note(self.database, b"", How::Cleared);
+        let empty = self.empty_items(self.database);
+        let old = std::mem::replace(&mut self.items, empty);
+        self.watches.signal_all(|key| old.find(old.heap.hash(key), key).is_some());
+        match &mut self.view {
+            Some(view) => view.keep(old),
+            None => Some(old),
+        }
+    }
+
+    /// Saves an item's pre-image to the open snapshot reader, if that still needs it. Must be called before the item
+    /// changes.
+    #[inline]
+    pub(super) fn preserve(&mut self, hash: u64, at: Ref) {
+        if let Some(view) = &mut self.view
+            && !planted(Bug::SnapshotMissesPreImage)
+        {
+            view.before_change(hash, &self.items, at);
+        }
+    }
+
+    /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones
+    /// were in the way. The choice is among the next few items, in hash order, after a point given by the seed. So it
+    /// is nearly uniform (exactly so among up to [`Region::RANDOM_WINDOW`] keys), and the same on every replica that
+    /// holds the same items.
+    pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
+        const LOOKED_AT_MAX: usize = 1024;
+        let start = mix(seed);
+        let mut window: SmallVec<[Ref; Self::RANDOM_WINDOW]> = SmallVec::new();
+        let mut looked_at = 0;
+        let mut look = |at: Ref| {
+            looked_at += 1;
+            if !self.items.heap.is_due(at, now) {
+                window.push(at);
+            }
+            window.len() < Self::RANDOM_WINDOW && looked_at < LOOKED_AT_MAX
+        };
+        if self.in_order(start, |_, at| look(at)) {
+            // At the end of the hashes, continue from the beginning up to the starting point.
+            self.in_order(0, |hash, at| hash < start && look(at));
+        }
+        let chosen = mix(start ^ seed).checked_rem(window.len() as u64)?;
+        Some(self.items.heap.key(window[chosen as usize]))
+    }
+
+    /// The number of items among which [`Region::random_key`] chooses with equal probability.
+    pub const RANDOM_WINDOW: usize = 32;
+
+    /// Visits items in the order of their hashes, from the hash `from` on, until `visit` returns false. Returns true if
+    /// it reached the end.
+    fn in_order(&self, from: u64, mut visit: impl FnMut(u64, Ref) -> bool) -> bool {
+        let mut range = Vec::with_capacity(32);
+        let mut next = Some(from);
+        while let Some(from) = next {
+            range.clear();
+            next = self.items.collect(from, &mut range);
+            for (hash, at) in &range {
+                if !visit(*hash, *at) {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Visits items in the order of their hashes, from scan position `from` on: at least `count` of them, and at least
+    /// one, unless the end comes first. Items with the same position are visited together. Those expired at `now` count
+    /// but are not shown. Returns the position from which to continue, or 0 at the end.
+    ///
+    /// A position is the upper [`Region::SCAN_BITS`] bits of a key's hash; larger ones are beyond the end. An item that
+    /// exists from the first step to the last is visited at least once.
+    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], ItemRef<'_>)) -> u64 {
+        const SHIFT: u32 = 64 - Region::SCAN_BITS;
+        if from >> Self::SCAN_BITS != 0 {
+            return 0;
+        }
+        let mut seen = 0;
+        let mut last = None;
+        let mut next = 0;
+        self.in_order(from << SHIFT, |hash, at| {
+            let position = hash >> SHIFT;
+            if seen >= count.max(1) && last != Some(position) {
+                next = position;
+                return false;
+            }
+            last = Some(position);
+            seen += 1;
+            if !self.items.heap.is_due(at, now) {
+                visit(self.items.heap.key(at), self.items.heap.item_at(at, now));
+            }
+            true
+        });
+        next
+    }
+
+    pub const SCAN_BITS: u32 = 49;
+
+    /// Sets the policies, which determine what [`Region::victims_of`] offers. May visit every item once: to build the
+    /// order of recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the
+    /// policy allows.
+    pub fn set_policies(&mut self, policies: &Policies) {
+        self.policies = policies.clone();
+        self.each_database(Self::keep_uses);
+    }
+
+    /// [`Region::set_policies`] with the same one for all databases.
+    #[cfg(test)]
+    pub fn set_policy(&mut self, policy: EvictionPolicy) {
+        self.set_policies(&Policies::common(policy));
+    }
+
+    /// Sets the selected database's access tracking to what its policy needs.
+    pub(super) fn keep_uses(&mut self) {
+        let policy = self.policies.of(self.database);
+        self.items.keep(policy.kept(), policy.is_volatile());
+    }
+
+    /// The items of an empty database, under its policy.
+    pub(super) fn empty_items(&self, database: DatabaseNo) -> Items {
+        let mut items = Items::new(self.seed);
+        let policy = self.policies.of(database);
+        items.keep(policy.kept(), policy.is_volatile());
+        items.lfu = self.items.lfu;
+        items
+    }
+
+    /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
+    pub fn succeed(&mut self, other: &Self) {
+        self.set_policies(&other.policies);
+        self.set_lfu(other.items.lfu);
+        self.limits = other.limits;
+    }
+
+    /// The sizes up to which collections are stored as small ones.
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// Sets the sizes up to which collections are small, for those that change from now on. Returns the former limits.
+    /// All replicas must apply an entry under the same limits.
+    pub fn set_limits(&mut self, limits: Limits) -> Limits {
+        std::mem::replace(&mut self.limits, limits)
+    }
+
+    pub fn set_lfu(&mut self, lfu: LfuParameters) {
+        self.each_database(|keyspace| keyspace.items.lfu = lfu);
+    }
+
+    /// Sets an item's LFU counter, if the policy keeps one (RESTORE's FREQ).
+    pub fn set_frequency(&mut self, key: &[u8], counter: u8) {
+        if self.items.heap.uses.kept() == Kept::Counter
+            && let Some((_, at)) = self.items.find(self.hash(key), key)
+        {
+            let last_access = self.items.heap.last_access(at);
+            self.items.heap.write_use(at, last_access, u16::from(counter));
+        }
+    }
+
+    /// An item's LFU counter at `now`, if the policy keeps one. Does not count as a use.
+    pub fn frequency(&self, key: &[u8], now: Tick) -> Option<u8> {
+        let (_, at) = self.items.find(self.hash(key), key)?;
+        let Heap { arena, uses, .. } = &self.items.heap;
+        let chunk = arena.chunk(at);
+        let idle = now.saturating_sub(uses.last_access(chunk));
+        (uses.kept() == Kept::Counter).then(|| self.items.lfu.counter(uses.count(chunk), idle))
+    }
+
+    /// The policy of the selected database.
+    pub fn policy(&self) -> EvictionPolicy {
+        self.policies.of(self.database)
+    }
+
+    /// Sets `token` when `key` is next changed or removed, for whatever reason.
+    pub fn watch(&mut self, key: &[u8], token: &WatchToken) {
+        self.watches.add(key, token);
+    }
+
+    /// Undoes [`Region::watch`].
+    pub fn unwatch(&mut self, key: &[u8], token: &WatchToken) {
+        self.watches.remove(key, token);
+    }
+
+    /// Marks `key` as awaited by a blocking command such as BLPOP. From now on, touches of `key` are recorded.
+    pub fn expect(&mut self, key: &Arc<[u8]>) {
+        self.watches.expect(key);
+    }
+
+    /// Undoes [`Region::expect`], when no client waits for `key` any more.
+    pub fn remove_awaited(&mut self, key: &[u8]) {
+        self.watches.remove_awaited(key);
+    }
+
+    /// Treats every watched key as changed, since this keyspace is about to be replaced by another.
+    pub fn abandon_watches(&mut self) {
+        self.each_database(|keyspace| keyspace.watches.signal_all(|_| true));
+    }
+}
+
+/// The order in which a policy by recency or by deadline evicts.
+pub(super) fn mark_of(order: EvictionOrder) -> Mark {
+    if order == EvictionOrder::Deadline { Mark::Deadline } else { Mark::Use }
+}
+
+pub(super) fn victim(database: DatabaseNo, heap: &Heap, at: Ref) -> Victim<'_> {
+    let ItemRef { deadline, last_access, .. } = heap.item(at);
+    Victim { database, key: heap.key(at), last_access, deadline }
+}
+
+pub(super) fn is_due(deadline: Option<UnixMs>, now: UnixMs) -> bool {
+    deadline.is_some_and(|deadline| deadline <= now)
+}
+
+/// An item's contribution to [`Region::digest`].
+pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>) -> u64 {
+    let mut hasher = SipHasher13::new();
+    hasher.write_u64(key.len() as u64);
+    hasher.write(key);
+    match item.value {
+        ValueRef::String(value) => hasher.write(value),
+        collection => {
+            hasher.write_u8(1);
+            hasher.write(&collection.encoded());
+        }
+    }
+    hasher.write_u64(item.deadline.unwrap_or(u64::MAX));
+    hasher.finish()
+}
+
+/// Spreads the bits of a seed (the finalizer of SplitMix64).
+pub(super) fn mix(seed: u64) -> u64 {
+    let mut bits = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+    bits = (bits ^ bits >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    bits = (bits ^ bits >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+    bits ^ bits >> 31
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Region {
+    /// Checks that all structures agree, and that the memory accounting equals its recomputed value.
+    ///
+    /// # Panics
+    /// If they do not.
+    pub fn check_invariants(&mut self) {
+        let mut bytes = 0;
+        // An empty selected database is recreated, with less memory, once another one has been selected. Trigger that
+        // before measuring.
+        self.each_database(|_| {});
+        self.each_database(|keyspace| {
+            let view = keyspace.view.as_mut().map_or(0, |view| size_of::<View>() + view.check());
+            bytes += keyspace.items.check() + view;
+        });
+        assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.own_bytes());
+    }
+
+    /// Keys of the items that may be evicted, with their last access, least recently used first. Empty if the policy
+    /// does not use recency.
+    #[cfg(test)]
+    pub(super) fn recency_order(&mut self) -> Vec<(Vec<u8>, Tick)> {
+        let mut order = Vec::new();
+        self.items.walk(Mark::Use, |heap, (_, at)| {
+            order.push((heap.key(at).to_vec(), heap.last_access(at)));
+            true
+        });
+        order
+    }
+}

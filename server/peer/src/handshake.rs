@@ -1,0 +1,345 @@
+//! The handshake in which two nodes prove to each other that they know the cluster's secret, without sending it.
+//!
+//! ```text
+//! dialer                              listener
+//!   MAGIC version nonce_d        ->
+//!                                <-   MAGIC version nonce_l
+//!   identity_d mac_d             ->
+//!                                <-   ok identity_l mac_l   |   refused text
+//! ```
+//! Each mac is HMAC-SHA256 under the secret over a role, both nonces and the sender's identity, so it can be neither
+//! replayed nor reflected. Until the macs are checked, messages are limited to a few KiB, and their contents are
+//! not trusted.
+
+use super::secure::{HANDSHAKE_RECORD, Stream};
+use hmac::{Hmac, KeyInit, Mac};
+use larder_base::ids::{Incarnation, NodeName, NodeNo};
+use sha2::Sha256;
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// First bytes of every peer connection.
+const MAGIC: &[u8; 6] = b"LARDER";
+/// Version of the protocol between nodes.
+const VERSION: u16 = 9;
+/// Longest identity or refusal.
+const MESSAGE_BYTES_MAX: usize = 4096;
+/// How long the whole handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a node says about itself.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct PeerIdentity {
+    /// The cluster that the node is a member of, 40 hex digits; empty for a guest, which asks to join one.
+    pub cluster: String,
+    /// Its number there; 0 for a guest.
+    pub no: NodeNo,
+    pub name: NodeName,
+    pub incarnation: Incarnation,
+    /// The version of its program.
+    pub version: String,
+    /// A random number of this process, which distinguishes it from another one that claims to be the same node. 0 from
+    /// an earlier version, which does not send it.
+    #[serde(default)]
+    pub process: u64,
+}
+
+impl PeerIdentity {
+    /// Whether the node only asks to join: it may use the control service and no other.
+    pub fn is_guest(&self) -> bool {
+        self.no == NodeNo(0)
+    }
+
+    /// Identifies this start of the node. It is unique even among clones of one data directory.
+    pub fn start(&self) -> (Incarnation, u64) {
+        (self.incarnation, self.process)
+    }
+}
+
+/// The key of a cluster that any process on the machine may join.
+pub const NO_KEY: Vec<u8> = Vec::new();
+
+/// The key by which a node proves that it knows the password with this digest.
+pub fn password_key(digest: &str) -> Vec<u8> {
+    [b"password:", digest.as_bytes()].concat()
+}
+
+/// The secret that the nodes of a cluster share; empty where none is set.
+#[derive(Clone, Default)]
+pub struct ClusterSecret {
+    now: Vec<u8>,
+    /// The previous secret, still accepted during a rotation.
+    before: Option<Vec<u8>>,
+    /// The digest of the password that the node was started with.
+    pub(super) password: Option<String>,
+}
+
+impl ClusterSecret {
+    pub fn new(secret: impl Into<Vec<u8>>) -> Self {
+        Self { now: secret.into(), ..Self::default() }
+    }
+
+    /// Also accepts nodes that only know the previous secret `before`.
+    pub fn or_before(self, before: Option<Vec<u8>>) -> Self {
+        Self { before, ..self }
+    }
+
+    /// The password with this digest stands in for a secret if none is set.
+    pub fn or_password(self, password: Option<String>) -> Self {
+        Self { password, ..self }
+    }
+
+    /// Whether none is set: then the peer port serves loopback only.
+    pub fn is_empty(&self) -> bool {
+        self.now.is_empty()
+    }
+
+    /// The keys that another node may know, the present secret first. `substitutes` gives those that stand in for a
+    /// missing one.
+    pub(super) fn keys(&self, substitutes: impl FnOnce() -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        let mut keys = if self.is_empty() { substitutes() } else { vec![self.now.clone()] };
+        keys.extend(self.before.clone());
+        keys
+    }
+}
+
+impl std::fmt::Debug for ClusterSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(if self.is_empty() { "ClusterSecret(none)" } else { "ClusterSecret(set)" })
+    }
+}
+
+/// Why a handshake failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The socket failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// It took too long.
+    #[error(
+        "the handshake was not finished in time: is that a peer port (the client port plus 10000 unless set otherwise)?"
+    )]
+    Timeout,
+    /// The other end speaks TLS.
+    #[error(
+        "the peer speaks TLS: give this node a certificate, and set tls-cluster as on the others. If TLS is optional \
+         there, the peer retries without it"
+    )]
+    Tls,
+    /// What answered is no Larder node.
+    #[error("the other end is not a Larder peer port")]
+    NotLarder,
+    /// Another protocol version.
+    #[error("the peer speaks peer protocol version {0}, this node {VERSION}")]
+    Version(u16),
+    /// The proof was wrong.
+    #[error("the peer has another cluster secret, or it has none and another password (requirepass)")]
+    Secret,
+    /// The other end refused.
+    #[error("refused by the peer: {0}")]
+    Refused(String),
+    /// There was no reply in time.
+    #[error("it did not answer in time")]
+    Silent,
+    /// The address is this node's own.
+    #[error("that is this node itself")]
+    Myself,
+    /// Another process says that it is this node.
+    #[error("that is a running node with the identity of this one")]
+    Twin,
+}
+
+impl HandshakeError {
+    /// Whether the failure is permanent, so that retrying is useless.
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Tls | Self::NotLarder | Self::Version(_) | Self::Secret)
+    }
+}
+
+/// The dialer's half of the handshake. Returns the other end's identity.
+pub(super) async fn dial(
+    stream: &mut Stream,
+    secret: &[u8],
+    me: &PeerIdentity,
+) -> Result<PeerIdentity, HandshakeError> {
+    let exchange = async {
+        let mine = nonce()?;
+        stream.write_all(&hello(&mine)).await?;
+        stream.flush().await?;
+        let theirs = read_hello(stream).await?;
+        let identity = serde_json::to_vec(me).map_err(io::Error::other)?;
+        let mac = tag(secret, b"dialer", &mine, &theirs, &identity);
+        write_message(stream, &identity).await?;
+        stream.write_all(&mac).await?;
+        stream.flush().await?;
+        let status = stream.read_u8().await?;
+        let message = read_message(stream).await?;
+        match status {
+            0 => {}
+            1 => return Err(HandshakeError::Secret),
+            _ => return Err(HandshakeError::Refused(String::from_utf8_lossy(&message).into_owned())),
+        }
+        let mut mac = [0; 32];
+        stream.read_exact(&mut mac).await?;
+        verify(secret, b"listener", &theirs, &mine, &message, &mac)?;
+        serde_json::from_slice(&message).map_err(|_| HandshakeError::NotLarder)
+    };
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)?
+}
+
+/// The listener's half. `admit` decides on the other end's identity once that is proven. Returns the identity.
+pub(super) async fn accept(
+    stream: &mut Stream,
+    keys: &[Vec<u8>],
+    me: &PeerIdentity,
+    admit: impl Fn(&PeerIdentity) -> Result<(), String>,
+) -> Result<PeerIdentity, HandshakeError> {
+    let exchange = async {
+        let theirs = read_hello(stream).await?;
+        let mine = nonce()?;
+        stream.write_all(&hello(&mine)).await?;
+        stream.flush().await?;
+        let message = read_message(stream).await?;
+        let mut mac = [0; 32];
+        stream.read_exact(&mut mac).await?;
+        let proven = keys.iter().find(|secret| verify(secret, b"dialer", &theirs, &mine, &message, &mac).is_ok());
+        let Some(secret) = proven else {
+            stream.write_u8(1).await?;
+            write_message(stream, b"").await?;
+            return Err(HandshakeError::Secret);
+        };
+        let other: PeerIdentity = serde_json::from_slice(&message).map_err(|_| HandshakeError::NotLarder)?;
+        if let Err(reason) = admit(&other) {
+            stream.write_u8(2).await?;
+            write_message(stream, reason.as_bytes()).await?;
+            return Err(HandshakeError::Refused(reason));
+        }
+        let identity = serde_json::to_vec(me).map_err(io::Error::other)?;
+        let mac = tag(secret, b"listener", &mine, &theirs, &identity);
+        stream.write_u8(0).await?;
+        write_message(stream, &identity).await?;
+        stream.write_all(&mac).await?;
+        stream.flush().await?;
+        Ok(other)
+    };
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)?
+}
+
+fn nonce() -> io::Result<[u8; 32]> {
+    let mut nonce = [0; 32];
+    rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
+    Ok(nonce)
+}
+
+fn hello(nonce: &[u8; 32]) -> Vec<u8> {
+    [&MAGIC[..], &VERSION.to_le_bytes(), nonce].concat()
+}
+
+async fn read_hello(stream: &mut Stream) -> Result<[u8; 32], HandshakeError> {
+    let mut head = [0; 8];
+    stream.read_exact(&mut head).await?;
+    if head[0] == HANDSHAKE_RECORD {
+        return Err(HandshakeError::Tls);
+    }
+    if &head[..6] != MAGIC {
+        return Err(HandshakeError::NotLarder);
+    }
+    let version = u16::from_le_bytes([head[6], head[7]]);
+    if version != VERSION {
+        return Err(HandshakeError::Version(version));
+    }
+    let mut nonce = [0; 32];
+    stream.read_exact(&mut nonce).await?;
+    Ok(nonce)
+}
+
+async fn write_message(stream: &mut Stream, message: &[u8]) -> io::Result<()> {
+    let message = &message[..message.len().min(MESSAGE_BYTES_MAX)];
+    stream.write_u32_le(message.len() as u32).await?;
+    stream.write_all(message).await?;
+    stream.flush().await
+}
+
+async fn read_message(stream: &mut Stream) -> Result<Vec<u8>, HandshakeError> {
+    let length = stream.read_u32_le().await? as usize;
+    if length > MESSAGE_BYTES_MAX {
+        return Err(HandshakeError::NotLarder);
+    }
+    let mut message = vec![0; length];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+fn mac(secret: &[u8], role: &[u8], own: &[u8; 32], other: &[u8; 32], identity: &[u8]) -> Hmac<Sha256> {
+    let mut mac = Hmac::<Sha256>::new_from_slice(secret).expect("HMAC takes keys of any length");
+    for part in [role, own, other, identity] {
+        mac.update(part);
+    }
+    mac
+}
+
+fn tag(secret: &[u8], role: &[u8], own: &[u8; 32], other: &[u8; 32], identity: &[u8]) -> [u8; 32] {
+    mac(secret, role, own, other, identity).finalize().into_bytes().into()
+}
+
+fn verify(
+    secret: &[u8],
+    role: &[u8],
+    own: &[u8; 32],
+    other: &[u8; 32],
+    identity: &[u8],
+    tag: &[u8; 32],
+) -> Result<(), HandshakeError> {
+    mac(secret, role, own, other, identity).verify_slice(tag).map_err(|_| HandshakeError::Secret)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::{TcpListener, TcpStream};
+
+    fn identity(no: u32) -> PeerIdentity {
+        PeerIdentity {
+            cluster: String::new(),
+            no: NodeNo(no),
+            name: NodeName([no as u8; 20]),
+            incarnation: Incarnation(1),
+            version: String::new(),
+            process: 1,
+        }
+    }
+
+    /// During a secret rotation, nodes that know both secrets can connect to all others.
+    #[tokio::test]
+    async fn a_node_knows_the_secret_before_as_well() {
+        let changing = || ClusterSecret::new("new").or_before(Some(b"old".to_vec()));
+        for (theirs, mine, is_accepted) in [
+            (changing(), b"old", true),
+            (changing(), b"new", true),
+            (ClusterSecret::new("new"), b"old", false),
+            (ClusterSecret::new("old"), b"new", false),
+        ] {
+            let theirs = theirs.keys(Vec::new);
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut dialer = Stream::Plain(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+            let mut stream = Stream::Plain(listener.accept().await.unwrap().0);
+            let (one, other) = (identity(1), identity(2));
+            let (accepted, dialed) =
+                tokio::join!(accept(&mut stream, &theirs, &one, |_| Ok(())), dial(&mut dialer, mine, &other));
+            assert_eq!((accepted.is_ok(), dialed.is_ok()), (is_accepted, is_accepted), "{accepted:?} {dialed:?}");
+        }
+        assert_eq!(changing().keys(Vec::new), [b"new", b"old"]);
+    }
+
+    /// A handshake that stops in the middle ends with its timeout.
+    #[tokio::test]
+    async fn half_a_handshake_ends_with_its_time() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut unauthenticated = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut stream = Stream::Plain(listener.accept().await.unwrap().0);
+        unauthenticated.write_all(&MAGIC[..3]).await.unwrap();
+        let result = accept(&mut stream, &[NO_KEY], &identity(1), |_| Ok(())).await;
+        assert!(matches!(result, Err(HandshakeError::Timeout)), "{result:?}");
+    }
+}

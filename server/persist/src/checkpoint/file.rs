@@ -1,0 +1,572 @@
+//! The checkpoint file format, with its writer and reader.
+//!
+//! ```text
+//! file:   "LARDER", format (u16), frames, index (a frame with JSON), offset of the index (u64), "THE END."
+//! frame:  length (u32), checksum (u64), payload: one snapshot part (`keyspace::piece`)
+//! ```
+//! Integers are little-endian. The index has the offset of each partition's frames, and the position of its replica. It
+//! is written last, so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1,
+//! which are still read.
+//!
+//! The frames of a replica's items are followed by those of its Raft state (`raft::stored`), which version 0.2 skips.
+
+use super::SaveError;
+use super::repeated::Repeated;
+use larder_base::clock::UnixMs;
+use larder_base::ids::{CopyId, PartitionId};
+use larder_base::layout::Layout;
+use larder_base::libraries::Libraries;
+use larder_base::users::Users;
+use larder_keyspace::{Extent, Keyspace, Shape};
+use rustix::fs::{Advice, fadvise, fstatvfs};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
+
+const MAGIC: &[u8; 6] = b"LARDER";
+const FORMAT: u16 = 2;
+const END: &[u8; 8] = b"THE END.";
+const FRAME_HEAD_BYTES: u64 = 12;
+/// A longer frame is damage. A frame holds a snapshot part, which is not much longer than 64 KiB, or the index.
+const FRAME_BYTES_MAX: u32 = 256 * 1024 * 1024;
+/// Bytes between syncs, so that the final sync is short.
+const SYNC_BYTES: u64 = 32 * 1024 * 1024;
+/// Bytes between syncs while clients are served: smaller bursts hurt their latency less.
+const SYNC_BYTES_GENTLE: u64 = 8 * 1024 * 1024;
+/// Bytes per write call, which takes the kernel a few tenths of a millisecond.
+const WRITE_BYTES: usize = 256 * 1024;
+/// Disk space that a checkpoint leaves free: the metadata group has to write to this disk, too.
+const ROOM_LEFT_BYTES: u64 = 64 * 1024 * 1024;
+
+/// The position of a checkpointed replica. Of two positions, the greater one has every write that was acknowledged
+/// before the other was saved.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    pub layout: Layout,
+    /// The partition's generation.
+    pub generation: u32,
+    /// The last entry that was applied: term, leader and index. All 0 if the node was alone.
+    pub applied: (u64, u64, u64),
+    /// When it was saved, by the node's clock. Only counts for a node that was alone, whose file is the only one.
+    pub saved_ms: UnixMs,
+    /// Whether it was written at a clean shutdown, and the replica has not run since.
+    pub is_final: bool,
+    /// Whether the WAL has all later changes of the replica, up to its end.
+    #[serde(default)]
+    pub is_logged: bool,
+    /// Whether the replica installed a snapshot after this checkpoint, or its WAL is damaged or missing. Either way the
+    /// disk lacks some entries that the replica has acknowledged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_gap: bool,
+}
+
+/// One partition's part of a file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Section {
+    pub partition: PartitionId,
+    pub position: Position,
+    /// The partition's clock, by which deadlines are judged.
+    pub clock: UnixMs,
+    /// An uncommitted entry whose speculative effects the items have: term, leader and seed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub early: Option<(u64, u64, u64)>,
+    /// `None` for a partition without a group, and in files of version 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft: Option<RaftPart>,
+    /// [`Extent`] as a number.
+    extent: u8,
+    regions: u16,
+    /// Where its frames begin, and how long they are together.
+    offset: u64,
+    pub bytes: u64,
+}
+
+/// The index's summary of a replica's Raft state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftPart {
+    pub copy: CopyId,
+    /// The last entry that a new generation could begin with: term, leader and index.
+    pub usable: (u64, u64, u64),
+    /// Whether that is the end of its log.
+    pub is_all_usable: bool,
+    /// The length of its frames, which follow those of the items.
+    pub bytes: u64,
+}
+
+/// The metadata state at the time of the checkpoint, for a new cluster that is restored from it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Metadata {
+    pub libraries: Libraries,
+    pub users: Users,
+}
+
+impl Section {
+    /// A section without any frames yet.
+    pub fn new(partition: PartitionId, position: Position, clock: UnixMs, shape: Shape) -> Self {
+        Self {
+            partition,
+            position,
+            clock,
+            early: None,
+            raft: None,
+            extent: shape.extent as u8,
+            regions: shape.regions,
+            offset: 0,
+            bytes: 0,
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// The shape of the partition's keyspace.
+    pub fn shape(&self) -> Option<Shape> {
+        Some(Shape { extent: self.extent()?, layout: self.position.layout, regions: self.regions })
+    }
+
+    /// The keys that the section holds.
+    pub fn extent(&self) -> Option<Extent> {
+        Extent::from_number(self.extent)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Index {
+    /// The cluster's id.
+    cluster: [u8; 20],
+    sections: Vec<Section>,
+    /// See [`SaveFile::log_from`].
+    #[serde(default)]
+    log_from: Option<u64>,
+    #[serde(default)]
+    metadata: Metadata,
+}
+
+fn checksum(format: u16, bytes: &[u8]) -> u64 {
+    if format == 1 { SipHasher13::new().hash(bytes) } else { xxh3_64(bytes) }
+}
+
+/// Writes a checkpoint, section by section, to a temporary file beside the one that it replaces.
+pub struct SaveWriter {
+    path: PathBuf,
+    out: BufWriter<File>,
+    at: u64,
+    synced: u64,
+    index: Index,
+    room_left: u64,
+    is_gentle: bool,
+    /// See [`SaveWriter::take_waited`].
+    waited: Duration,
+}
+
+impl SaveWriter {
+    /// Begins a file that will replace `path`.
+    pub fn create(path: &Path, cluster: [u8; 20]) -> Result<Self, SaveError> {
+        Self::create_with(path, cluster, ROOM_LEFT_BYTES)
+    }
+
+    /// [`SaveWriter::create`] with the disk space that must stay free.
+    pub fn create_with(path: &Path, cluster: [u8; 20], room_left: u64) -> Result<Self, SaveError> {
+        let beside = beside(path);
+        let create = || -> io::Result<BufWriter<File>> {
+            let mut out = BufWriter::with_capacity(WRITE_BYTES, File::create(&beside)?);
+            out.write_all(MAGIC)?;
+            out.write_all(&FORMAT.to_le_bytes())?;
+            Ok(out)
+        };
+        let out = create().map_err(|source| SaveError::Io { path: beside.clone(), source })?;
+        let index = Index { cluster, log_from: Some(0), ..Index::default() };
+        let writer = Self {
+            path: path.to_owned(),
+            out,
+            at: 8,
+            synced: 0,
+            index,
+            room_left,
+            is_gentle: false,
+            waited: Duration::ZERO,
+        };
+        writer.look_for_room(0)?;
+        Ok(writer)
+    }
+
+    /// Syncs in small portions, and keeps the file out of the page cache. It is as large as the node's data and will
+    /// not be read soon, and finding fresh memory for it takes the kernel as long as all other work of a checkpoint.
+    pub fn be_gentle(&mut self) {
+        self.is_gentle = true;
+    }
+
+    /// The time spent waiting for the disk since the last call.
+    pub fn take_waited(&mut self) -> Duration {
+        std::mem::take(&mut self.waited)
+    }
+
+    /// Fails unless the disk has space for `bytes` more.
+    pub fn look_for_room(&self, bytes: u64) -> Result<(), SaveError> {
+        let Ok(disk) = fstatvfs(self.out.get_ref()) else { return Ok(()) };
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.room_left + bytes {
+            return Err(SaveError::NoRoom { path: self.path.clone(), left_mib: self.room_left >> 20 });
+        }
+        Ok(())
+    }
+
+    fn io<T>(&self, result: io::Result<T>) -> Result<T, SaveError> {
+        result.map_err(|source| SaveError::Io { path: beside(&self.path), source })
+    }
+
+    /// See [`SaveFile::log_from`].
+    pub fn set_log_from(&mut self, segment: u64) {
+        self.index.log_from = Some(segment);
+    }
+
+    pub fn set_metadata(&mut self, metadata: Metadata) {
+        self.index.metadata = metadata;
+    }
+
+    /// Begins a section. Frames go to it from now on.
+    pub fn begin(&mut self, section: Section) {
+        self.index.sections.push(Section { offset: self.at, bytes: 0, raft: None, ..section });
+    }
+
+    /// Appends a frame to the present section.
+    pub fn frame(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
+        let written = self.write_frame(bytes);
+        self.io(written)?;
+        if let Some(section) = self.index.sections.last_mut() {
+            section.bytes = self.at - section.offset;
+        }
+        if self.at - self.synced >= if self.is_gentle { SYNC_BYTES_GENTLE } else { SYNC_BYTES } {
+            self.look_for_room(0)?;
+            let synced = self.sync();
+            self.io(synced)?;
+            self.synced = self.at;
+        }
+        Ok(())
+    }
+
+    /// Ends the present section with a Raft state, whose encoding comes in `parts`.
+    pub fn raft(&mut self, raft: RaftPart, parts: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<(), SaveError> {
+        let begun = self.at;
+        for part in parts {
+            let written = part.as_ref().chunks(WRITE_BYTES).try_for_each(|frame| self.write_frame(frame));
+            self.io(written)?;
+        }
+        if let Some(section) = self.index.sections.last_mut() {
+            section.raft = Some(RaftPart { bytes: self.at - begun, ..raft });
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.out.flush()?;
+        let begun = Instant::now();
+        self.out.get_ref().sync_data()?;
+        self.waited += begun.elapsed();
+        if self.is_gentle {
+            // Only advice: the file is all right without it.
+            let _ = fadvise(self.out.get_ref(), 0, None, Advice::DontNeed);
+        }
+        Ok(())
+    }
+
+    fn write_frame(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FRAME_BYTES_MAX);
+        let length = length.ok_or_else(|| io::Error::other("a snapshot part is too long"))?;
+        self.out.write_all(&length.to_le_bytes())?;
+        self.out.write_all(&checksum(FORMAT, bytes).to_le_bytes())?;
+        self.out.write_all(bytes)?;
+        self.at += FRAME_HEAD_BYTES + u64::from(length);
+        Ok(())
+    }
+
+    /// Appends a section of an earlier checkpoint unchanged.
+    pub fn copy(&mut self, file: &SaveFile, section: &Section) -> Result<(), SaveError> {
+        self.begin(section.clone());
+        for frame in file.frames(section)? {
+            self.frame(&frame?)?;
+        }
+        section.raft.map_or(Ok(()), |raft| self.raft(raft, file.raft_bytes(section)?.into_iter()))
+    }
+
+    /// Removes the current section from the index.
+    pub fn take_back(&mut self) {
+        self.index.sections.pop();
+    }
+
+    /// The sections so far.
+    pub fn sections(&self) -> &[Section] {
+        &self.index.sections
+    }
+
+    /// Ends the file, and puts it in the place of the old one. It is on disk when this returns. Returns its length.
+    pub fn finish(mut self) -> Result<u64, SaveError> {
+        let finished = self.write_end();
+        self.io(finished)?;
+        Ok(self.at)
+    }
+
+    fn write_end(&mut self) -> io::Result<()> {
+        let offset = self.at;
+        let index = serde_json::to_vec(&self.index).map_err(io::Error::other)?;
+        self.write_frame(&index)?;
+        self.out.write_all(&offset.to_le_bytes())?;
+        self.out.write_all(END)?;
+        self.out.flush()?;
+        self.out.get_ref().sync_all()?;
+        fs::rename(beside(&self.path), &self.path)?;
+        match self.path.parent() {
+            Some(directory) => File::open(directory)?.sync_all(),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for SaveWriter {
+    /// Leaves nothing of a file that was not finished. After [`SaveWriter::finish`] there is nothing under this name.
+    fn drop(&mut self) {
+        let _ = fs::remove_file(beside(&self.path));
+    }
+}
+
+fn beside(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
+}
+
+/// A complete checkpoint: a file, or replicas in memory that stand in for one.
+#[derive(Debug)]
+pub struct SaveFile {
+    path: PathBuf,
+    content: Content,
+    index: Index,
+    /// Whether it comes from another cluster.
+    is_adopted: bool,
+    checksum: u64,
+}
+
+#[derive(Debug)]
+enum Content {
+    /// A file and its format number.
+    File(File, u16),
+    Memory(Repeated),
+}
+
+impl SaveFile {
+    /// Opens a file and reads its index. `None` if there is no file.
+    pub fn open(path: &Path) -> Result<Option<Self>, SaveError> {
+        let io = |source| SaveError::Io { path: path.to_owned(), source };
+        let mut file = match File::open(path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(io(error)),
+        };
+        let damaged = |reason: &str| SaveError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
+        let mut head = [0; 8];
+        file.read_exact(&mut head).map_err(|_| damaged("it has no beginning"))?;
+        if &head[..6] != MAGIC {
+            return Err(damaged("it is not a checkpoint file"));
+        }
+        let format = u16::from_le_bytes([head[6], head[7]]);
+        if !(1..=FORMAT).contains(&format) {
+            return Err(SaveError::Later { path: path.to_owned(), format });
+        }
+        let length = file.metadata().map_err(io)?.len();
+        let mut end = [0; 16];
+        file.seek(SeekFrom::Start(length.saturating_sub(16))).map_err(io)?;
+        file.read_exact(&mut end).map_err(|_| damaged("its end is missing"))?;
+        if &end[8..] != END {
+            return Err(damaged("its end is missing"));
+        }
+        let (offset, _) = end.split_at(8);
+        let offset = u64::from_le_bytes(offset.try_into().unwrap_or_default());
+        let index =
+            FileFrames::new((&file, format), path, offset, length.saturating_sub(16 + offset)).map_err(io)?.next();
+        let index = index.ok_or_else(|| damaged("its index is missing"))??;
+        let checksum = xxh3_64(&index);
+        let index: Index = serde_json::from_slice(&index).map_err(|error| damaged(&error.to_string()))?;
+        Ok(Some(Self {
+            path: path.to_owned(),
+            content: Content::File(file, format),
+            index,
+            is_adopted: false,
+            checksum,
+        }))
+    }
+
+    /// An in-memory checkpoint of these replicas, which stands in for the file at `path`.
+    pub fn of_copies(path: &Path, cluster: [u8; 20], copies: Vec<(Section, Keyspace)>) -> Self {
+        let sections = copies.iter().map(|(section, _)| section.clone()).collect();
+        let index = Index { cluster, sections, ..Index::default() };
+        let copies = copies.into_iter().map(|(section, keyspace)| (section.partition, keyspace));
+        let content = Content::Memory(Repeated::new(copies));
+        Self { path: path.to_owned(), content, index, is_adopted: false, checksum: 0 }
+    }
+
+    pub fn is_in_memory(&self) -> bool {
+        self.repeated().is_some()
+    }
+
+    /// The replicas, if they are in memory.
+    pub(super) fn repeated(&self) -> Option<&Repeated> {
+        match &self.content {
+            Content::File(..) => None,
+            Content::Memory(repeated) => Some(repeated),
+        }
+    }
+
+    /// Marks it as the backup that a new cluster is restored from: older than any state of that cluster.
+    pub fn adopt(&mut self) {
+        self.is_adopted = true;
+        self.index.sections.iter_mut().for_each(|section| (section.position, section.raft) = Default::default());
+    }
+
+    /// Notes that replicas have run since it was written.
+    pub fn mark_outlived(&mut self) {
+        self.index.sections.iter_mut().for_each(|section| section.position.is_final = false);
+    }
+
+    /// A checksum that identifies this checkpoint.
+    pub fn checksum(&self) -> u64 {
+        self.checksum
+    }
+
+    /// The segment of the write-ahead log that was begun with this checkpoint: 0 without a log, `None` in files of
+    /// version 0.2.
+    pub fn log_from(&self) -> Option<u64> {
+        self.index.log_from
+    }
+
+    pub fn metadata(&self) -> &Metadata {
+        &self.index.metadata
+    }
+
+    /// The encoded Raft state of a section, if it has one.
+    pub fn raft_bytes(&self, section: &Section) -> Result<Option<Vec<u8>>, SaveError> {
+        let Some(raft) = section.raft else { return Ok(None) };
+        let part =
+            Section { offset: section.offset.saturating_add(section.bytes), bytes: raft.bytes, ..section.clone() };
+        let mut bytes = Vec::new();
+        self.frames(&part)?.try_for_each(|frame| frame.map(|frame| bytes.extend(frame)))?;
+        Ok(Some(bytes))
+    }
+
+    /// Records in all positions whether the WAL is complete, and whether a part of it is known to be missing.
+    pub fn mark_logged(&mut self, is_whole: bool, has_gap: bool) {
+        for Section { position, .. } in &mut self.index.sections {
+            position.has_gap |= has_gap && !position.is_final;
+            // Version 0.2 does not note whether it had a log.
+            position.is_logged = is_whole && !position.has_gap && (position.is_logged || self.index.log_from.is_none());
+        }
+    }
+
+    /// Whether it is a backup of another cluster that this one was restored from.
+    pub fn is_adopted(&self) -> bool {
+        self.is_adopted
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The id of the cluster whose items these are.
+    pub fn cluster(&self) -> [u8; 20] {
+        self.index.cluster
+    }
+
+    pub fn sections(&self) -> &[Section] {
+        &self.index.sections
+    }
+
+    pub fn section(&self, partition: PartitionId) -> Option<&Section> {
+        self.index.sections.iter().find(|section| section.partition == partition)
+    }
+
+    /// Reads the frames of a section, in order.
+    pub fn frames(&self, section: &Section) -> Result<Frames, SaveError> {
+        let io = |source| SaveError::Io { path: self.path.clone(), source };
+        match &self.content {
+            Content::File(file, format) => {
+                Ok(Box::new(FileFrames::new((file, *format), &self.path, section.offset, section.bytes).map_err(io)?))
+            }
+            Content::Memory(repeated) => {
+                let pieces = repeated.pieces(section.partition).map_err(io)?;
+                Ok(Box::new(pieces.into_iter().map(Ok)))
+            }
+        }
+    }
+}
+
+/// The frames of a section, in order.
+pub type Frames = Box<dyn Iterator<Item = Result<Vec<u8>, SaveError>>>;
+
+/// An iterator over the frames in a file. Ends after the first damaged one.
+struct FileFrames {
+    path: PathBuf,
+    format: u16,
+    input: BufReader<Part>,
+    left: u64,
+}
+
+/// A range of a file, read without moving the file offset, which other readers use, too.
+struct Part {
+    file: File,
+    at: u64,
+}
+
+impl Read for Part {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let read = std::os::unix::fs::FileExt::read_at(&self.file, bytes, self.at)?;
+        self.at += read as u64;
+        Ok(read)
+    }
+}
+
+impl FileFrames {
+    fn new((file, format): (&File, u16), path: &Path, offset: u64, bytes: u64) -> io::Result<Self> {
+        let part = Part { file: file.try_clone()?, at: offset };
+        Ok(Self { path: path.to_owned(), format, input: BufReader::with_capacity(1 << 20, part), left: bytes })
+    }
+
+    fn read(&mut self) -> io::Result<Vec<u8>> {
+        let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
+        let mut head = [0; FRAME_HEAD_BYTES as usize];
+        self.input.read_exact(&mut head)?;
+        let (length, sum) = head.split_at(4);
+        let length = u32::from_le_bytes(length.try_into().unwrap_or_default());
+        let sum = u64::from_le_bytes(sum.try_into().unwrap_or_default());
+        let rest = self.left.checked_sub(FRAME_HEAD_BYTES + u64::from(length));
+        self.left = rest.filter(|_| length <= FRAME_BYTES_MAX).ok_or_else(|| damaged("a length is wrong"))?;
+        let mut bytes = vec![0; length as usize];
+        self.input.read_exact(&mut bytes)?;
+        if checksum(self.format, &bytes) == sum { Ok(bytes) } else { Err(damaged("a checksum is wrong")) }
+    }
+}
+
+impl Iterator for FileFrames {
+    type Item = Result<Vec<u8>, SaveError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.left == 0 {
+            return None;
+        }
+        Some(self.read().map_err(|source| {
+            self.left = 0;
+            let path = self.path.clone();
+            match source.kind() {
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                    SaveError::Damaged { path, reason: source.to_string() }
+                }
+                _ => SaveError::Io { path, source },
+            }
+        }))
+    }
+}
+
+#[cfg(test)]
+#[path = "file_tests.rs"]
+mod tests;

@@ -1,0 +1,66 @@
+//! Checkpoints: a node's items on disk, so that they survive a shutdown of all nodes.
+//!
+//! ```text
+//! snapshots of all replicas --[SaveWriter]--> items.saved.new --renamed--> items.saved
+//! next start: items.saved --[`Kept`]--> the partitions that the metadata leader lets this node start from it
+//! ```
+//! After a crash, the write-ahead log is replayed on top of the checkpoint (`cluster::recovery`).
+//!
+//! A checkpoint is a snapshot of all replicas on a node. It is complete or it does not exist: a new one replaces the
+//! old one atomically. The metadata leader decides from which node's checkpoint a partition starts, by their
+//! [`Position`] (`cluster::reconciler`).
+
+mod adoption;
+mod file;
+mod kept;
+mod progress;
+mod repeated;
+
+pub use adoption::Adoption;
+pub use file::{Metadata, Position, RaftPart, SaveFile, SaveWriter, Section};
+pub use kept::{Kept, put_aside};
+pub use progress::{Loading, Progress};
+
+use crate::wal::JournalError;
+use std::path::PathBuf;
+
+/// The name of the file in a data directory.
+pub const FILE_NAME: &str = "items.saved";
+
+impl From<JournalError> for SaveError {
+    fn from(error: JournalError) -> Self {
+        match error {
+            JournalError::Io { path, source } => Self::Io { path, source },
+            JournalError::Later { path, format } => Self::Later { path, format },
+        }
+    }
+}
+
+/// Why a checkpoint cannot be written or read.
+#[derive(Debug, thiserror::Error)]
+pub enum SaveError {
+    #[error("{}: {source}", path.display())]
+    Io { path: PathBuf, source: std::io::Error },
+    #[error("{} is damaged: {reason}", path.display())]
+    Damaged { path: PathBuf, reason: String },
+    #[error(
+        "{} is missing, and the write-ahead log builds on it: put it back, or move changes.log.* away to start without any items",
+        path.display()
+    )]
+    Missing { path: PathBuf },
+    #[error("{} was written by a later version of Larder (format {format})", path.display())]
+    Later { path: PathBuf, format: u16 },
+    /// The metadata group has to be able to write, too.
+    #[error("{}: saving would leave less than {left_mib} MiB on this disk", path.display())]
+    NoRoom { path: PathBuf, left_mib: u64 },
+    /// Not a fault: the previous checkpoint stays until the other one is complete.
+    #[error("the checkpoint was cancelled in favour of a more urgent one")]
+    GaveWay,
+}
+
+impl SaveError {
+    /// Whether the error may be transient: the files may be intact, and a retry may succeed.
+    pub fn may_pass(&self) -> bool {
+        matches!(self, Self::Io { .. } | Self::NoRoom { .. })
+    }
+}

@@ -1,0 +1,4 @@
+//! Partitions as a node holds them, and the Raft groups that replicate them.
+
+pub mod partition;
+pub mod raft;

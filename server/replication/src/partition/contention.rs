@@ -1,0 +1,173 @@
+//! Contention counters, which show how well a node scales over its cores: hold times of partition locks, waits for
+//! them, and sub-batches that cross cores.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// One lock hold in this many is timed: two clock reads cost a tenth of a fast command.
+const TIMED: u64 = 256;
+
+/// Counters of one lock. Waiting threads write `waited` and `waited_ns`; the lock's holder writes the others.
+#[derive(Debug, Default)]
+pub(crate) struct LockUse {
+    taken: AtomicU64,
+    waited: AtomicU64,
+    waited_ns: AtomicU64,
+    timed: AtomicU64,
+    timed_ns: AtomicU64,
+}
+
+impl LockUse {
+    /// Counts a hold of the lock. Returns the present time if this hold is to be timed.
+    #[inline]
+    pub fn taken(&self) -> Option<Instant> {
+        let taken = self.taken.load(Relaxed);
+        self.taken.store(taken + 1, Relaxed);
+        taken.is_multiple_of(TIMED).then(Instant::now)
+    }
+
+    /// Counts and times `wait`, which blocks on a contended lock.
+    #[cold]
+    pub fn wait<T>(&self, wait: impl FnOnce() -> T) -> T {
+        let since = Instant::now();
+        self.waited.fetch_add(1, Relaxed);
+        let lock = wait();
+        self.waited_ns.fetch_add(since.elapsed().as_nanos() as u64, Relaxed);
+        lock
+    }
+
+    /// Counts the time of a hold that began at `since` and is about to end.
+    #[cold]
+    pub fn timed(&self, since: Instant) {
+        add(&self.timed, 1);
+        add(&self.timed_ns, since.elapsed().as_nanos() as u64);
+    }
+
+    pub fn figures(&self) -> Contention {
+        Contention {
+            locks: self.taken.load(Relaxed),
+            waits: self.waited.load(Relaxed),
+            waited: Duration::from_nanos(self.waited_ns.load(Relaxed)),
+            timed_holds: self.timed.load(Relaxed),
+            held: Duration::from_nanos(self.timed_ns.load(Relaxed)),
+            ..Contention::default()
+        }
+    }
+}
+
+/// Adds without an atomic operation, since only the holder of the lock writes.
+fn add(counter: &AtomicU64, by: u64) {
+    counter.store(counter.load(Relaxed) + by, Relaxed);
+}
+
+/// Use of the partitions' locks and proposers since the node started.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Contention {
+    /// How often a lock was taken.
+    pub locks: u64,
+    /// How often a lock was contended.
+    pub waits: u64,
+    /// Total time of these waits.
+    pub waited: Duration,
+    /// Holds that were timed, one in a few hundred.
+    pub timed_holds: u64,
+    /// Total time of the timed holds.
+    pub held: Duration,
+    /// Sub-batches that were handed to a proposer on the same core.
+    pub shares_kept: u64,
+    /// Sub-batches that were handed to a proposer on another core, which has to be woken, as has the connection's core
+    /// for the reply.
+    pub shares_crossed: u64,
+}
+
+impl std::iter::Sum for Contention {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, one| Self {
+            locks: sum.locks + one.locks,
+            waits: sum.waits + one.waits,
+            waited: sum.waited + one.waited,
+            timed_holds: sum.timed_holds + one.timed_holds,
+            held: sum.held + one.held,
+            shares_kept: sum.shares_kept + one.shares_kept,
+            shares_crossed: sum.shares_crossed + one.shares_crossed,
+        })
+    }
+}
+
+/// Counts the sub-batches that connections hand to a partition's proposer.
+#[derive(Debug, Default)]
+pub(super) struct Crossings {
+    /// The thread that the proposer runs on.
+    home: AtomicUsize,
+    kept: AtomicU64,
+    crossed: AtomicU64,
+}
+
+impl Crossings {
+    /// Notes that the proposer runs on this thread.
+    pub fn settle(&self) {
+        self.home.store(this_thread(), Relaxed);
+    }
+
+    /// Counts a sub-batch that this thread hands over.
+    pub fn count(&self) {
+        let stays = self.home.load(Relaxed) == this_thread();
+        if stays { &self.kept } else { &self.crossed }.fetch_add(1, Relaxed);
+    }
+
+    /// Sub-batches that stayed on the thread, and sub-batches that went to another.
+    pub fn figures(&self) -> (u64, u64) {
+        (self.kept.load(Relaxed), self.crossed.load(Relaxed))
+    }
+}
+
+/// An id that is unique among running threads.
+fn this_thread() -> usize {
+    thread_local!(static HERE: u8 = const { 0 });
+    HERE.with(|here| std::ptr::from_ref(here).addr())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::{Partition, Role};
+    use larder_base::ids::PartitionId;
+    use larder_keyspace::HashSeed;
+    use std::sync::Arc;
+
+    #[test]
+    fn locks_are_counted_and_those_who_wait() {
+        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Solo));
+        let before = partition.contention();
+        for _ in 0..2 * TIMED {
+            drop(partition.lock());
+        }
+        let quiet = partition.contention();
+        assert_eq!(quiet.locks - before.locks, 2 * TIMED);
+        assert_eq!((quiet.timed_holds - before.timed_holds, quiet.waits), (2, 0));
+
+        let held = partition.lock();
+        let other = {
+            let partition = Arc::clone(&partition);
+            std::thread::spawn(move || drop(partition.lock()))
+        };
+        while partition.contention().waits == 0 {
+            std::thread::yield_now();
+        }
+        drop(held);
+        other.join().unwrap();
+        let contended = partition.contention();
+        assert_eq!(contended.waits, 1);
+        assert!(contended.waited > Duration::ZERO);
+    }
+
+    #[test]
+    fn shares_from_other_threads_are_told_apart() {
+        let crossings = Arc::new(Crossings::default());
+        crossings.settle();
+        crossings.count();
+        let elsewhere = Arc::clone(&crossings);
+        std::thread::spawn(move || (0..2).for_each(|_| elsewhere.count())).join().unwrap();
+        assert_eq!(crossings.figures(), (1, 2));
+    }
+}

@@ -1,0 +1,513 @@
+//! One partition on this node: its keyspace behind one mutex, its role, its lease.
+
+use super::contention::{Contention, Crossings, LockUse};
+use super::entry::{LogId, StoredMembership};
+use super::fences::Fences;
+use super::held::Held;
+use super::long::Long;
+use super::memory::allotment;
+use super::proposals::{Followers, Proposals};
+use super::receipts::Receipts;
+use super::share::{Refusal, Share, ShareOutcome};
+use super::state::PartitionState;
+use super::upkeep::rank;
+use super::waiters::Waiters;
+use larder_base::clock::Tick;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::layout::Layout;
+use larder_base::level::Level;
+use larder_base::world::World;
+use larder_engine::exec::observers::Observers;
+use larder_engine::scripting::scripts::Scripts;
+use larder_keyspace::{Extent, HashSeed, Keyspace};
+use larder_telemetry::{Sampling, Stats};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use std::collections::VecDeque;
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+/// How long a replica's report of its free memory is valid: ten heartbeats. An unresponsive replica thus blocks no
+/// writes.
+const COPY_FRESH_NS: u64 = 1_000_000_000;
+/// See [`Partition::has_led_lately`]. A scan of the keys of all nodes may take this long.
+const LATELY_NS: u64 = 60_000_000_000;
+/// After a failed search for the leader, further searches fail at once for this long.
+const FAILED_SEARCH_COUNTS_NS: u64 = 2_000_000_000;
+
+/// Free memory of a peer replica's node, as reported with its last acknowledgement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReportedMemory {
+    /// Free bytes; `u64::MAX` without a limit.
+    pub free: u64,
+    /// Bytes needed by the largest entry that waits for memory there.
+    pub demand: usize,
+}
+
+/// This node's role for a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// This node has no replica.
+    Absent,
+    /// The only replica is here and there is no Raft group: reads and writes are applied at once, under the lock.
+    Solo,
+    /// This replica leads: reads are answered here under the lease, writes are proposed.
+    Leader,
+    /// Another replica leads, or none does; the leader's node if known.
+    Follower(Option<NodeNo>),
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Absent => f.write_str("absent"),
+            Self::Solo => f.write_str("solo"),
+            Self::Leader => f.write_str("leader"),
+            Self::Follower(None) => f.write_str("follower without a leader"),
+            Self::Follower(Some(leader)) => write!(f, "follower of {leader}"),
+        }
+    }
+}
+
+/// One partition on this node. Every node has one of these for every partition, with a replica of it or not.
+pub struct Partition {
+    id: PartitionId,
+    seed: HashSeed,
+    state: Mutex<PartitionState>,
+    /// Boot time in nanoseconds until which this leader may answer reads alone.
+    lease_until_ns: AtomicU64,
+    /// The end of the last lease that this replica had; 0 if it had none.
+    led_until_ns: AtomicU64,
+    /// Boot time of the last failed search for the leader; 0 if it has been found since.
+    leader_search_failed_ns: AtomicU64,
+    /// Abandoned sub-batches, which this replica refuses while it leads.
+    pub(crate) fences: Fences,
+    /// Where commands are proposed, if there is a group.
+    proposals: RwLock<Option<Arc<dyn Proposals>>>,
+    memory_bytes: AtomicUsize,
+    /// Bytes of the group's log, which updates this counter.
+    log_bytes: Arc<AtomicUsize>,
+    /// Memory of the other replicas' nodes, and when it was reported (boot time).
+    copies_room: Mutex<Vec<(NodeNo, ReportedMemory, u64)>>,
+    /// Whether `copies_room` has any entries, which saves taking its lock.
+    copies_told: AtomicBool,
+    /// The group, for [`Partition::followers`].
+    copies: RwLock<Option<Weak<dyn Followers>>>,
+    /// Whether this node has a group for the partition.
+    grouped: AtomicBool,
+    /// Whether this node is loading the partition from its checkpoint.
+    loading: AtomicBool,
+    /// See [`Partition::is_rebuilding`].
+    rebuilding: AtomicBool,
+    /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
+    pub(super) view_wanted: [AtomicBool; 2],
+    /// All partitions of this node, in order.
+    siblings: OnceLock<Weak<[Arc<Self>]>>,
+    lock_use: LockUse,
+    crossings: Crossings,
+    long: Long,
+    world: World,
+}
+
+/// The locked state. Before the lock is released, blocked commands are served, and the memory account is published.
+pub struct PartitionGuard<'a> {
+    partition: &'a Partition,
+    state: MutexGuard<'a, PartitionState>,
+    /// When it was locked, if this hold is timed.
+    since: Option<Instant>,
+    _held: Held,
+}
+
+impl Deref for PartitionGuard<'_> {
+    type Target = PartitionState;
+
+    fn deref(&self) -> &PartitionState {
+        &self.state
+    }
+}
+
+impl DerefMut for PartitionGuard<'_> {
+    fn deref_mut(&mut self) -> &mut PartitionState {
+        &mut self.state
+    }
+}
+
+impl PartitionGuard<'_> {
+    /// Publishes the memory account now. Without this, others see it when the lock is released.
+    pub fn publish_memory(&mut self) {
+        self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
+        if let Some(all) = &self.state.allotments {
+            allotment::publish(all, self.partition.id, &self.state.keyspace);
+        }
+    }
+}
+
+impl Drop for PartitionGuard<'_> {
+    fn drop(&mut self) {
+        self.state.settle_events();
+        self.state.log_changes();
+        self.state.publish_events();
+        self.publish_memory();
+        if let Some(since) = self.since {
+            self.partition.lock_use.timed(since);
+        }
+    }
+}
+
+impl Partition {
+    /// A partition with an empty keyspace.
+    pub fn new(id: PartitionId, seed: HashSeed, role: Role) -> Self {
+        Self::within(World::default(), id, seed, role)
+    }
+
+    /// A partition whose clocks, timers and tasks come from the given env.
+    pub fn within(world: World, id: PartitionId, seed: HashSeed, role: Role) -> Self {
+        let state = PartitionState {
+            keyspace: Keyspace::new(seed),
+            allotments: None,
+            role,
+            is_stopped_solo: false,
+            term: 0,
+            clock: 0,
+            level: Level::FIRST,
+            applied: None,
+            membership: StoredMembership::default(),
+            before_refill: None,
+            view_index: None,
+            solo_log: None,
+            uncommitted: None,
+            receipts: Receipts::default(),
+            waiters: Waiters::within(world),
+            long_work_unfinished: false,
+            observers: Observers::default(),
+            senders: VecDeque::new(),
+            events: Vec::new(),
+            messages: Vec::new(),
+            committed_figures: None,
+            sampling: Sampling::default(),
+            stats: None,
+            scripts: None,
+        };
+        Self {
+            id,
+            seed,
+            state: Mutex::new(state),
+            lease_until_ns: AtomicU64::new(0),
+            led_until_ns: AtomicU64::new(0),
+            leader_search_failed_ns: AtomicU64::new(0),
+            fences: Fences::default(),
+            proposals: RwLock::new(None),
+            memory_bytes: AtomicUsize::new(0),
+            log_bytes: Arc::default(),
+            copies_room: Mutex::default(),
+            copies_told: AtomicBool::new(false),
+            copies: RwLock::new(None),
+            grouped: AtomicBool::new(false),
+            loading: AtomicBool::new(false),
+            rebuilding: AtomicBool::new(false),
+            view_wanted: Default::default(),
+            siblings: OnceLock::new(),
+            lock_use: LockUse::default(),
+            crossings: Crossings::default(),
+            long: Long::default(),
+            world,
+        }
+    }
+
+    /// From now on, counts the lookups that log entries and blocked commands make in `stats`.
+    pub fn count_into(&self, stats: &Arc<Stats>) {
+        let stats = Arc::clone(stats);
+        self.soon(move |state| state.stats = Some(stats));
+    }
+
+    /// Sets the observers of commands.
+    pub fn observe(&self, observers: Observers) {
+        self.soon(move |state| state.observers = observers);
+    }
+
+    /// From now on, scripts may run on this partition.
+    pub fn know_scripts(&self, scripts: &Arc<Scripts>) {
+        let scripts = Arc::clone(scripts);
+        self.soon(move |state| state.scripts = Some(scripts));
+    }
+
+    pub fn id(&self) -> PartitionId {
+        self.id
+    }
+
+    /// Whether this is the partition that holds all keys while they are merged.
+    pub fn is_first(&self) -> bool {
+        self.id == PartitionId(0)
+    }
+
+    /// Registers all partitions of this node, for merges and splits.
+    pub fn set_siblings(&self, all: &Arc<[Arc<Self>]>) {
+        let _ = self.siblings.set(Arc::downgrade(all));
+    }
+
+    pub(super) fn siblings(&self) -> Option<Arc<[Arc<Self>]>> {
+        self.siblings.get()?.upgrade()
+    }
+
+    /// Pauses a task of this node.
+    pub(crate) async fn sleep(&self, time: Duration) {
+        (self.world.sleep)(time).await;
+    }
+
+    /// The seed of its key hash.
+    pub fn seed(&self) -> HashSeed {
+        self.seed
+    }
+
+    /// Locks the state. Returns `None` if offloaded work is in progress. Hold the lock for microseconds, never across
+    /// an await.
+    ///
+    /// Code on a core takes the lock this way; `partition::long` lists the alternatives while offloaded work is in
+    /// progress.
+    #[inline]
+    pub fn enter(&self) -> Option<PartitionGuard<'_>> {
+        let held = Held::new(self);
+        let state = match self.state.try_lock() {
+            Some(state) => state,
+            None => self.long.wait(&self.state, &self.lock_use)?,
+        };
+        (!self.long.is_under_way()).then(|| self.guard(state, held))
+    }
+
+    /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there
+    /// cannot be offloaded work.
+    pub fn lock(&self) -> PartitionGuard<'_> {
+        let mut guard = self.lock_anyway(Held::new(self));
+        if self.long.is_under_way() {
+            self.long.until_free(&mut guard.state);
+        }
+        guard
+    }
+
+    /// Locks the state even if offloaded work is in progress.
+    pub(super) fn lock_anyway(&self, held: Held) -> PartitionGuard<'_> {
+        let state = self.state.try_lock().unwrap_or_else(|| self.lock_use.wait(|| self.state.lock()));
+        self.guard(state, held)
+    }
+
+    pub(crate) fn long(&self) -> &Long {
+        &self.long
+    }
+
+    /// The last entry that this replica has applied completely.
+    pub fn last_applied(&self) -> Option<LogId> {
+        self.see(|state| state.applied, |seen| seen.applied)
+    }
+
+    /// Starts `task` on this core.
+    pub fn go_on(&self, task: impl Future<Output = ()> + Send + 'static) {
+        (self.world.spawn)(Box::pin(task));
+    }
+
+    /// Offloads `work` to a thread that serves no connections.
+    pub fn run_off_core(&self, work: impl FnOnce() + Send + 'static) {
+        (self.world.work)(Box::new(work));
+    }
+
+    #[inline]
+    fn guard<'a>(&'a self, state: MutexGuard<'a, PartitionState>, held: Held) -> PartitionGuard<'a> {
+        PartitionGuard { partition: self, state, since: self.lock_use.taken(), _held: held }
+    }
+
+    /// Use of this partition's lock and proposer.
+    pub fn contention(&self) -> Contention {
+        let (shares_kept, shares_crossed) = self.crossings.figures();
+        Contention { shares_kept, shares_crossed, ..self.lock_use.figures() }
+    }
+
+    /// Lets `ask` prefetch items that are about to be looked up. Does nothing if the lock is contended.
+    #[inline]
+    pub fn prefetch(&self, ask: impl FnOnce(&Keyspace)) {
+        if let Some(state) = self.state.try_lock() {
+            ask(&state.keyspace);
+        }
+    }
+
+    /// The keys that this replica holds.
+    pub fn extent(&self) -> Extent {
+        self.see(|state| state.keyspace.extent(), |seen| seen.extent)
+    }
+
+    /// The partition map epoch of this replica.
+    pub fn layout(&self) -> Layout {
+        self.see(|state| state.keyspace.layout(), |seen| seen.layout)
+    }
+
+    /// The idle time of the next eviction victim; `None` if unknown.
+    pub fn unused(&self, now: Tick) -> Option<Duration> {
+        self.enter().and_then(|mut state| rank::unused(&mut state, now))
+    }
+
+    /// Bytes of the keyspace, as of the last release of the lock.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn log_bytes(&self) -> usize {
+        self.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The counter for the bytes of the group's log.
+    pub(crate) fn log_account(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.log_bytes)
+    }
+
+    /// Whether this replica may serve reads locally, as far as is known without the lock: it has no group, or its lease
+    /// holds at boot time `now_ns`.
+    #[inline]
+    pub fn may_answer_alone(&self, now_ns: u64) -> bool {
+        self.is_alone() || self.lease_holds(now_ns)
+    }
+
+    /// Whether this node has no group for the partition.
+    pub(crate) fn is_alone(&self) -> bool {
+        !self.grouped.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node is loading the partition's initial items.
+    pub fn is_loading(&self) -> bool {
+        self.loading.load(Ordering::Relaxed)
+    }
+
+    pub fn set_loading(&self, loading: bool) {
+        self.loading.store(loading, Ordering::Relaxed);
+    }
+
+    /// Whether its generation has too few voters yet to acknowledge a write.
+    pub fn is_rebuilding(&self) -> bool {
+        self.rebuilding.load(Ordering::Acquire)
+    }
+
+    pub fn set_rebuilding(&self, rebuilding: bool) {
+        self.rebuilding.store(rebuilding, Ordering::Release);
+    }
+
+    /// Records the memory that a peer replica's node has reported.
+    pub(crate) fn note_reported_memory(&self, node: NodeNo, room: ReportedMemory, now_ns: u64) {
+        let mut all = self.copies_room.lock();
+        match all.iter_mut().find(|(no, ..)| *no == node) {
+            Some(one) => (one.1, one.2) = (room, now_ns),
+            // A node without a limit need not be remembered.
+            None if room.free == u64::MAX => {}
+            None => {
+                all.push((node, room, now_ns));
+                self.copies_told.store(true, Ordering::Release);
+            }
+        }
+    }
+
+    /// The least free memory of the other replicas' nodes that have a limit and reported recently; `None` if there are
+    /// none.
+    pub(super) fn copies_free_bytes(&self, now_ns: u64) -> Option<u64> {
+        let mut least = u64::MAX;
+        self.each_copy(now_ns, |room| least = least.min(room.free));
+        (least < u64::MAX).then_some(least)
+    }
+
+    /// Calls `look` with the memory of each peer replica's node that has a limit and reported recently.
+    pub(super) fn each_copy(&self, now_ns: u64, mut look: impl FnMut(ReportedMemory)) {
+        if !self.copies_told.load(Ordering::Acquire) {
+            return;
+        }
+        let all = self.copies_room.lock();
+        let fresh = all.iter().filter(|(_, _, at)| now_ns.saturating_sub(*at) < COPY_FRESH_NS);
+        fresh.filter(|(_, room, _)| room.free < u64::MAX).for_each(|(_, room, _)| look(*room));
+    }
+
+    /// Notes that a search for the leader failed at boot time `now_ns`.
+    pub fn note_leader_search_failed(&self, now_ns: u64) {
+        self.leader_search_failed_ns.store(now_ns, Ordering::Relaxed);
+    }
+
+    /// Whether a search for the leader failed too recently to try again.
+    pub fn leader_search_failed_lately(&self, now_ns: u64) -> bool {
+        let leader_search_failed_ns = self.leader_search_failed_ns.load(Ordering::Relaxed);
+        leader_search_failed_ns != 0 && now_ns.saturating_sub(leader_search_failed_ns) < FAILED_SEARCH_COUNTS_NS
+    }
+
+    /// Notes that the leader was found.
+    pub fn found(&self) {
+        if self.leader_search_failed_ns.load(Ordering::Relaxed) != 0 {
+            self.leader_search_failed_ns.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the leader may serve reads locally at boot time `now_ns`. Read that time after the socket read that
+    /// delivered the command: with an earlier one, the lease could seem to hold although another leader has accepted
+    /// writes.
+    pub fn lease_holds(&self, now_ns: u64) -> bool {
+        now_ns < self.lease_until_ns.load(Ordering::Acquire)
+    }
+
+    /// Sets the end of the lease; 0 ends it now.
+    pub(crate) fn set_lease(&self, until_ns: u64) {
+        self.lease_until_ns.store(until_ns, Ordering::SeqCst);
+        if until_ns != 0 {
+            self.led_until_ns.store(until_ns, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this replica has led in the minute before boot time `now_ns`.
+    pub fn has_led_lately(&self, now_ns: u64) -> bool {
+        let led_until_ns = self.led_until_ns.load(Ordering::Relaxed);
+        led_until_ns != 0 && now_ns.saturating_sub(led_until_ns) < LATELY_NS
+    }
+
+    /// Hands a sub-batch to the partition's proposer. The outcome comes through `share.done`.
+    pub fn propose(&self, share: Share) {
+        match &*self.proposals.read() {
+            Some(proposals) => {
+                self.crossings.count();
+                proposals.push(share);
+            }
+            None => {
+                let _ = share.done.send(ShareOutcome::Refused(Refusal::NoCopy));
+            }
+        }
+    }
+
+    /// Like [`Partition::propose`], but ahead of the sub-batches that wait: for mutations that free memory.
+    pub(super) fn propose_first(&self, share: Share) {
+        match &*self.proposals.read() {
+            Some(proposals) => proposals.push_first(share),
+            None => {
+                let _ = share.done.send(ShareOutcome::Refused(Refusal::NoCopy));
+            }
+        }
+    }
+
+    /// Index of the last entry of the log and, for each follower, the index up to which it is known to have the log.
+    /// `None` if this replica does not lead. A solo partition has no followers.
+    pub fn followers(&self) -> Option<(u64, Vec<u64>)> {
+        match self.role() {
+            Role::Solo => Some((0, Vec::new())),
+            Role::Leader => self.copies.read().as_ref()?.upgrade()?.followers(),
+            Role::Follower(_) | Role::Absent => None,
+        }
+    }
+
+    /// Connects a group that starts, for [`Partition::followers`].
+    pub(crate) fn set_followers(&self, copies: Weak<dyn Followers>) {
+        *self.copies.write() = Some(copies);
+    }
+
+    /// Notes that the group's proposer runs on this thread.
+    pub(crate) fn settle_proposer(&self) {
+        self.crossings.settle();
+    }
+
+    /// Connects the proposer of a group that starts, or disconnects that of one that stops.
+    pub(crate) fn set_proposals(&self, proposals: Option<Arc<dyn Proposals>>) {
+        self.grouped.store(proposals.is_some(), Ordering::Relaxed);
+        if let Some(old) = std::mem::replace(&mut *self.proposals.write(), proposals) {
+            old.close();
+        }
+    }
+}

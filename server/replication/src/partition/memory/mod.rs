@@ -1,0 +1,14 @@
+//! Memory accounting for a node's partitions: limits, quotas, and entries that wait for memory.
+
+pub(crate) mod allotment;
+pub(crate) mod ceiling;
+pub(crate) mod demand;
+pub(crate) mod room;
+pub(crate) mod wait;
+
+impl super::PartitionState {
+    /// The limit for the replies of a command, a transaction or a sub-batch.
+    pub fn reply_bytes_max(&self) -> usize {
+        self.scripts.as_ref().map_or(larder_base::limits::REPLY_BYTES_MAX, |scripts| scripts.request_bytes_max())
+    }
+}

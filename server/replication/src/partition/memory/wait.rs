@@ -1,0 +1,141 @@
+//! Decides how long an entry waits for memory: as long as evictions free some. It is refused if nothing can be evicted,
+//! or if evictions do not free enough.
+
+use super::demand::Demand;
+use super::room::Room;
+use crate::partition::Partition;
+
+/// How long an entry waits while evictions make no progress.
+const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
+/// The timeout if nothing is left to evict: log compaction may still free memory.
+const HOPELESS_NS: u64 = PROGRESS_TIMEOUT_NS / 4;
+/// Progress means that free memory has grown by at least 1/16 of what the entry needs.
+const PROGRESS_SHARE: u64 = 16;
+
+/// An entry that waits for memory.
+#[derive(Debug)]
+pub(crate) struct MemoryWait {
+    _demand: Demand,
+    cost: usize,
+    /// The most memory that was free so far, and the boot time of the last progress.
+    most_free: u64,
+    since_ns: u64,
+}
+
+/// The decision on an entry that needs memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It may be proposed. This many bytes are reserved for it, to be given back when it is applied.
+    Goes(usize),
+    /// It waits, since evictions may free enough.
+    Waits,
+    /// There is not enough memory, and there will not be.
+    Refused,
+}
+
+impl Room {
+    /// Decides on an entry of `bytes` in `commands` for `partition`. `memory_wait` keeps the state of its wait between
+    /// calls.
+    pub(crate) fn judge(
+        &self,
+        partition: &Partition,
+        (bytes, commands): (usize, u32),
+        memory_wait: &mut Option<MemoryWait>,
+        now_ns: u64,
+    ) -> Verdict {
+        let cost = self.cost(bytes, commands);
+        if self.take(partition, cost, now_ns) {
+            *memory_wait = None;
+            return Verdict::Goes(cost);
+        }
+        if !self.may_be_freed() || self.is_beyond_limit(bytes) {
+            *memory_wait = None;
+            return Verdict::Refused;
+        }
+        let here = self.free_bytes();
+        let free = partition.copies_free_bytes(now_ns).map_or(here, |copies| copies.min(here));
+        let waits = match memory_wait {
+            Some(waits) if waits.cost == cost => waits,
+            // Sub-batches have joined the entry or left it since the last call.
+            _ => {
+                let (most_free, since_ns) =
+                    memory_wait.as_ref().map_or((free, now_ns), |it| (it.most_free, it.since_ns));
+                memory_wait.insert(MemoryWait { _demand: self.demand(cost, now_ns), cost, most_free, since_ns })
+            }
+        };
+        if free >= waits.most_free + (cost as u64 / PROGRESS_SHARE).max(1) {
+            (waits.most_free, waits.since_ns) = (free, now_ns);
+        }
+        let is_hopeless = here == free && self.found_nothing_since(waits.since_ns);
+        if now_ns.saturating_sub(waits.since_ns) < if is_hopeless { HOPELESS_NS } else { PROGRESS_TIMEOUT_NS } {
+            return Verdict::Waits;
+        }
+        *memory_wait = None;
+        // `cost` includes the log's part, which compaction frees again. So it is enough if the items fit.
+        if free >= bytes as u64 {
+            self.take_anyway(cost);
+            return Verdict::Goes(cost);
+        }
+        Verdict::Refused
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::Role;
+    use larder_base::ids::PartitionId;
+    use larder_keyspace::HashSeed;
+    use std::sync::Arc;
+
+    const MIB: usize = 1 << 20;
+
+    fn full(evicts: bool) -> (Arc<Partition>, Arc<Room>) {
+        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
+        let room = Room::new(&[Arc::clone(&partition)]);
+        room.set_evicts(evicts);
+        room.set_limit_bytes(100 * MIB);
+        room.set_overhead_bytes(100 * MIB);
+        (partition, room)
+    }
+
+    #[test]
+    fn an_entry_waits_while_room_is_made() {
+        let (partition, room) = full(true);
+        let mut memory_wait = None;
+        let mut judge = |now_ns| room.judge(&partition, (10 * MIB, 1), &mut memory_wait, now_ns);
+        assert_eq!(judge(0), Verdict::Waits);
+        for step in 1..10 {
+            // Each time it has almost waited too long.
+            room.set_overhead_bytes((100 - 2 * step) * MIB);
+            assert_eq!(judge(step as u64 * (PROGRESS_TIMEOUT_NS - 1)), Verdict::Waits);
+        }
+        room.set_overhead_bytes(79 * MIB);
+        let cost = room.cost(10 * MIB, 1);
+        assert_eq!(judge(100 * PROGRESS_TIMEOUT_NS), Verdict::Goes(cost));
+        assert_eq!(room.free_bytes() as usize, 21 * MIB - cost);
+        assert!(memory_wait.is_none() && room.demand_bytes() == 0);
+    }
+
+    #[test]
+    fn an_entry_is_refused_where_nothing_can_go_for_it() {
+        let (partition, room) = full(true);
+        let mut memory_wait = None;
+        let mut judge = |bytes, now_ns| room.judge(&partition, (bytes, 1), &mut memory_wait, now_ns);
+        assert_eq!(judge(101 * MIB, 0), Verdict::Refused, "at once");
+        assert_eq!(judge(MIB, 1), Verdict::Waits);
+        room.found_nothing(1);
+        assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Waits, "that was seen before it came");
+        room.found_nothing(2);
+        assert_eq!(judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be compacted");
+        assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Refused);
+        assert_eq!(judge(MIB, 5), Verdict::Waits);
+        assert_eq!(judge(MIB, 5 + PROGRESS_TIMEOUT_NS), Verdict::Refused);
+        // The item fits; the log will be compacted.
+        room.set_overhead_bytes(39 * MIB);
+        assert_eq!(judge(60 * MIB, 6), Verdict::Waits);
+        assert!(matches!(judge(60 * MIB, 6 + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));
+        let (partition, room) = full(false);
+        assert_eq!(room.judge(&partition, (MIB, 1), &mut None, 0), Verdict::Refused);
+    }
+}

@@ -1,0 +1,163 @@
+//! The log of a solo partition.
+//!
+//! ```text
+//! lock taken -> commands run and record their effects -> lock released: one entry -> WAL -> replies are sent
+//! ```
+//! Its entries are those that a Raft group would have written. So WAL replay has a single path (`raft::replay`), and a
+//! group that the partition later becomes continues the same log. The changes of one lock hold form one entry, so a
+//! transaction is logged completely or not at all.
+
+use super::entry::LogId;
+use super::state::PartitionState;
+use larder_base::clock::{Tick, UnixMs, ms_of, tick_of};
+use larder_base::ids::DatabaseNo;
+use larder_base::layout::Layout;
+use larder_base::level::Level;
+use larder_engine::CommandSpec;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::internal::arrange::ARRANGE;
+use larder_engine::scripting::effects::Effects;
+use larder_keyspace::Scope;
+use larder_keyspace::collections::limits::Limits;
+use larder_protocol::Args;
+
+/// Writes the entries of one partition to the WAL.
+pub trait EntryWriter: Send {
+    fn write(&mut self, entry: &SoloEntry<'_>);
+
+    /// The partition's generation, to which the entries belong.
+    fn generation(&self) -> u32;
+}
+
+/// The solo counterpart of [`Mutations`](super::entry::Mutations). It holds one encoded batch.
+pub struct SoloEntry<'a> {
+    pub log_id: LogId,
+    pub tick: Tick,
+    pub seed: u64,
+    pub expects: Option<LogId>,
+    pub limits: &'a Limits,
+    pub level: Level,
+    pub block: &'a [u8],
+}
+
+/// The effects of a solo partition's current lock hold, and the writer that logs them.
+pub struct SoloLog {
+    writer: Box<dyn EntryWriter>,
+    pub(super) effects: Effects,
+    /// The last entry.
+    last: LogId,
+    /// The time of the next entry. All of its commands use it, as they will on replay.
+    now: UnixMs,
+    tick: Tick,
+    /// The partition's clock and boot time, in milliseconds, when the wall clock was found behind.
+    set_back: Option<(UnixMs, u64)>,
+}
+
+/// The RNG seed of an entry. It is derived from logged fields, so it is not stored.
+#[inline]
+pub(crate) fn seed_of_entry(tick: Tick, index: u64) -> u64 {
+    tick.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ index.rotate_left(32)
+}
+
+impl SoloLog {
+    /// A log that continues after the entry `last`.
+    pub fn new(writer: Box<dyn EntryWriter>, last: LogId) -> Box<Self> {
+        Box::new(Self { writer, effects: Effects::new(0), last, now: 0, tick: 0, set_back: None })
+    }
+
+    pub fn generation(&self) -> u32 {
+        self.writer.generation()
+    }
+
+    /// Prepares for a command that may write. Returns the time at which to execute it.
+    #[inline]
+    pub(super) fn prepare(&mut self, now: UnixMs, tick: Tick, options: CommandOptions) -> UnixMs {
+        if self.effects.is_empty() {
+            self.now = now;
+            self.tick = if ms_of(tick) == now { tick } else { tick_of(now) };
+            self.effects.begin_entry(seed_of_entry(self.tick, self.last.index + 1));
+        }
+        self.effects.prepare(options);
+        self.now
+    }
+}
+
+impl PartitionState {
+    /// Whether this is a solo partition that logs what it changes.
+    #[inline]
+    pub fn logs_alone(&self) -> bool {
+        self.solo_log.is_some()
+    }
+
+    /// Logs the effects of the current lock hold.
+    #[inline]
+    pub(super) fn log_changes(&mut self) {
+        if self.solo_log.as_ref().is_some_and(|log| !log.effects.is_empty()) {
+            self.write_entry(None);
+        }
+    }
+
+    fn write_entry(&mut self, expects: Option<LogId>) {
+        let Some(log) = &mut self.solo_log else { return };
+        let log_id = LogId { index: log.last.index + 1, ..log.last };
+        log.writer.write(&SoloEntry {
+            log_id,
+            tick: log.tick,
+            seed: log.effects.entry_seed(),
+            expects,
+            limits: self.keyspace.limits(),
+            level: self.level,
+            block: log.effects.block(),
+        });
+        log.effects.begin_entry(0);
+        self.clock = self.clock.max(log.now);
+        log.last = log_id;
+        self.applied = Some(log_id);
+    }
+
+    /// Logs maintenance done at `now` as the command `spec` with these keys.
+    pub fn note_upkeep(&mut self, spec: &'static CommandSpec, now: UnixMs, mut keys: Vec<(DatabaseNo, Vec<u8>)>) {
+        let Some(log) = &mut self.solo_log else { return };
+        let now = now.max(self.clock);
+        each_database(&mut keys, |options, args| {
+            log.prepare(now, tick_of(now), options);
+            log.effects.note_prepared(spec, args);
+        });
+    }
+
+    /// Logs a merge or a split.
+    pub(super) fn note_arranged(&mut self, layout: Layout) {
+        self.log_changes();
+        let Some(log) = &mut self.solo_log else { return };
+        let digits = layout.0.to_string();
+        let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
+        log.prepare(self.clock, tick_of(self.clock), options);
+        log.effects.note_prepared(&ARRANGE, Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]));
+        // As in a group: such an entry names the one before it.
+        self.write_entry(self.applied);
+    }
+
+    /// The time of a command that comes while the wall clock is behind the partition's.
+    #[cold]
+    pub(super) fn steady_clock(&mut self) -> UnixMs {
+        let boot_ms = (self.waiters.world.boot_ns)() / 1_000_000;
+        let Some(log) = &mut self.solo_log else { return self.clock };
+        // Advance by boot time. Otherwise an item with a one-second TTL would live until the wall clock has caught up.
+        let (clock, since_ms) = *log.set_back.get_or_insert((self.clock, boot_ms));
+        self.clock.max(clock + boot_ms.saturating_sub(since_ms))
+    }
+}
+
+/// Calls `each` with the keys of every database, as the arguments of a command that has no name.
+pub(super) fn each_database(keys: &mut [(DatabaseNo, Vec<u8>)], mut each: impl FnMut(CommandOptions, Args<'_>)) {
+    keys.sort_by_key(|(database, _)| *database);
+    for keys in keys.chunk_by(|(one, _), (other, _)| one == other) {
+        let (mut buffer, mut ranges) = (Vec::new(), vec![(0, 0)]);
+        for (_, key) in keys {
+            let start = buffer.len() as u32;
+            buffer.extend_from_slice(key);
+            ranges.push((start, buffer.len() as u32));
+        }
+        each(CommandOptions { database: keys[0].0, ..CommandOptions::default() }, Args::new(&buffer, &ranges));
+    }
+}

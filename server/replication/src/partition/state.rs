@@ -1,0 +1,269 @@
+//! The state of a partition.
+
+use super::entry::{LogId, SnapshotMeta, StoredMembership};
+use super::guarded::Role;
+use super::memory::allotment::Allotment;
+use super::receipts::Receipts;
+use super::scripted::Uncommitted;
+use super::solo_log::SoloLog;
+use super::waiters::Waiters;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::DatabaseNo;
+use larder_base::level::Level;
+use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::events;
+use larder_engine::exec::events::KeyEvent;
+use larder_engine::exec::key_samples::Sample;
+use larder_engine::exec::observers::Observers;
+use larder_engine::exec::run::Ran;
+use larder_engine::pubsub::transactional;
+use larder_engine::pubsub::transactional::PendingMessage;
+use larder_engine::scripting::scripts::Scripts;
+use larder_engine::{CommandSpec, Context};
+use larder_keyspace::{DatabaseFigures, Keyspace, Shape, reclaim};
+use larder_protocol::Args;
+use larder_telemetry::{Sampling, Stats};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Everything that a partition's mutex guards.
+pub struct PartitionState {
+    /// The items.
+    pub keyspace: Keyspace,
+    /// Per-database quotas, if any are set.
+    pub(crate) allotments: Option<Arc<[Allotment]>>,
+    /// This node's role. Read it under the same hold of the lock in which the command runs.
+    pub role: Role,
+    /// Whether this was a solo partition until its node began to shut down. It serves nothing, but its items are still
+    /// to be saved.
+    pub is_stopped_solo: bool,
+    /// The group's term as last observed; 0 without a group.
+    pub term: u64,
+    /// The clock of the last entry; never goes backwards.
+    pub clock: UnixMs,
+    /// The feature level at which commands execute: the cluster's, or that of the entry being applied.
+    pub level: Level,
+    /// The last entry applied.
+    pub applied: Option<LogId>,
+    /// The membership of the last entry applied that had one.
+    pub(crate) membership: StoredMembership,
+    /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
+    /// delivered.
+    pub(crate) before_refill: Option<SnapshotMeta>,
+    /// The log index of the open snapshot reader; `None` if none is open.
+    pub(crate) view_index: Option<u64>,
+    /// Where a solo partition logs what it changes.
+    pub solo_log: Option<Box<SoloLog>>,
+    /// Speculative effects, executed here or received in a snapshot, whose entry is not committed yet.
+    pub(crate) uncommitted: Option<Uncommitted>,
+    /// The sub-batches that this node has sent to leaders elsewhere.
+    pub(crate) receipts: Receipts,
+    /// Blocked commands, such as BLPOP.
+    pub(crate) waiters: Waiters,
+    /// Whether offloaded work is unfinished: no blocked command is served before it is done.
+    pub(super) long_work_unfinished: bool,
+    /// The observers of commands.
+    pub observers: Observers,
+    /// The seeds of this leader's latest entries, each with the client id of every sub-batch.
+    pub(crate) senders: VecDeque<(u64, Vec<u64>)>,
+    /// Keyspace notifications that were noted since the lock was taken. They are published when it is released.
+    pub(crate) events: Vec<KeyEvent>,
+    /// Messages of transactions and scripts, which are sent together with the keyspace notifications.
+    pub(crate) messages: Vec<PendingMessage>,
+    /// The stats of the databases before this leader's last speculative execution.
+    pub(super) committed_figures: Option<Vec<(DatabaseNo, DatabaseFigures)>>,
+    /// Samples commands for key statistics.
+    pub(crate) sampling: Sampling,
+    /// Counts the lookups that log entries and blocked commands make.
+    pub(crate) stats: Option<Arc<Stats>>,
+    /// The scripts that may run on this partition.
+    pub(crate) scripts: Option<Arc<Scripts>>,
+}
+
+/// Keyspace notifications and messages that were taken from a partition until their log entry is committed.
+#[derive(Debug)]
+pub(super) struct Outbox {
+    events: Vec<KeyEvent>,
+    messages: Vec<PendingMessage>,
+}
+
+impl Outbox {
+    pub const EMPTY: Self = Self { events: Vec::new(), messages: Vec::new() };
+}
+
+impl PartitionState {
+    /// Takes the notifications and messages that would be sent when the lock is released.
+    pub(super) fn take_outbox(&mut self) -> Outbox {
+        Outbox { events: std::mem::take(&mut self.events), messages: std::mem::take(&mut self.messages) }
+    }
+
+    /// Queues notifications and messages to be sent when the lock is released.
+    pub(super) fn append_outbox(&mut self, mut outbox: Outbox) {
+        outbox.messages.iter_mut().for_each(|message| message.events_before += self.events.len());
+        self.events.append(&mut outbox.events);
+        self.messages.append(&mut outbox.messages);
+    }
+
+    /// The stats of the databases that have items, without the changes of a leader's uncommitted entry.
+    pub fn figures(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseFigures)> {
+        match &self.committed_figures {
+            Some(figures) if self.has_uncommitted() => figures.clone(),
+            _ => self.keyspace.figures(now),
+        }
+    }
+
+    /// Counts the lookups and changes of a blocked command.
+    pub(crate) fn count(&self, ran: Ran) {
+        if let Some(stats) = &self.stats {
+            ran.count_into(stats);
+        }
+    }
+
+    /// Runs maintenance on the items, and emits the keyspace notifications of the command `spec`.
+    pub(super) fn tended<R>(&mut self, spec: &CommandSpec, work: impl FnOnce(&mut Keyspace) -> R) -> R {
+        if !self.observers.events {
+            return work(&mut self.keyspace);
+        }
+        let now = self.clock;
+        events::noting(spec, (Args::new(&[], &[]), 0), (&mut self.keyspace, now), &mut self.events, work)
+    }
+
+    /// Whether keyspace notifications are wanted.
+    #[inline]
+    pub fn tells_events(&self) -> bool {
+        self.observers.events
+    }
+
+    /// Publishes the keyspace notifications and messages of the commands that have run.
+    #[inline]
+    pub(super) fn publish_events(&mut self) {
+        if !self.events.is_empty() || !self.messages.is_empty() {
+            self.tell();
+        }
+    }
+
+    #[cold]
+    fn tell(&mut self) {
+        if let Some(node) = self.scripts.as_ref().and_then(|scripts| scripts.node()) {
+            transactional::send(&*node, self.level, &self.events, &self.messages);
+        }
+        self.events.clear();
+        self.messages = Vec::new();
+    }
+
+    pub(crate) fn stats(&self) -> Option<Arc<Stats>> {
+        self.stats.clone()
+    }
+
+    /// Counts a resync.
+    pub(crate) fn count_refill(&self) {
+        if let Some(stats) = &self.stats {
+            stats.copies_refilled.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// A context for a read, or for a write to a solo partition, at wall-clock time `now`. Selects the command's
+    /// database. Items that the command uses get `tick` as their last access.
+    pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
+        let now = if now < self.clock { self.steady_clock() } else { now };
+        self.context_at(now, tick, options, seed)
+    }
+
+    /// The context for a command in a log entry: `now` is the partition's clock.
+    pub(super) fn context_at(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
+        self.keyspace.select(options.database);
+        let sampled = if self.sampling.count(tick) { self.choose(tick, seed) } else { 0 };
+        let (mut now, mut effects) = (now, None);
+        if let Some(log) = &mut self.solo_log {
+            now = log.prepare(now, tick, options);
+            effects = Some(&mut log.effects);
+        }
+        Context {
+            keyspace: &mut self.keyspace,
+            now,
+            touch: (!options.no_touch).then_some(tick),
+            databases: options.databases,
+            level: self.level,
+            seed,
+            key_hash: None,
+            scripts: self.scripts.as_deref(),
+            effects,
+            events: self.observers.events.then_some(&mut self.events),
+            messages: Some(&mut self.messages),
+            hot_keys: self.observers.hot_keys.as_deref(),
+            sample: Sample::of(sampled, self.stats.as_deref()),
+            by: 0,
+            user: options.user,
+            may_begin_again: false,
+            is_full: options.full,
+            hits: 0,
+            misses: 0,
+            changes: None,
+        }
+    }
+
+    /// Returns how many commands the next one stands for.
+    #[cold]
+    fn choose(&mut self, tick: Tick, seed: u64) -> u32 {
+        let a_second = self.stats.as_ref().map_or(1, |stats| stats.key_use.samples_a_second());
+        self.sampling.choose(tick, seed, a_second)
+    }
+
+    /// Empties the state, as if there had never been a replica here. Returns the old items, to be dropped after the
+    /// lock is released.
+    pub fn reset(&mut self) -> Keyspace {
+        self.applied = None;
+        self.solo_log = None;
+        self.membership = StoredMembership::default();
+        self.uncommitted = None;
+        self.clock = 0;
+        self.replace_keyspace(Keyspace::new(self.keyspace.seed()))
+    }
+
+    /// Makes a solo partition refuse all commands, also those that other nodes forward.
+    pub fn stop_solo(&mut self) {
+        if self.role == Role::Solo {
+            (self.role, self.is_stopped_solo) = (Role::Absent, true);
+        }
+    }
+
+    /// Sets the shape of an empty partition.
+    pub fn begin_with(&mut self, shape: Shape) {
+        if self.keyspace.shape() != shape && self.keyspace.total_len() == 0 {
+            drop(self.replace_keyspace(Keyspace::of_shape(self.keyspace.seed(), shape)));
+        }
+    }
+
+    /// Starts with items from a checkpoint, and with the partition's clock at that time.
+    pub fn begin_with_items(&mut self, keyspace: Keyspace, clock: UnixMs) {
+        reclaim::later(self.replace_keyspace(keyspace));
+        self.clock = self.clock.max(clock);
+    }
+
+    fn replace_keyspace(&mut self, mut fresh: Keyspace) -> Keyspace {
+        self.keyspace.abandon_watches();
+        self.receipts.lose_track();
+        fresh.succeed(&self.keyspace);
+        let old = std::mem::replace(&mut self.keyspace, fresh);
+        self.expect_again();
+        old
+    }
+
+    /// Whether there are speculative effects that may never be committed. Clients must not read them.
+    #[inline]
+    pub fn has_uncommitted(&self) -> bool {
+        self.uncommitted.is_some()
+    }
+
+    /// Whether a script may take long, as far as is known.
+    pub fn is_slow_script(&self, args: Args<'_>) -> bool {
+        let Some(scripts) = &self.scripts else { return false };
+        scripts.is_slow(&args[1])
+    }
+
+    /// The last entry applied to this replica.
+    pub fn applied(&self) -> Option<LogId> {
+        self.applied
+    }
+}

@@ -1,0 +1,79 @@
+//! Ensures that every majority of a group's voters includes a replica whose items are on disk.
+//!
+//! After a replica has installed a snapshot, its WAL entries are useless until its next checkpoint. A write that only
+//! such replicas have acknowledged would not survive a crash of all nodes. So they may be voters, but never a majority.
+
+use super::{Group, MembershipError};
+use crate::raft::network::{Address, Kind, STATUS_OK};
+use bytes::{BufMut, BytesMut};
+use futures::future::join_all;
+use larder_base::ids::CopyId;
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use openraft::{AsyncRuntime, Instant};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a replica may take to answer, and the pause before it is asked again.
+const TIMEOUT: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_millis(50);
+
+impl<RT: AsyncRuntime> Group<RT> {
+    /// Waits until each majority of `target` has a replica whose disk is complete. `added` are the replicas that do not
+    /// vote yet. Gives up when `is_outdated` returns true.
+    pub(super) async fn until_on_disks(
+        &self,
+        (target, added): (&BTreeSet<CopyId>, &BTreeSet<CopyId>),
+        timeout: Duration,
+        is_outdated: impl Fn() -> bool,
+    ) -> Result<(), MembershipError> {
+        if self.host.journal.get().is_none()
+            || self.partition.locked().await.level < Level::SAVED_ITEMS
+            || planted(Bug::UnsavedCopiesVote)
+        {
+            return Ok(());
+        }
+        let (begun, mut is_awaited) = (RT::Instant::now(), false);
+        loop {
+            let answers =
+                join_all(target.iter().map(async |copy| (copy, self.ask_disk(*copy, is_awaited).await))).await;
+            // An unreachable voter acknowledges nothing, and writes its checkpoint meanwhile.
+            let lacks = |(copy, answer): &&(&CopyId, Option<bool>)| answer.unwrap_or(added.contains(copy));
+            if answers.iter().filter(lacks).count() <= target.len() / 2 {
+                return Ok(());
+            }
+            if begun.elapsed() > timeout || is_outdated() || !self.leads() {
+                return Err(MembershipError::Other("too few replicas have a checkpoint of their items".into()));
+            }
+            is_awaited = true;
+            RT::sleep(PAUSE).await;
+        }
+    }
+
+    /// Whether the disk of a replica lacks its items. `None` if it does not answer.
+    async fn ask_disk(&self, to: CopyId, is_awaited: bool) -> Option<bool> {
+        if to == self.me {
+            return Some(self.is_unsaved(is_awaited));
+        }
+        let mut body = BytesMut::with_capacity(32);
+        let address = Address { partition: self.partition.id(), generation: self.generation, from: self.me, to };
+        address.write(&mut body, Kind::Unsaved);
+        body.put_u8(is_awaited.into());
+        match *self.host.rpc.call(to.node, body.freeze(), TIMEOUT).await.ok()? {
+            [STATUS_OK, lacks] => Some(lacks != 0),
+            _ => None,
+        }
+    }
+
+    /// Whether this replica has items that are in neither its checkpoint nor its WAL. If `is_awaited`, this triggers a
+    /// checkpoint.
+    pub(super) fn is_unsaved(&self, is_awaited: bool) -> bool {
+        let Some(journal) = self.host.journal.get() else { return false };
+        // The gap is noted only after the items were replaced.
+        let lacks = self.refill.is_replaced() || journal.has_gap(self.partition.id());
+        if lacks && is_awaited {
+            journal.ask_for_save();
+        }
+        lacks
+    }
+}

@@ -1,0 +1,465 @@
+//! One replica of a partition as a member of its Raft group.
+//!
+//! ```text
+//! peer link --handle--> Group --> openraft <--> MemoryLog
+//! connections --sub-batch--> Inbox --> proposer --> openraft --> Machine --> Partition (keyspace)
+//!                                                      |
+//!                           observer: role      sampler: lease      housekeeping: log compaction
+//! ```
+
+mod cut;
+mod disks;
+mod members;
+mod recency;
+mod refill;
+mod returns;
+mod standing;
+mod start;
+mod witness;
+
+pub use members::{CopyProgress, MembershipError};
+pub use returns::Return;
+pub use standing::Standing;
+pub use start::Start;
+
+use crate::partition::entry::{LogId, Payload, StoredMembership};
+use crate::partition::proposals::Followers;
+use crate::partition::{Partition, Role, Room};
+use crate::raft::codec::{Malformed, Reader, WriteMessage};
+use crate::raft::lease::{LeaseSampler, is_sole_voter};
+use crate::raft::log::{MemoryLog, entry_bytes};
+use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
+use crate::raft::pace::Pace;
+use crate::raft::proposer::Inbox;
+use crate::raft::receiver::Receiver;
+use crate::raft::refill::Refill;
+use crate::raft::stored::RaftState;
+use crate::raft::write_gate::FullDisks;
+use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::ids::{CopyId, NodeNo, PartitionId};
+use larder_base::world::World;
+use larder_persist::wal::Journal;
+use larder_telemetry::WarningLimiter;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
+use openraft::{AsyncRuntime, Instant, ServerState};
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, SetOnce};
+
+/// After this long without an acknowledgement from a quorum, a leader replies to waiting writes that their outcome is
+/// unknown.
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Consecutive checks, about 25 ms apart, that must find the leader cut off before it gives up.
+const CUT_OFF_LOOKS: u32 = 20;
+
+/// How groups are timed. Failover takes about `election_ms.1` plus a random part of the range.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// Between heartbeats, milliseconds.
+    pub heartbeat_ms: u64,
+    /// Election timeout, shortest and longest, milliseconds.
+    pub election_ms: (u64, u64),
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self { heartbeat_ms: 100, election_ms: (250, 500) }
+    }
+}
+
+/// The resources common to all groups of a node.
+pub struct GroupHost {
+    /// Carries requests to other nodes.
+    pub rpc: Arc<dyn GroupRpc>,
+    pub timing: Timing,
+    /// One incoming snapshot a node at a time.
+    pub snapshot_permits: Arc<Semaphore>,
+    pub world: World,
+    /// The node's memory.
+    pub room: Arc<Room>,
+    /// The throttle for outgoing snapshots.
+    pub pace: Pace,
+    /// Notified when the role or the term of a replica changes, so that other nodes learn of a new leader at once.
+    pub roles_changed: Notify,
+    /// The WAL, if this node has one.
+    pub journal: OnceLock<Arc<Journal>>,
+    /// Whether this node writes a checkpoint at a clean shutdown. Other nodes are assumed to do the same.
+    pub saves_at_stop: AtomicBool,
+    pub full_disks: FullDisks,
+    /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
+    pub diverged: SetOnce<PartitionId>,
+}
+
+/// One replica of a partition.
+pub struct Group<RT: AsyncRuntime> {
+    partition: Arc<Partition>,
+    generation: u32,
+    me: CopyId,
+    raft: GroupRaft<RT>,
+    log: MemoryLog,
+    inbox: Arc<Inbox>,
+    host: Arc<GroupHost>,
+    receiver: Mutex<Receiver>,
+    sampler: LeaseSampler,
+    stopped: AtomicBool,
+    /// Whether it was stopped for good, but keeps its data for the next generation.
+    sealed: AtomicBool,
+    /// Whether an error has stopped it.
+    failed: AtomicBool,
+    /// Consecutive checks that have found this leader cut off.
+    looks_cut_off: AtomicU32,
+    /// Number of membership changes that were ordered. A later one replaces one that still waits.
+    reshapes: AtomicU64,
+    /// Whether a slice of access times is in flight to the followers.
+    telling: AtomicBool,
+    machine: Weak<()>,
+    refill: Arc<Refill>,
+    last_view: Mutex<cut::LastView>,
+    absentee: Mutex<cut::Absentee>,
+}
+
+impl<RT: AsyncRuntime> Followers for Group<RT> {
+    fn followers(&self) -> Option<(u64, Vec<u64>)> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let replication = metrics.replication.as_ref()?;
+        let others = replication.iter().filter(|(id, _)| **id != self.me.pack());
+        let matched = others.map(|(_, matched)| matched.map_or(0, |id| id.index));
+        Some((metrics.last_log_index.unwrap_or(0), matched.collect()))
+    }
+}
+
+impl<RT: AsyncRuntime> Group<RT> {
+    pub fn partition(&self) -> &Arc<Partition> {
+        &self.partition
+    }
+
+    pub fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    pub fn copy(&self) -> CopyId {
+        self.me
+    }
+
+    pub fn raft(&self) -> &GroupRaft<RT> {
+        &self.raft
+    }
+
+    /// See [`Receiver::arrivals`].
+    pub fn arrivals(&self) -> (Option<u64>, u64) {
+        self.receiver.lock().arrivals((self.host.world.boot_ns)())
+    }
+
+    pub fn log_bytes(&self) -> usize {
+        self.log.bytes()
+    }
+
+    /// Stops this replica. Its items stay in the partition until the caller clears them.
+    pub async fn stop(&self) {
+        self.stopped.store(true, Ordering::SeqCst);
+        self.refill.close();
+        self.log.close();
+        self.partition.set_lease(0);
+        self.partition.set_proposals(None);
+        self.receiver.lock().abandon();
+        let _ = self.raft.shutdown().await;
+    }
+
+    /// Applies the log tail of this stopped replica, from which a new generation starts. No other replica knows which
+    /// of these entries were committed, and some may have been acknowledged to clients.
+    pub async fn apply_rest(&self) {
+        self.until_machine_ends().await;
+        let applied = self.partition.last_applied().map(|id| id.index);
+        let rest = self.log.after(applied);
+        match self.partition.apply_rest(&rest) {
+            Ok(true) => {}
+            Ok(false) => {
+                tracing::error!(partition = self.partition.id().0, "the log has a gap: its tail is not applied")
+            }
+            Err(error) => {
+                tracing::warn!(partition = self.partition.id().0, %error, "the log tail cannot be applied")
+            }
+        }
+    }
+
+    /// The Raft state to checkpoint with items that end at this entry and membership. See [`MemoryLog::capture`].
+    pub fn capture(&self, applied: (LogId, StoredMembership), has_applied: bool) -> Option<RaftState> {
+        self.log.capture(self.me, applied, has_applied)
+    }
+
+    /// Waits until the state machine of a stopped replica has finished its last entries. Returns false if that takes
+    /// longer than about a second.
+    pub async fn until_machine_ends(&self) -> bool {
+        for _ in 0..1000 {
+            if self.machine.strong_count() == 0 {
+                return true;
+            }
+            RT::sleep(Duration::from_millis(1)).await;
+        }
+        false
+    }
+
+    /// Whether an error has stopped this replica for good.
+    pub fn has_failed(&self) -> bool {
+        self.failed.load(Ordering::Acquire)
+    }
+
+    /// Whether openraft's core is still running.
+    pub fn is_running(&self) -> bool {
+        self.raft.metrics().borrow_watched().running_state.is_ok()
+    }
+
+    /// Follows openraft's metrics and keeps the partition's role up to date.
+    async fn observe(self: Arc<Self>) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let (state, leader) = {
+                let now = metrics.borrow_and_update();
+                (now.state, now.current_leader)
+            };
+            if self.stopped.load(Ordering::Acquire) {
+                return;
+            }
+            let role = match state {
+                ServerState::Leader => Role::Leader,
+                _ => Role::Follower(leader.map(|id| CopyId::unpack(id).node).filter(|node| *node != self.me.node)),
+            };
+            let term = metrics.borrow_watched().vote.leader_id.term;
+            self.set_role(role, term).await;
+            if metrics.changed().await.is_err() {
+                break;
+            }
+        }
+        if self.stopped.load(Ordering::Acquire) {
+            return;
+        }
+        // openraft stops if it finds one of Raft's guarantees broken; a panic ends it, too.
+        tracing::error!(
+            partition = self.partition.id().0,
+            generation = self.generation,
+            "replica stopped after a fault: the others go on without it until it is replaced"
+        );
+        self.stop().await;
+        let term = self.partition.locked().await.term;
+        self.set_role(Role::Follower(None), term).await;
+        self.failed.store(true, Ordering::Release);
+    }
+
+    async fn set_role(&self, role: Role, term: u64) {
+        if role != Role::Leader {
+            // First of all, since taking the partition's lock may take a while.
+            self.partition.set_lease(0);
+        }
+        let mut state = self.partition.locked().await;
+        if state.term != term || state.role != role {
+            self.host.roles_changed.notify_one();
+        }
+        state.term = term;
+        if state.role == role {
+            return;
+        }
+        state.role = role;
+        if role == Role::Leader {
+            state.keyspace.assume_followers_current();
+        }
+        drop(state);
+        tracing::info!(partition = self.partition.id().0, generation = self.generation, term, %role, "role changed");
+    }
+
+    /// Renews the lease if this replica leads. Called about every 25 ms. `jumped` says that the machine was suspended
+    /// since the last call, as its clocks show.
+    pub fn sample_lease(&self, boot_ns: u64, jumped: bool) {
+        let until = self.sampler.sample::<RT>(&self.raft, &self.partition, self.host.timing, boot_ns, jumped);
+        self.partition.set_lease(until);
+        // A membership change, a transfer or a stop may have set the lease to zero meanwhile. This second check keeps
+        // it there.
+        if self.sampler.is_barred(self.term()) || self.stopped.load(Ordering::SeqCst) {
+            self.partition.set_lease(0);
+        }
+        // One check is not enough: a process that was suspended learns of the next leader in a moment.
+        if !self.is_cut_off() {
+            self.looks_cut_off.store(0, Ordering::Relaxed);
+        } else if self.looks_cut_off.fetch_add(1, Ordering::Relaxed) >= CUT_OFF_LOOKS {
+            self.inbox.give_up();
+        }
+    }
+
+    /// Whether this replica leads, but has had no quorum acknowledgement for long, or has entries that full disks keep
+    /// from being committed.
+    fn is_cut_off(&self) -> bool {
+        let Ok(leader) = self.raft.as_leader() else { return false };
+        leader.last_quorum_acked().is_some_and(|at| at.elapsed() > QUORUM_SILENCE_MAX)
+            && !is_sole_voter::<RT>(&self.raft, *leader.leader_id())
+            || self.host.lacks_disks::<RT>(&self.raft, self.host.lacks_room(0))
+                && self.log.ends().1 > self.partition.last_applied()
+    }
+
+    /// Periodic housekeeping: compacts the log if it has outgrown its budget, drops a stalled incoming snapshot, and
+    /// requests a resync if one is needed.
+    pub async fn tidy(self: &Arc<Self>) {
+        self.receiver.lock().expire((self.host.world.boot_ns)());
+        self.look_for_items();
+        self.log.record_commit();
+        if self.host.lacks_room(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
+            self.hand_over_avoiding(&self.host.full_disks.nodes()).await;
+        }
+        self.cut_log().await;
+    }
+
+    /// Answers a request of another replica.
+    pub async fn handle(&self, kind: u8, from: CopyId, mut body: Reader) -> Bytes {
+        // That includes snapshots: a replica that waits for the next generation must keep what it has.
+        if self.stopped.load(Ordering::SeqCst) {
+            return Bytes::from_static(&[STATUS_REFUSED]);
+        }
+        let mut answer = BytesMut::with_capacity(64);
+        answer.put_u8(STATUS_OK);
+        let done = match Kind::from_wire(kind) {
+            Ok(kind) => self.carry_out(kind, from, &mut body, &mut answer).await,
+            Err(error) => Err(Some(error)),
+        };
+        match done {
+            Ok(()) => answer.freeze(),
+            Err(malformed) => {
+                if malformed.is_some() {
+                    static MALFORMED: WarningLimiter = WarningLimiter::new();
+                    if let Some(silent) = MALFORMED.may_repeat() {
+                        tracing::warn!(partition = self.partition.id().0, ?from, silent, "malformed message of a peer");
+                    }
+                }
+                Bytes::from_static(&[STATUS_REFUSED])
+            }
+        }
+    }
+
+    /// `Err(None)` is a refusal, `Err(Some)` a message that does not decode.
+    async fn carry_out(
+        &self,
+        kind: Kind,
+        from: CopyId,
+        body: &mut Reader,
+        answer: &mut BytesMut,
+    ) -> Result<(), Option<Malformed>> {
+        match kind {
+            Kind::Append => {
+                let request = body.append_request::<RT>()?;
+                if self.log.is_contradicted_by(&request) {
+                    let _ = self.host.diverged.set(self.partition.id());
+                    self.stop().await;
+                    return Err(None);
+                }
+                if let Some(journal) = self.host.journal.get() {
+                    let writes = request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
+                    let bytes = writes.map(entry_bytes).sum();
+                    if bytes > 0 && !journal.has_room_for(bytes) {
+                        journal.note_refusal(bytes);
+                        return Err(None);
+                    }
+                }
+                answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
+                answer.put_u64_le(self.host.room.free_bytes());
+                // Leaders of the first version do not read the demand.
+                answer.put_u64_le(self.host.room.demand_bytes() as u64);
+                answer.put_u8(self.host.lacks_room(0).into());
+            }
+            Kind::Vote => {
+                let request = body.vote_request::<RT>()?;
+                answer.put_vote_response(&self.raft.vote(request).await.map_err(|_| None)?);
+            }
+            Kind::PreVote => {
+                let request = body.vote_request::<RT>()?;
+                answer.put_vote_response(&self.raft.pre_vote(request).await.map_err(|_| None)?);
+            }
+            Kind::Transfer => {
+                let vote = body.vote()?;
+                let to = body.u64()?;
+                let request = TransferLeaderRequest::new(vote, to, body.optional_log_id()?);
+                self.raft.handle_transfer_leader(request).await.map_err(|_| None)?.map_err(|_| None)?;
+            }
+            Kind::SnapshotBegin => {
+                let permits = &self.host.snapshot_permits;
+                let begun = self.receiver.lock().begin(
+                    from,
+                    body,
+                    self.partition.seed(),
+                    permits,
+                    (self.host.world.boot_ns)(),
+                )?;
+                return if begun { Ok(()) } else { Err(None) };
+            }
+            Kind::SnapshotPiece => {
+                let tick = (self.host.world.tick)();
+                let taken = self.receiver.lock().piece(from, body, tick, (self.host.world.boot_ns)())?;
+                return if taken { Ok(()) } else { Err(None) };
+            }
+            Kind::SnapshotEnd => {
+                let (vote, snapshot) = self.receiver.lock().end(from, body)?.ok_or(None)?;
+                let last = snapshot.meta.last_log_id;
+                self.refill.set_replaced(true);
+                let response = self.raft.install_full_snapshot(vote, snapshot).await;
+                self.refill.set_replaced(false);
+                // Record the gap only now, so that any later checkpoint has the new items.
+                self.log.skip_to(last);
+                // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing
+                // of it.
+                self.log.until_written::<RT>().await.map_err(|_| None)?;
+                answer.put_vote(&response.map_err(|_| None)?.vote);
+            }
+            Kind::Recency => self.receive_accesses(body)?,
+            Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
+            Kind::Return => answer.put_u8(self.answer_return(from, body).await?.ok_or(None)?.into()),
+            Kind::Witness => self.testify(from, answer),
+            Kind::Items => self.give_items(from, body).await?,
+            Kind::ItemsEnd => {
+                let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
+                self.log.skip_to(given.meta.last_log_id);
+                self.refill.take(given);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this replica leads now.
+    pub fn leads(&self) -> bool {
+        !self.is_sealed() && self.raft.is_leader()
+    }
+
+    /// Whether this replica votes, knows a leader and has applied what it knows to be committed.
+    pub fn is_caught_up_voter(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        !self.is_sealed()
+            && metrics.current_leader.is_some()
+            && metrics.membership_config.voter_ids().any(|id| id == self.me.pack())
+            && metrics.cluster_committed.is_some()
+            && metrics.last_applied >= metrics.cluster_committed
+    }
+
+    /// The leader's node as this replica knows it.
+    pub fn leader(&self) -> Option<NodeNo> {
+        self.raft.server_metrics().borrow_watched().current_leader.map(|id| CopyId::unpack(id).node)
+    }
+
+    /// The term of this replica's vote.
+    pub fn term(&self) -> u64 {
+        self.raft.server_metrics().borrow_watched().vote.leader_id.term
+    }
+}
+
+/// Reads the address of a request: partition, generation, sender, receiver, kind. The rest is for the group to read.
+///
+/// # Errors
+/// If the bytes are no such request.
+pub fn read_address(reader: &mut Reader) -> Result<(PartitionId, u32, CopyId, CopyId, u8), Malformed> {
+    let (address, kind) = Address::read(reader)?;
+    Ok((address.partition, address.generation, address.from, address.to, kind as u8))
+}
+
+/// The answer to a request for a replica that is not here.
+pub fn refusal() -> Bytes {
+    Bytes::from_static(&[STATUS_REFUSED])
+}

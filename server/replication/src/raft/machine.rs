@@ -1,0 +1,140 @@
+//! A group's state machine, which applies log entries to the partition and hands out and installs snapshots.
+//!
+//! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the
+//! partition's lock, so a sub-batch is atomic, and a reader sees either all of an entry or nothing.
+
+use super::refill::Refill;
+use super::types::GroupTypes;
+use crate::partition::entry::{Applied, LeaderId, LogId, SnapshotMeta, StoredMembership};
+use crate::partition::{EarlyEntry, Partition, PartitionState, Purpose, View};
+use futures::{Stream, TryStreamExt};
+use larder_base::clock;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use larder_engine::exec::block::BlockError;
+use larder_keyspace::Keyspace;
+use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
+use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
+use std::io;
+use std::sync::{Arc, Weak};
+
+/// A snapshot: what openraft hands from the state machine to the network and back.
+pub enum SnapshotData {
+    /// Only marks that the log up to here may be compacted; made by `build_snapshot`, never sent.
+    Marker,
+    /// On the sender: the items as they were when the snapshot reader was opened.
+    View(View),
+    /// On the receiver: the items that arrived, the partition's clock when the snapshot was taken, and the entry after
+    /// it whose changes are already among the items.
+    Staged(Box<Keyspace>, UnixMs, Option<EarlyEntry>),
+    /// The partition already has an open snapshot reader; try again later.
+    Busy,
+}
+
+/// The state machine of one replica.
+#[derive(Clone)]
+pub struct Machine {
+    partition: Arc<Partition>,
+    /// The wall clock.
+    tick: fn() -> Tick,
+    /// Held by all clones: shows when openraft has dropped the last one.
+    alive: Arc<()>,
+    pub(super) refill: Arc<Refill>,
+}
+
+impl Machine {
+    /// The state machine that applies to `partition`.
+    pub fn new(partition: Arc<Partition>, tick: fn() -> Tick) -> Self {
+        Self { partition, tick, alive: Arc::default(), refill: Arc::default() }
+    }
+
+    pub(super) fn partition(&self) -> &Arc<Partition> {
+        &self.partition
+    }
+
+    /// A handle that stops upgrading once all clones are dropped, after which nothing more is applied.
+    pub(super) fn life(&self) -> Weak<()> {
+        Arc::downgrade(&self.alive)
+    }
+
+    pub(super) fn meta(state: &PartitionState) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() }
+    }
+}
+
+impl<RT: AsyncRuntime> RaftSnapshotBuilder<GroupTypes<RT>> for Machine {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, (), SnapshotData>> {
+        let state = self.partition.locked().await;
+        // openraft demands that a snapshot has no entries that it has not handed over yet.
+        let meta = state.before_refill.clone().unwrap_or_else(|| Self::meta(&state));
+        Ok(Snapshot { meta, snapshot: SnapshotData::Marker })
+    }
+}
+
+impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let state = self.partition.locked().await;
+        Ok((state.applied, state.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<GroupTypes<RT>>>> + Unpin + OptionalSend,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            if planted(Bug::DeadlineByOwnClock) {
+                let mut state = self.partition.lock();
+                state.clock = state.clock.max(clock::ms_of((self.tick)()));
+            }
+            let applied = match self.partition.apply_in_order(&entry, responder.is_some()).await {
+                // The replies are unknown.
+                Err(BlockError::OtherItems) if self.refill(&entry).await => Applied::default(),
+                applied => applied.map_err(|error| {
+                    let (partition, index) = (self.partition.id().0, entry.log_id.index);
+                    tracing::error!(partition, index, %error, "entry cannot be applied");
+                    io::Error::new(io::ErrorKind::InvalidData, error)
+                })?,
+            };
+            if let Some(responder) = responder {
+                responder.send(applied);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let SnapshotData::Staged(keyspace, clock, early) = snapshot else {
+            return Err(io::Error::other("only a received snapshot can be installed"));
+        };
+        let old = self.partition.install(meta, *keyspace, clock, early).await;
+        // Dropping a large keyspace takes long, so it is not done on this core.
+        std::thread::spawn(move || drop(old));
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, u64, (), SnapshotData>>> {
+        let mut state = self.partition.locked().await;
+        if state.applied.is_none() {
+            // A replica that has applied nothing never leads, so no snapshot of it is needed.
+            return Ok(None);
+        }
+        let meta = Self::meta(&state);
+        // Waiting for a script's entry to commit could take forever: the commit may need the snapshot's receiver.
+        if state.view_index.is_some() || (state.has_uncommitted() && state.level < Level::EARLY_CHANGES) {
+            self.partition.want_view(Purpose::Sending);
+            return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
+        }
+        let view = View::open(&self.partition, &mut state);
+        Ok(Some(Snapshot { meta, snapshot: SnapshotData::View(view) }))
+    }
+}

@@ -1,0 +1,527 @@
+//! Sends a group's messages to its other replicas, and receives snapshots. [`GroupRpc`] carries the bytes between
+//! nodes.
+//!
+//! A request is `partition: u16, generation: u32, from: copy, to: copy, kind: u8, payload`; a reply is
+//! `status: u8, payload`. A replica refuses requests that are addressed to another generation or incarnation.
+
+use super::append_pipeline::{Way, send_all};
+use super::append_stream::merge_empty;
+use super::codec::{Malformed, Reader, WriteMessage};
+use super::flights::Flights;
+use super::group::GroupHost;
+use super::log::entry_bytes;
+use super::machine::{Machine, SnapshotData};
+use super::pieces::{Pieces, Urgency};
+use super::types::{GroupTypes, Vote};
+use crate::partition::entry::{Entry, LeaderId, Mutations, Payload, SnapshotMeta};
+use crate::partition::guarded::ReportedMemory;
+use crate::partition::{EarlyEntry, Partition, Purpose, View};
+use bytes::{BufMut, Bytes, BytesMut};
+use futures::future::{BoxFuture, Either, select};
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream};
+use larder_base::ids::{CopyId, NodeNo, PartitionId};
+use larder_base::planted::{Bug, planted};
+use larder_keyspace::Shape;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
+};
+use openraft::storage::Snapshot;
+use openraft::{AsyncRuntime, OptionalSend};
+use std::future::Future;
+use std::marker::PhantomData;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Once a quarter of the log retention budget is used, the snapshot is sent at full speed and writers are throttled.
+const LOG_SHARE_FREE: usize = 4;
+/// Items that change while a snapshot is sent are saved as they were (pre-images). If more bytes than this wait to be
+/// sent, the transfer starts again.
+const VIEW_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Interval at which a pause between parts checks whether a checkpoint is waiting for the snapshot reader.
+const PAUSE_STEP: Duration = Duration::from_millis(100);
+/// How long one part may take to be acknowledged.
+pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The other node was not reached, or did not answer in time.
+#[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
+#[error("{0}")]
+pub struct PeerUnreachable(pub String);
+
+/// Carries requests of groups to other nodes, and returns the replies.
+pub trait GroupRpc: Send + Sync + 'static {
+    /// Sends `body` and waits for the answer.
+    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
+
+    /// Like `call`, but the request may be delayed for a moment, to be sent together with others to that node, such as
+    /// the heartbeats of other groups. The delay is a small part of the timeout.
+    fn call_batched(
+        &self,
+        to: NodeNo,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+        self.call(to, body, timeout)
+    }
+
+    /// Like `call`, for a request that should arrive after those that `lane` got before, however long they are.
+    fn call_in_order(
+        &self,
+        to: NodeNo,
+        _lane: Lane,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+        self.call(to, body, timeout)
+    }
+}
+
+/// A sequence of requests to one node.
+#[derive(Debug, Clone, Copy)]
+pub struct Lane {
+    pub partition: PartitionId,
+    /// Bytes of earlier requests that are still unanswered. They lengthen the timeout.
+    pub unanswered_bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Kind {
+    Append = 1,
+    Vote = 2,
+    PreVote = 3,
+    Transfer = 4,
+    SnapshotBegin = 5,
+    SnapshotPiece = 6,
+    SnapshotEnd = 7,
+    Recency = 8,
+    /// Requests a resync.
+    Items = 9,
+    /// Ends the snapshot of a resync.
+    ItemsEnd = 10,
+    /// Asks whether the disk of the replica lacks its items.
+    Unsaved = 11,
+    /// Asks a leader whether its log continues a node's checkpoint.
+    Return = 12,
+    /// Asks what the receiver knows of the sender's votes and acknowledgements.
+    Witness = 13,
+}
+
+impl Kind {
+    pub(super) fn from_wire(byte: u8) -> Result<Self, Malformed> {
+        [
+            Self::Append,
+            Self::Vote,
+            Self::PreVote,
+            Self::Transfer,
+            Self::SnapshotBegin,
+            Self::SnapshotPiece,
+            Self::SnapshotEnd,
+            Self::Recency,
+            Self::Items,
+            Self::ItemsEnd,
+            Self::Unsaved,
+            Self::Return,
+            Self::Witness,
+        ]
+        .into_iter()
+        .find(|kind| *kind as u8 == byte)
+        .ok_or(Malformed)
+    }
+}
+
+/// Status of a reply: the request was executed, a payload follows.
+pub(super) const STATUS_OK: u8 = 0;
+/// Status of a reply: this node does not hold the replica that was addressed, or cannot serve now.
+pub(super) const STATUS_REFUSED: u8 = 1;
+
+/// Sender and destination of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Address {
+    pub partition: PartitionId,
+    pub generation: u32,
+    pub from: CopyId,
+    pub to: CopyId,
+}
+
+impl Address {
+    pub(super) fn write(&self, out: &mut BytesMut, kind: Kind) {
+        out.put_u16_le(self.partition.0);
+        out.put_u32_le(self.generation);
+        out.put_u64_le(self.from.pack());
+        out.put_u64_le(self.to.pack());
+        out.put_u8(kind as u8);
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<(Self, Kind), Malformed> {
+        let partition = PartitionId(reader.u16()?);
+        let generation = reader.u32()?;
+        let from = CopyId::unpack(reader.u64()?);
+        let to = CopyId::unpack(reader.u64()?);
+        Ok((Self { partition, generation, from, to }, Kind::from_wire(reader.u8()?)?))
+    }
+}
+
+/// Makes the clients through which one replica reaches the others.
+pub(super) struct Network<RT> {
+    host: Arc<GroupHost>,
+    partition: Arc<Partition>,
+    generation: u32,
+    me: CopyId,
+    runtime: PhantomData<fn() -> RT>,
+}
+
+impl<RT> Network<RT> {
+    pub(super) fn new(host: Arc<GroupHost>, partition: Arc<Partition>, generation: u32, me: CopyId) -> Self {
+        Self { host, partition, generation, me, runtime: PhantomData }
+    }
+
+    fn client(&self, target: u64, batched: bool) -> CopyClient<RT> {
+        let to = CopyId::unpack(target);
+        let address = Address { partition: self.partition.id(), generation: self.generation, from: self.me, to };
+        let partition = Arc::clone(&self.partition);
+        CopyClient {
+            host: Arc::clone(&self.host),
+            partition,
+            address,
+            batched,
+            transfer: 0,
+            flights: Flights::default(),
+            runtime: PhantomData,
+        }
+    }
+
+    /// Sends a snapshot to a replica that requested a resync.
+    pub(super) async fn give_items(self, to: CopyId, meta: SnapshotMeta, view: View)
+    where
+        RT: AsyncRuntime,
+    {
+        let client = self.client(to.pack(), false);
+        // The highest bit distinguishes this number from those of openraft's snapshots, which count up from 1.
+        let transfer = 1 << 63 | (self.host.world.boot_ns)();
+        let Some(last) = meta.last_log_id else { return };
+        let vote = Vote { leader_id: last.leader_id, committed: true };
+        if let Err(error) = client.send_view((transfer, Kind::ItemsEnd), vote, meta, view).await {
+            tracing::debug!(partition = self.partition.id().0, to = %to.node, %error, "the snapshot for a resync was not sent");
+        }
+    }
+}
+
+impl<RT: AsyncRuntime> RaftNetworkFactory<GroupTypes<RT>> for Network<RT> {
+    type Network = CopyClient<RT>;
+
+    async fn new_client(&mut self, target: u64, _: &()) -> CopyClient<RT> {
+        self.client(target, false)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _: &()) -> CopyClient<RT> {
+        self.client(target, true)
+    }
+}
+
+/// Sends messages to one other replica.
+pub(super) struct CopyClient<RT> {
+    host: Arc<GroupHost>,
+    partition: Arc<Partition>,
+    address: Address,
+    /// Whether it sends heartbeats, which may be delayed for batching. The lease counts from the moment at which
+    /// openraft decided to send one, before any delay: so a delay makes a lease shorter, never longer.
+    batched: bool,
+    /// Number of the last snapshot transfer.
+    transfer: u64,
+    /// The requests with entries that are in flight.
+    flights: Flights,
+    runtime: PhantomData<fn() -> RT>,
+}
+
+/// The replies to a stream of AppendEntries requests.
+type StreamAppend<'s, RT> = BoxFuture<
+    's,
+    Result<
+        BoxStream<'s, Result<StreamAppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>>,
+        RPCError<GroupTypes<RT>>,
+    >,
+>;
+
+type Rpc<RT, T> = Result<T, RPCError<GroupTypes<RT>>>;
+
+fn unreachable<RT: AsyncRuntime>(error: impl ToString) -> Unreachable<GroupTypes<RT>> {
+    Unreachable::from_string(error)
+}
+
+/// The payload of a reply.
+fn read_status<RT: AsyncRuntime>(reply: Result<Bytes, PeerUnreachable>) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
+    let mut reply = Reader(reply.map_err(unreachable)?);
+    match reply.u8() {
+        Ok(STATUS_OK) => Ok(reply),
+        _ => Err(unreachable("the other node refuses: it does not hold this replica now")),
+    }
+}
+
+impl<RT: AsyncRuntime> CopyClient<RT> {
+    async fn call(
+        &self,
+        kind: Kind,
+        timeout: Duration,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
+        self.call_long(kind, timeout, 256, write).await
+    }
+
+    /// `call` for a message of about `bytes` bytes.
+    async fn call_long(
+        &self,
+        kind: Kind,
+        timeout: Duration,
+        bytes: usize,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
+        let body = self.message(kind, bytes, write);
+        read_status(self.host.rpc.call(self.address.to.node, body, timeout).await)
+    }
+
+    /// A message of about `bytes` bytes.
+    fn message(&self, kind: Kind, bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Bytes {
+        let mut body = BytesMut::with_capacity(bytes);
+        self.address.write(&mut body, kind);
+        write(&mut body);
+        body.freeze()
+    }
+
+    /// Sends a snapshot as the transfer with this number, and returns the answer to the message that ends it.
+    async fn send_view(
+        &self,
+        (transfer, end): (u64, Kind),
+        vote: Vote,
+        meta: SnapshotMeta,
+        mut view: View,
+    ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
+        self.call(Kind::SnapshotBegin, PIECE_TIMEOUT, |out| {
+            out.put_u64_le(transfer);
+            out.put_vote(&vote);
+            out.put_snapshot_meta(&meta);
+            out.put_u64_le(view.clock());
+            // Nodes of the first feature level expect a partition's own keys, and no further bytes.
+            if view.shape() != Shape::FIRST || view.early().is_some() {
+                let Shape { extent, layout, regions } = view.shape();
+                out.put_u8(extent as u8);
+                out.put_u32_le(layout.0);
+                out.put_u16_le(regions);
+            }
+            if let Some(EarlyEntry { leader_id, seed }) = view.early() {
+                out.put_u64_le(leader_id.term);
+                out.put_u64_le(leader_id.node_id);
+                out.put_u64_le(seed);
+            }
+        })
+        .await?;
+        let (mut number, mut sent_bytes, mut pieces) = (0u32, 0, Pieces::new());
+        let boot_ns = self.host.world.boot_ns;
+        let (start_ns, sending) = (boot_ns(), self.host.pace.begin(self.partition.id()));
+        loop {
+            let begun_ns = boot_ns();
+            let mut piece = BytesMut::with_capacity(pieces.bytes() + 4096);
+            let more = view.read(pieces.bytes(), VIEW_BACKLOG_BYTES_MAX, &mut piece).await;
+            let read_ns = boot_ns() - begun_ns;
+            let Some(more) = more else {
+                return Err(unreachable("too much changed while the snapshot was sent; it starts again"));
+            };
+            let sent = piece.len();
+            self.call_long(Kind::SnapshotPiece, PIECE_TIMEOUT, piece.len() + 256, |out| {
+                out.put_u64_le(transfer);
+                out.put_u32_le(number);
+                out.put_bytes_value(&piece);
+            })
+            .await?;
+            number += 1;
+            if !more {
+                break;
+            }
+            let (log_bytes, all_bytes) = (self.partition.log_bytes(), self.partition.memory_bytes());
+            let log_bytes_max = self.host.room.log_bytes_for_copies_max(all_bytes);
+            let log_grows = log_bytes > log_bytes_max / LOG_SHARE_FREE;
+            // Resyncs are rare and urgent. And a transfer that does not keep up with the writes would have to restart.
+            let is_hurried = end == Kind::ItemsEnd
+                || view.backlog_bytes() > VIEW_BACKLOG_BYTES_MAX / 4
+                || log_grows
+                || self.partition.is_view_wanted(Purpose::Saving);
+            let now_ns = boot_ns();
+            let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
+            let sharers = if pieces.are_held_up() { self.host.pace.sending() + receiving } else { 1 };
+            let (urgency, pause) = match is_hurried {
+                true => (Urgency::Urgent, Duration::ZERO),
+                false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, now_ns), sharers),
+            };
+            pieces.sent(urgency, read_ns, now_ns - begun_ns);
+            sent_bytes += sent;
+            if log_grows {
+                let share_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
+                let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(share_left.min(1e6));
+                // Leave headroom for the writes that arrive while the replica catches up.
+                sending.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);
+            } else {
+                sending.release();
+            }
+            let goes_on_ns = boot_ns() + pause.as_nanos() as u64;
+            while boot_ns() < goes_on_ns && !self.partition.is_view_wanted(Purpose::Saving) {
+                let left = Duration::from_nanos(goes_on_ns.saturating_sub(boot_ns()));
+                RT::sleep(left.min(PAUSE_STEP)).await;
+            }
+        }
+        let answer = self.call(end, PIECE_TIMEOUT, |out| {
+            out.put_u64_le(transfer);
+            out.put_u32_le(number);
+        });
+        let answer = answer.await;
+        // Until now the log is kept for the receiver.
+        drop(view);
+        answer
+    }
+}
+
+impl<RT: AsyncRuntime> Way<RT> for CopyClient<RT> {
+    fn encode(&self, mut request: AppendEntriesRequest<GroupTypes<RT>>) -> Bytes {
+        if planted(Bug::EntryDiffersByCopy) && self.address.to.node.0.is_multiple_of(2) {
+            request.entries.iter_mut().for_each(turn_round);
+        }
+        let bytes = 256 + request.entries.iter().map(entry_bytes).sum::<usize>();
+        self.message(Kind::Append, bytes, |out| out.put_append_request(&request))
+    }
+
+    fn send(
+        &self,
+        body: Bytes,
+        unanswered_bytes: usize,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Rpc<RT, AppendEntriesResponse<GroupTypes<RT>>>> {
+        let answer = async move {
+            let (rpc, to) = (&self.host.rpc, self.address.to.node);
+            let lane = Lane { partition: self.address.partition, unanswered_bytes };
+            let answer = if self.batched {
+                rpc.call_batched(to, body, timeout)
+            } else {
+                rpc.call_in_order(to, lane, body, timeout)
+            };
+            let answer = read_status::<RT>(answer.await);
+            if planted(Bug::ApplyBeforeCommit) && answer.is_err() {
+                return Ok(AppendEntriesResponse::Success);
+            }
+            let mut answer = answer?;
+            let response = answer.append_response().map_err(unreachable)?;
+            let free = answer.u64().map_err(unreachable)?;
+            // Replicas of the first version do not send a demand.
+            let demand = answer.u64().unwrap_or(0) as usize;
+            self.partition.note_reported_memory(
+                self.address.to.node,
+                ReportedMemory { free, demand },
+                (self.host.world.boot_ns)(),
+            );
+            // Version 0.2 does not send this flag.
+            self.host.full_disks.note(self.address.to.node, answer.u8().is_ok_and(|is_full| is_full != 0));
+            if demand > 0 {
+                self.host.room.press();
+            }
+            Ok(response)
+        };
+        answer.boxed()
+    }
+
+    fn boot_ns(&self) -> u64 {
+        (self.host.world.boot_ns)()
+    }
+}
+
+impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for CopyClient<RT> {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<GroupTypes<RT>>,
+        option: RPCOption,
+    ) -> Rpc<RT, AppendEntriesResponse<GroupTypes<RT>>> {
+        self.send(self.encode(request), 0, option.hard_ttl()).await
+    }
+
+    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> StreamAppend<'s, RT>
+    where
+        S: Stream<Item = AppendEntriesRequest<GroupTypes<RT>>> + OptionalSend + Unpin + 'static,
+    {
+        let requests = merge_empty::<RT, S>(input);
+        if self.batched {
+            return stream_append_sequential(self, requests, option);
+        }
+        let answers = send_all(requests, &*self, option.hard_ttl(), &self.flights);
+        Box::pin(async { Ok(answers) })
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<GroupTypes<RT>>,
+        option: RPCOption,
+    ) -> Rpc<RT, VoteResponse<GroupTypes<RT>>> {
+        let mut answer = self.call(Kind::Vote, option.hard_ttl(), |out| out.put_vote_request(&request)).await?;
+        let mut response = answer.vote_response().map_err(unreachable)?;
+        if planted(Bug::RefusedVoteCounts) {
+            (response.vote, response.vote_granted) = (request.vote, true);
+        }
+        Ok(response)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<GroupTypes<RT>>,
+        option: RPCOption,
+    ) -> Rpc<RT, VoteResponse<GroupTypes<RT>>> {
+        let mut answer = self.call(Kind::PreVote, option.hard_ttl(), |out| out.put_vote_request(&request)).await?;
+        let mut response = answer.vote_response().map_err(unreachable)?;
+        response.vote_granted |= planted(Bug::RefusedVoteCounts);
+        Ok(response)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot<LeaderId, u64, (), SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<GroupTypes<RT>>, StreamingError<GroupTypes<RT>>> {
+        let SnapshotData::View(view) = snapshot.snapshot else {
+            return Err(unreachable("another snapshot of this partition is being sent").into());
+        };
+        self.transfer += 1;
+        let transfer = pin!(self.send_view((self.transfer, Kind::SnapshotEnd), vote, snapshot.meta, view));
+        match select(pin!(cancel), transfer).await {
+            Either::Left((closed, _)) => Err(closed.into()),
+            Either::Right((answer, _)) => Ok(SnapshotResponse::new(answer?.vote().map_err(unreachable)?)),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<GroupTypes<RT>>,
+        option: RPCOption,
+    ) -> Rpc<RT, Result<(), openraft::raft::TransferLeaderError<GroupTypes<RT>>>> {
+        self.call(Kind::Transfer, option.hard_ttl(), |out| {
+            out.put_vote(request.from_leader());
+            out.put_u64_le(*request.to_node_id());
+            out.put_optional_log_id(request.last_log_id());
+        })
+        .await?;
+        Ok(Ok(()))
+    }
+}
+
+/// For [`Bug::EntryDiffersByCopy`]: reverses the order of the sub-batches.
+fn turn_round(entry: &mut Entry) {
+    let Payload::Normal(mutations) = &mut entry.payload else { return };
+    let Mutations { tick, seed, expects, ref limits, level, ref blocks } = **mutations;
+    let (limits, blocks) = (limits.clone(), blocks.iter().rev().cloned().collect());
+    *mutations = Arc::new(Mutations { tick, seed, expects, limits, level, blocks });
+}
+
+/// openraft's handle of a group.
+pub type GroupRaft<RT> = openraft::Raft<GroupTypes<RT>, Machine>;

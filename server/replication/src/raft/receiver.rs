@@ -1,0 +1,180 @@
+//! Receives snapshots from other replicas, part by part.
+
+use super::codec::{Malformed, Reader};
+use super::machine::SnapshotData;
+use super::network::PIECE_TIMEOUT;
+use super::types::Vote;
+use crate::partition::EarlyEntry;
+use crate::partition::entry::{LeaderId, SnapshotMeta};
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::CopyId;
+use larder_base::layout::Layout;
+use larder_keyspace::{Arriving, Extent, HashSeed, Keyspace, Shape};
+use openraft::storage::Snapshot;
+use std::sync::Arc;
+
+/// A snapshot that has arrived completely, and the vote of its sender.
+type Arrived = (Vote, Snapshot<LeaderId, u64, (), SnapshotData>);
+
+/// Receives snapshots for one replica, one transfer at a time.
+pub(super) struct Receiver {
+    incoming: Option<Incoming>,
+    /// Bytes a second at which the last large snapshot came, and the boot time of its end.
+    last: Option<(u64, u64)>,
+}
+
+/// Smaller snapshots say nothing about the speed of the network.
+const SPEED_BYTES_MIN: u64 = 4 * 1024 * 1024;
+/// Nor do older ones: the load may have changed.
+const SPEED_AGE_MAX_NS: u64 = 10_000_000_000;
+
+/// A transfer is dropped after this long without a part. By then its sender has given up, however long the part is.
+const INCOMING_SILENCE_MAX_NS: u64 = 6 * PIECE_TIMEOUT.as_nanos() as u64;
+
+/// A snapshot that is arriving.
+struct Incoming {
+    transfer: u64,
+    from: CopyId,
+    vote: Vote,
+    meta: SnapshotMeta,
+    /// The partition's clock when the snapshot was taken.
+    clock: UnixMs,
+    early: Option<EarlyEntry>,
+    next: u32,
+    /// Boot time at which the last part of it came.
+    heard_ns: u64,
+    begun_ns: u64,
+    keyspace: Box<Arriving>,
+    /// Held while it arrives: one incoming snapshot a node at a time.
+    _permit: tokio::sync::OwnedSemaphorePermit,
+}
+
+impl Incoming {
+    fn bytes(&self) -> u64 {
+        self.keyspace.memory_bytes() as u64
+    }
+
+    /// Bytes a second so far, once enough has arrived to measure it.
+    fn speed(&self) -> Option<u64> {
+        let (bytes, took_ns) = (self.bytes(), self.heard_ns.saturating_sub(self.begun_ns));
+        (bytes >= SPEED_BYTES_MIN).then(|| (u128::from(bytes) * 1_000_000_000 / u128::from(took_ns.max(1))) as u64)
+    }
+}
+
+impl Receiver {
+    pub(super) fn new() -> Self {
+        Self { incoming: None, last: None }
+    }
+
+    /// Begins a transfer; one that was going on is dropped. Returns false if this node is already receiving another
+    /// snapshot.
+    pub(super) fn begin(
+        &mut self,
+        from: CopyId,
+        reader: &mut Reader,
+        seed: HashSeed,
+        permits: &Arc<tokio::sync::Semaphore>,
+        now_ns: u64,
+    ) -> Result<bool, Malformed> {
+        let transfer = reader.u64()?;
+        let vote = reader.vote()?;
+        let meta = reader.snapshot_meta()?;
+        let clock = reader.u64()?;
+        self.incoming = None;
+        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
+        let shape = match reader.u8() {
+            Ok(extent) => {
+                let extent = Extent::from_number(extent).ok_or(Malformed)?;
+                Shape { extent, layout: Layout(reader.u32()?), regions: reader.u16()? }
+            }
+            Err(_) => Shape::FIRST,
+        };
+        let early = match reader.u64() {
+            Ok(term) => {
+                let leader_id = LeaderId { term, node_id: reader.u64()? };
+                Some(EarlyEntry { leader_id, seed: reader.u64()? })
+            }
+            Err(_) => None,
+        };
+        let keyspace = Box::new(Arriving::into(Keyspace::of_shape(seed, shape)));
+        self.incoming = Some(Incoming {
+            transfer,
+            from,
+            vote,
+            meta,
+            clock,
+            early,
+            next: 0,
+            heard_ns: now_ns,
+            begun_ns: now_ns,
+            keyspace,
+            _permit: permit,
+        });
+        Ok(true)
+    }
+
+    /// Takes a part. Returns false if it does not continue the current transfer.
+    pub(super) fn piece(
+        &mut self,
+        from: CopyId,
+        reader: &mut Reader,
+        tick: Tick,
+        now_ns: u64,
+    ) -> Result<bool, Malformed> {
+        let transfer = reader.u64()?;
+        let number = reader.u32()?;
+        let piece = reader.bytes()?;
+        let Some(incoming) = &mut self.incoming else { return Ok(false) };
+        if (incoming.transfer, incoming.from) != (transfer, from) {
+            return Ok(false);
+        }
+        if number != incoming.next {
+            self.incoming = None;
+            return Ok(false);
+        }
+        incoming.next += 1;
+        incoming.heard_ns = now_ns;
+        let loaded = incoming.keyspace.load(&piece, tick);
+        if loaded.is_err() {
+            self.incoming = None;
+        }
+        loaded.map(|()| true).map_err(|_| Malformed)
+    }
+
+    /// Ends a transfer and returns the snapshot if it is complete.
+    pub(super) fn end(&mut self, from: CopyId, reader: &mut Reader) -> Result<Option<Arrived>, Malformed> {
+        let transfer = reader.u64()?;
+        let pieces = reader.u32()?;
+        let whole = self
+            .incoming
+            .take_if(|incoming| (incoming.transfer, incoming.from, incoming.next) == (transfer, from, pieces));
+        let Some(incoming) = whole else { return Ok(None) };
+        self.last = incoming.speed().map(|speed| (speed, incoming.heard_ns)).or(self.last);
+        let keyspace = Box::new(incoming.keyspace.finish().map_err(|_| Malformed)?);
+        let snapshot = SnapshotData::Staged(keyspace, incoming.clock, incoming.early);
+        Ok(Some((incoming.vote, Snapshot { meta: incoming.meta, snapshot })))
+    }
+
+    /// Drops a transfer whose sender has given up or is gone. Otherwise this node could receive no other snapshot.
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        let is_silent = |incoming: &mut Incoming| now_ns.saturating_sub(incoming.heard_ns) > INCOMING_SILENCE_MAX_NS;
+        self.incoming.take_if(is_silent);
+    }
+
+    /// The memory used by the incoming snapshot, if any, and its speed or that of a recent one (0 if unknown).
+    pub(super) fn arrivals(&self, now_ns: u64) -> (Option<u64>, u64) {
+        let last = self.last.filter(|(_, ended_ns)| now_ns.saturating_sub(*ended_ns) < SPEED_AGE_MAX_NS);
+        let speed = self.incoming.as_ref().and_then(Incoming::speed).or(last.map(|(speed, _)| speed));
+        (self.incoming.as_ref().map(Incoming::bytes), speed.unwrap_or(0))
+    }
+
+    /// Boot time at which the last part of the current transfer came.
+    pub(super) fn heard_ns(&self) -> Option<u64> {
+        self.incoming.as_ref().map(|incoming| incoming.heard_ns)
+    }
+
+    /// Drops the current transfer.
+    pub(super) fn abandon(&mut self) {
+        self.incoming = None;
+    }
+}

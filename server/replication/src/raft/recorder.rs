@@ -1,0 +1,267 @@
+//! Encodes and decodes the WAL records of replicas (`journal`).
+
+use super::codec::{Decoded, Malformed, Reader, WriteMessage};
+use super::types::Vote;
+use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload, SnapshotMeta, StoredMembership};
+use crate::partition::solo_log::{EntryWriter, SoloEntry, SoloLog, seed_of_entry};
+use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::ids::{CopyId, PartitionId};
+use larder_base::layout::Layout;
+use larder_keyspace::collections::limits::Limits;
+use larder_keyspace::{Extent, Shape};
+use larder_persist::wal::{Done, Journal, Record, RecordKind};
+use std::fmt;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// A replica's position: its generation, and the term, leader and index of its last entry.
+pub type Progress = (u32, (u64, u64, u64));
+
+/// The items that a generation begins with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// No items.
+    Empty(Shape),
+    /// The items of this node's earlier replica at this position.
+    Earlier(Progress),
+    /// Items from another source, which the WAL does not contain.
+    Elsewhere,
+}
+
+/// A decoded WAL record.
+pub(super) enum Change {
+    Entry(Entry),
+    Truncate,
+    /// The start of a generation. The id stands for all earlier history.
+    Begin(LogId, Origin),
+    /// A snapshot was installed. Holds the leader of its last entry.
+    Gap(Option<LeaderId>),
+    Start {
+        copy: CopyId,
+        vote: Option<Vote>,
+        membership: StoredMembership,
+        /// Whether the replica begins with the items and entries that the disk has at this point.
+        continues: bool,
+    },
+    Vote(CopyId, Vote),
+    Commit(LogId),
+}
+
+/// Writes one replica's Raft log and votes to the WAL.
+#[derive(Clone)]
+pub struct Recorder {
+    journal: Arc<Journal>,
+    partition: PartitionId,
+    generation: u32,
+    copy: CopyId,
+}
+
+impl fmt::Debug for Recorder {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Recorder({}, {})", self.partition, self.generation)
+    }
+}
+
+/// The id of the entry that stands for all that a generation begins with.
+pub(super) fn first_log_id(me: CopyId) -> LogId {
+    LogId { leader_id: LeaderId { term: 1, node_id: me.pack() }, index: 1 }
+}
+
+pub fn progress(generation: u32, applied: Option<LogId>) -> Progress {
+    (generation, applied.map_or((0, 0, 0), |id| (id.leader_id.term, id.leader_id.node_id, id.index)))
+}
+
+impl Origin {
+    /// The items of this generation's replica after the entry `applied`.
+    pub fn earlier(generation: u32, applied: Option<LogId>) -> Self {
+        Self::Earlier(progress(generation, applied))
+    }
+}
+
+impl Recorder {
+    pub fn new(journal: Arc<Journal>, partition: PartitionId, generation: u32, copy: CopyId) -> Self {
+        Self { journal, partition, generation, copy }
+    }
+
+    fn record(&self, kind: RecordKind, index: u64, body: Bytes) -> Record<Bytes> {
+        Record { kind, partition: self.partition, generation: self.generation, index, body }
+    }
+
+    /// One entry of the log, for [`Recorder::append`].
+    pub(super) fn entry(&self, entry: &Entry) -> Record<Bytes> {
+        let mut body = BytesMut::with_capacity(super::log::entry_bytes(entry));
+        body.put_entry(entry);
+        self.record(RecordKind::Entry, entry.log_id.index, body.freeze())
+    }
+
+    /// Writes entries, and calls `done` when they are as durable as the sync mode requires.
+    pub(super) fn append(&self, entries: Vec<Record<Bytes>>, done: Done) {
+        self.journal.append(entries, Some(done));
+    }
+
+    /// Resolves when all records so far are as durable as the sync mode requires.
+    pub(super) async fn until_written(&self) {
+        let (told, written) = oneshot::channel();
+        let done: Done = Box::new(|| {
+            let _ = told.send(());
+        });
+        self.journal.append([] as [Record<Bytes>; 0], Some(done));
+        let _ = written.await;
+    }
+
+    pub(super) fn start(&self, vote: Option<Vote>, membership: &StoredMembership, continues: bool) {
+        let mut body = BytesMut::new();
+        body.put_u64_le(self.copy.pack());
+        body.put_optional_vote(vote.as_ref());
+        body.put_snapshot_meta(&SnapshotMeta { last_log_id: None, last_membership: membership.clone() });
+        body.put_u8(continues.into());
+        self.journal.append([self.record(RecordKind::Start, 0, body.freeze())], None);
+    }
+
+    pub(super) fn vote(&self, vote: &Vote) {
+        let mut body = BytesMut::new();
+        body.put_u64_le(self.copy.pack());
+        body.put_vote(vote);
+        self.journal.append([self.record(RecordKind::Vote, 0, body.freeze())], None);
+    }
+
+    pub(super) fn commit(&self, committed: LogId) {
+        let mut body = BytesMut::new();
+        body.put_log_id(&committed);
+        self.journal.hint(&self.record(RecordKind::Commit, 0, body.freeze()));
+    }
+
+    /// Records a log truncation after `index`.
+    pub(super) fn truncate(&self, index: u64) {
+        self.journal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
+    }
+
+    /// Records that the replica has installed a snapshot that ends at this entry.
+    pub(super) fn gap(&self, last: Option<LogId>) {
+        self.journal.note_gap(self.partition);
+        let mut body = BytesMut::new();
+        last.iter().for_each(|last| body.put_log_id(last));
+        self.journal.append([self.record(RecordKind::Gap, last.map_or(0, |id| id.index), body.freeze())], None);
+    }
+
+    /// Records that this node's replica starts a generation as its only member.
+    pub fn begin(&self, origin: Origin) {
+        if origin == Origin::Elsewhere {
+            self.journal.note_gap(self.partition);
+        }
+        let mut body = BytesMut::new();
+        body.put_u64_le(self.copy.pack());
+        match origin {
+            Origin::Empty(shape) => {
+                body.put_u8(0);
+                body.put_u8(shape.extent as u8);
+                body.put_u32_le(shape.layout.0);
+                body.put_u16_le(shape.regions);
+            }
+            Origin::Earlier((generation, (term, leader, index))) => {
+                body.put_u8(1);
+                body.put_u32_le(generation);
+                [term, leader, index].into_iter().for_each(|number| body.put_u64_le(number));
+            }
+            Origin::Elsewhere => body.put_u8(2),
+        }
+        self.journal.append([self.record(RecordKind::Begin, 1, body.freeze())], None);
+    }
+}
+
+/// Writes the entries of a partition that is in no group.
+struct SoloWriter {
+    recorder: Recorder,
+    /// A buffer that is reused for each entry.
+    body: BytesMut,
+}
+
+/// The most buffer capacity that is kept between entries.
+const KEPT_BYTES_MAX: usize = 16 * 1024;
+
+impl Recorder {
+    /// The log of a partition that begins here and is in no group.
+    pub fn begin_solo(self, origin: Origin) -> (LogId, Box<SoloLog>) {
+        self.begin(origin);
+        let first = first_log_id(self.copy);
+        (first, SoloLog::new(Box::new(SoloWriter { recorder: self, body: BytesMut::new() }), first))
+    }
+}
+
+impl EntryWriter for SoloWriter {
+    fn write(&mut self, entry: &SoloEntry<'_>) {
+        let kind = match entry.expects {
+            Some(_) => {
+                // As `put_entry` does it.
+                self.body.put_log_id(&entry.log_id);
+                let limits = Some(entry.limits).filter(|limits| **limits != Limits::DEFAULT);
+                self.body.put_commands_head((limits, entry.level), (entry.tick, entry.seed), entry.expects.as_ref());
+                self.body.put_u32_le(1);
+                self.body.put_bytes_value(entry.block);
+                RecordKind::Entry
+            }
+            None => {
+                self.body.put_u8(entry.level.0);
+                self.body.put_limits(entry.limits);
+                self.body.put_u64_le(entry.tick);
+                self.body.put_slice(entry.block);
+                RecordKind::Solo
+            }
+        };
+        let Recorder { journal, partition, generation, .. } = &self.recorder;
+        let index = entry.log_id.index;
+        journal.note(&Record { kind, partition: *partition, generation: *generation, index, body: &self.body });
+        self.body.clear();
+        if self.body.capacity() > KEPT_BYTES_MAX {
+            self.body = BytesMut::new();
+        }
+    }
+
+    fn generation(&self) -> u32 {
+        self.recorder.generation
+    }
+}
+
+impl Change {
+    /// `leader_id` is that of the replica's last entry: a partition without a group is always led by the same replica.
+    pub fn read(record: Record<Vec<u8>>, leader_id: LeaderId) -> Decoded<Self> {
+        let mut body = Reader(record.body.into());
+        let change = match record.kind {
+            RecordKind::Entry => Self::Entry(body.entry()?),
+            RecordKind::Solo => {
+                let (level, limits, tick) = (body.level()?, body.limits()?, body.u64()?);
+                let limits = (limits != Limits::DEFAULT).then(|| Box::new(limits));
+                let (seed, blocks) = (seed_of_entry(tick, record.index), vec![std::mem::take(&mut body.0)]);
+                let mutations = Mutations { tick, seed, expects: None, limits, level, blocks };
+                let log_id = LogId { leader_id, index: record.index };
+                Self::Entry(Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) })
+            }
+            RecordKind::Truncate => Self::Truncate,
+            RecordKind::Gap if body.0.is_empty() => Self::Gap(None),
+            RecordKind::Gap => Self::Gap(Some(body.log_id()?.leader_id)),
+            RecordKind::Start => Self::Start {
+                copy: CopyId::unpack(body.u64()?),
+                vote: body.optional_vote()?,
+                membership: body.snapshot_meta()?.last_membership,
+                continues: body.u8()? != 0,
+            },
+            RecordKind::Vote => Self::Vote(CopyId::unpack(body.u64()?), body.vote()?),
+            RecordKind::Commit => Self::Commit(body.log_id()?),
+            RecordKind::Begin => {
+                let first = first_log_id(CopyId::unpack(body.u64()?));
+                let origin = match body.u8()? {
+                    0 => {
+                        let extent = Extent::from_number(body.u8()?).ok_or(Malformed)?;
+                        Origin::Empty(Shape { extent, layout: Layout(body.u32()?), regions: body.u16()? })
+                    }
+                    1 => Origin::Earlier((body.u32()?, (body.u64()?, body.u64()?, body.u64()?))),
+                    2 => Origin::Elsewhere,
+                    _ => return Err(Malformed),
+                };
+                Self::Begin(first, origin)
+            }
+        };
+        body.end()?;
+        Ok(change)
+    }
+}

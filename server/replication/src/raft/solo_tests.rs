@@ -1,0 +1,227 @@
+//! Replaying the WAL of solo partitions yields the same items, whatever commands they ran.
+
+use super::recorder::{Origin, Recorder};
+use super::replay::Replay;
+use crate::partition::testing::encode_in;
+use crate::partition::upkeep::Upkeep;
+use crate::partition::{Arranged, Partition, Role, Room};
+use larder_base::clock::{ms_of, tick, tick_of};
+use larder_base::ids::{CopyId, DatabaseNo, Incarnation, NodeNo, PartitionId};
+use larder_base::layout::Layout;
+use larder_base::level::Level;
+use larder_base::world::World;
+use larder_engine::exec::block;
+use larder_engine::exec::block::BlockReader;
+use larder_engine::exec::run::run_one;
+use larder_engine::scripting::scripts::Scripts;
+use larder_keyspace::{EvictionPolicy, HashSeed, LfuParameters, Scope, Shape, ValueRef};
+use larder_persist::wal::{Journal, SyncMode, segments};
+use larder_protocol::{ReplyBuffer, slot_of};
+use larder_telemetry::Stats;
+use proptest::prelude::*;
+use std::sync::Arc;
+
+const SEED: HashSeed = HashSeed([5; 16]);
+const PARTITIONS: u16 = 3;
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+/// `K` stands for a key.
+const COMMANDS: &[&[&str]] = &[
+    &["set", "K", "text"],
+    &["set", "K", "text", "px", "1"],
+    &["set", "K", "text", "nx"],
+    &["append", "K", "xyz"],
+    &["incr", "K"],
+    &["del", "K"],
+    &["sadd", "K", "1", "2", "3", "x", "y", "z"],
+    &["spop", "K"],
+    &["spop", "K", "2"],
+    &["rpush", "K", "1", "2"],
+    &["xadd", "K", "*", "f", "v"],
+    &["hset", "K", "f", "v", "g", "w"],
+    &["hpexpire", "K", "1", "fields", "1", "f"],
+    &["pexpire", "K", "2"],
+    &["get", "K"],
+    &["eval", "redis.call('set', KEYS[1], math.random()) return redis.call('time')", "1", "K"],
+    &["eval", "redis.call('sadd', KEYS[1], tostring({}), 'm') redis.call('spop', KEYS[1])", "1", "K"],
+    &["eval", "redis.call('append', KEYS[1], 'x') error('in the middle')", "1", "K"],
+    &["flushdb"],
+];
+
+/// These need the keys of all partitions.
+const TOGETHER: &[&[&str]] = &[
+    &["rename", "a", "b"],
+    &["sunionstore", "c", "a", "b"],
+    &["swapdb", "0", "1"],
+    &["eval", "for _, key in ipairs(redis.call('keys', '*')) do redis.call('copy', key, 'all' .. key) end", "0"],
+    &["eval", "return redis.call('set', 'f', tostring(redis.call('randomkey')))", "0"],
+];
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// Commands under one hold of a lock: a key and a database, then what is done to it.
+    Run(usize, u16, Vec<usize>),
+    /// One that needs the keys of all partitions, unless these are spread.
+    RunTogether(usize),
+    /// Expired items are removed, and with true others are evicted.
+    Tend(bool),
+    Arrange,
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let run = (0..KEYS.len(), 0u16..2, prop::collection::vec(0..COMMANDS.len(), 1..4));
+    let step = prop_oneof![
+        12 => run.prop_map(|(key, database, commands)| Step::Run(key, database, commands)),
+        3 => (0..TOGETHER.len()).prop_map(Step::RunTogether),
+        2 => any::<bool>().prop_map(Step::Tend),
+        1 => Just(Step::Arrange),
+    ];
+    prop::collection::vec(step, 1..40)
+}
+
+struct Node {
+    partitions: Arc<[Arc<Partition>]>,
+    upkeep: Arc<Upkeep>,
+    layout: Layout,
+    seed: u64,
+}
+
+impl Node {
+    fn new(journal: &Arc<Journal>) -> Self {
+        let partition = |id| Arc::new(Partition::new(PartitionId(id), SEED, Role::Solo));
+        let partitions: Arc<[Arc<Partition>]> = (0..PARTITIONS).map(partition).collect();
+        let me = CopyId { node: NodeNo(1), incarnation: Incarnation(1) };
+        for partition in partitions.iter() {
+            partition.set_siblings(&partitions);
+            partition.know_scripts(&Arc::new(Scripts::default()));
+            let recorder = Recorder::new(Arc::clone(journal), partition.id(), 1, me);
+            let (first, log) = recorder.begin_solo(Origin::Empty(Shape::FIRST));
+            let mut state = partition.lock();
+            (state.applied, state.solo_log, state.level) = (Some(first), Some(log), Level::NEWEST);
+        }
+        let upkeep = Upkeep::new(Arc::clone(&partitions), Room::new(&partitions), Arc::new(Stats::new(0)));
+        Self { partitions, upkeep, layout: Layout(0), seed: 0 }
+    }
+
+    fn run(&mut self, partition: PartitionId, database: u16, commands: &[Vec<&str>], scope: Scope) {
+        let now = tick();
+        let mut state = self.partitions[partition.index()].lock();
+        for command in commands {
+            self.seed += 1;
+            let block = block::with_scope(&encode_in(DatabaseNo(database), command), scope).unwrap();
+            let mut reader = BlockReader::new(&block);
+            let command = reader.next_command().unwrap().unwrap();
+            let run = command.spec.handler.data().unwrap();
+            let context = state.context(ms_of(now), now + self.seed % 5, command.options, self.seed);
+            run_one(command.spec, run, context, command.args, &mut ReplyBuffer::default(), 10_000);
+        }
+    }
+
+    fn step(&mut self, step: &Step) {
+        match step {
+            Step::Run(key, database, commands) => {
+                let key = KEYS[*key];
+                let own = PartitionId::of_slot(slot_of(key.as_bytes()), PARTITIONS);
+                let partition = if self.layout.is_together() { PartitionId(0) } else { own };
+                let with_key = |command: &[&'static str]| {
+                    command.iter().map(|word| if *word == "K" { key } else { word }).collect()
+                };
+                let commands: Vec<_> = commands.iter().map(|at| with_key(COMMANDS[*at])).collect();
+                self.run(partition, *database, &commands, Scope::Own);
+            }
+            Step::RunTogether(at) if self.layout.is_together() => {
+                self.run(PartitionId(0), 0, &[TOGETHER[*at].to_vec()], Scope::All);
+            }
+            Step::RunTogether(_) => {}
+            Step::Tend(evicts) => {
+                let limit_bytes = if *evicts { 1 } else { 0 };
+                self.upkeep.configure(limit_bytes, EvictionPolicy::AllKeysLru, LfuParameters::default());
+                self.upkeep.look();
+            }
+            Step::Arrange => {
+                self.layout = self.layout.towards(!self.layout.is_together());
+                let arranged = Partition::arrange_alone(&self.partitions, self.layout, || {});
+                assert!(matches!(arranged, Arranged::Done));
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn the_log_leads_to_the_same_items(steps in steps()) {
+        let dir = tempfile::tempdir().unwrap();
+        let journal = Journal::open_after(&larder_persist::wal::Survey::take(dir.path(), Some(0), None).unwrap(), SyncMode::Never, false).unwrap();
+        let mut node = Node::new(&journal);
+        steps.iter().for_each(|step| node.step(step));
+        journal.write();
+        let records: Vec<_> = segments(dir.path())
+            .unwrap()
+            .iter()
+            .flat_map(|segment| segment.records().unwrap())
+            .map(Result::unwrap)
+            .collect();
+        let mut replay = Replay::new(World::default(), SEED, PARTITIONS, false);
+        records.iter().for_each(|record| replay.look(record));
+        replay.begin_again().unwrap();
+        records.into_iter().for_each(|record| replay.repeat(record).unwrap());
+        let ended = replay.end().unwrap().into_iter().map(|one| (one.partition, one.progress, one.is_complete));
+let ended: Vec<_> = ended.collect();
+        prop_assert_eq!(ended.len(), usize::from(PARTITIONS));
+        for ((repeated, (_, applied), is_complete), partition) in ended.iter().zip(node.partitions.iter()) {
+            let (ours, theirs) = (partition.lock(), repeated.lock());
+            prop_assert!(is_complete);
+            prop_assert_eq!(Some(applied.2), ours.applied.map(|id| id.index));
+            prop_assert_eq!(ours.clock, theirs.clock);
+            prop_assert_eq!(ours.keyspace.shape(), theirs.keyspace.shape());
+            prop_assert_eq!(ours.keyspace.digest(), theirs.keyspace.digest(), "partition {}", partition.id());
+        }
+    }
+}
+
+#[test]
+fn reads_choose_anew_each_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = Journal::open_after(
+        &larder_persist::wal::Survey::take(dir.path(), Some(0), None).unwrap(),
+        SyncMode::Never,
+        false,
+    )
+    .unwrap();
+    let mut node = Node::new(&journal);
+    // Stores how many different members nine choices have led to.
+    let script = "for i = 1, 99 do redis.call('sadd', KEYS[1], i) end local seen, count = {}, 0 for i = 1, 9 do \
+                  local member = redis.call('srandmember', KEYS[1]) if not seen[member] then count = count + 1 end \
+                  seen[member] = true end redis.call('set', KEYS[1], count)";
+    node.run(PartitionId(0), 0, &[vec!["eval", script, "1", "a"]], Scope::Own);
+    let mut state = node.partitions[0].lock();
+    match state.keyspace.get(b"a", 0, None).unwrap().value {
+        ValueRef::String(count) => assert!(count[0] > b'4', "{count:?}"),
+        other => panic!("{other:?}"),
+    }
+    let mut seed = |seed| state.context(5_000, tick_of(5_000), block::CommandOptions::default(), seed).seed;
+    assert_ne!(seed(1), seed(2), "reads of a transaction have the same time");
+}
+
+/// Time keeps advancing when the wall clock is set back.
+#[test]
+fn what_is_to_be_gone_soon_does_not_wait_for_the_wall_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = Journal::open_after(
+        &larder_persist::wal::Survey::take(dir.path(), Some(0), None).unwrap(),
+        SyncMode::Never,
+        false,
+    )
+    .unwrap();
+    let node = Node::new(&journal);
+    let mut state = node.partitions[0].lock();
+    state.clock = 10_000;
+    let mut now = || state.context(5_000, tick_of(5_000), block::CommandOptions::default(), 1).now;
+    let first = now();
+    assert!(first >= 10_000);
+    while now() < first + 2 {
+        std::hint::spin_loop();
+    }
+}

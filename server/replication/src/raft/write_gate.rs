@@ -1,0 +1,90 @@
+//! Refuses writes that could not be made as durable as promised. Reads go on.
+//!
+//! This applies while a new generation has too few voters, and while too many disks are too full for the write-ahead
+//! log. An entry appended then would hold up the heartbeats behind it, and with them the lease.
+
+use super::group::GroupHost;
+use super::network::GroupRaft;
+use crate::partition::{Partition, Refusal};
+use larder_base::ids::{CopyId, NodeNo};
+use larder_base::level::Level;
+use larder_base::planted::{Bug, planted};
+use larder_engine::exec::block::BlockReader;
+use larder_protocol::Flags;
+use openraft::AsyncRuntime;
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The other nodes whose last acknowledgement said that their disk is full.
+#[derive(Default)]
+pub struct FullDisks {
+    nodes: Mutex<BTreeSet<NodeNo>>,
+    has_any: AtomicBool,
+}
+
+impl FullDisks {
+    #[inline]
+    pub(super) fn note(&self, node: NodeNo, is_full: bool) {
+        if is_full || self.has_any.load(Ordering::Relaxed) {
+            let mut nodes = self.nodes.lock();
+            _ = if is_full { nodes.insert(node) } else { nodes.remove(&node) };
+            self.has_any.store(!nodes.is_empty(), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn nodes(&self) -> BTreeSet<NodeNo> {
+        self.nodes.lock().clone()
+    }
+}
+
+impl GroupHost {
+    /// Whether this node's disk lacks the space for `bytes` of writes.
+    pub(super) fn lacks_room(&self, bytes: usize) -> bool {
+        self.journal.get().is_some_and(|journal| journal.is_full() || !journal.has_room_for(bytes))
+    }
+
+    /// Whether the voters with free disk space are short of a majority. `is_full` says whether this node's disk is
+    /// full.
+    pub(super) fn lacks_disks<RT: AsyncRuntime>(&self, raft: &GroupRaft<RT>, is_full: bool) -> bool {
+        if !is_full && !self.full_disks.has_any.load(Ordering::Relaxed) {
+            return false;
+        }
+        let (full, metrics) = (self.full_disks.nodes(), raft.server_metrics());
+        let metrics = metrics.borrow_watched();
+        let has_room =
+            |id: &&u64| if **id == metrics.id { !is_full } else { !full.contains(&CopyId::unpack(**id).node) };
+        let configs = metrics.membership_config.membership().get_joint_config();
+        configs.iter().any(|voters| voters.iter().filter(has_room).count() <= voters.len() / 2)
+    }
+}
+
+/// The reason, if any, why `bytes` of writes must not enter the log now.
+pub(super) async fn refusal<RT: AsyncRuntime>(
+    host: &GroupHost,
+    raft: &GroupRaft<RT>,
+    partition: &Partition,
+    bytes: usize,
+) -> Option<Refusal> {
+    let is_full = host.lacks_room(bytes);
+    if host.lacks_disks::<RT>(raft, is_full) || is_full && host.journal.get().is_some_and(|log| !log.is_full()) {
+        let is_known = partition.locked().await.level >= Level::FULL_DISK_REFUSAL;
+        return Some(if is_known { Refusal::DiskFull } else { Refusal::NotLeader(None) });
+    }
+    // A leader whose own disk is full is about to hand over.
+    (is_full || partition.is_rebuilding() && !planted(Bug::SoleSurvivorAcknowledges))
+        .then_some(Refusal::NotLeader(None))
+}
+
+/// Whether an encoded batch of commands may change anything.
+pub(super) fn writes(block: &[u8]) -> bool {
+    let mut reader = BlockReader::new(block);
+    while let Ok(Some(command)) = reader.next_command() {
+        let spec = command.spec;
+        if spec.flags.contains(Flags::WRITE) || spec.runs_scripts && !spec.flags.contains(Flags::READONLY) {
+            return true;
+        }
+    }
+    false
+}
