@@ -4,8 +4,8 @@ use bytes::BytesMut;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use larder::dispatch::Lookup;
 use larder_base::clock::{tick_of, unix_ms};
-use larder_base::level::Level;
-use larder_engine::exec::block::{BlockReader, CommandOptions, encode};
+use larder_base::feature_level::FeatureLevel;
+use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions, encode};
 use larder_engine::{Context, Handler};
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
@@ -62,9 +62,9 @@ fn apply_block(criterion: &mut Criterion) {
             let now = unix_ms();
             let touch = Some(tick_of(now));
             let keyspace = &mut keyspace;
-            let level = Level::NEWEST;
+            let level = FeatureLevel::NEWEST;
             let mut context = Context { touch, seed: 7, level, ..Context::new(keyspace, now) };
-            let mut reader = BlockReader::new(black_box(&block));
+            let mut reader = BatchReader::new(black_box(&block));
             while let Some(command) = reader.next_command().expect("well-formed") {
                 let Handler::Write(run) = command.spec.handler else { unreachable!("SET is a write") };
                 run(&mut context, command.args, &mut replies).expect("OK");

@@ -93,7 +93,7 @@ pub fn cores(sizes: &[usize], operations: u64) -> io::Result<Report> {
             let contention = Contention::of(&before, &target.counters()?, operations * cores as u64);
             let first = rows.iter().find(|row| row.mix == mix).map_or(run, |row| row.run);
             let gain = run.operations_per_second / first.operations_per_second;
-            rows.push(Row { what: what.clone(), mix, alone: 2 * cores <= machine.processors, run, gain, contention });
+            rows.push(Row { what: what.clone(), mix, alone: 2 * cores <= machine.cpus, run, gain, contention });
         }
         Ok(())
     };
@@ -104,7 +104,7 @@ pub fn cores(sizes: &[usize], operations: u64) -> io::Result<Report> {
     }
     let target = Target::spawn_cluster(3, KEYS)?;
     fill(&target, KEYS, VALUE_BYTES)?;
-    measure(format!("three nodes, cores: {} each", machine.processors), 1, &target)?;
+    measure(format!("three nodes, cores: {} each", machine.cpus), 1, &target)?;
     Ok(Report { machine, rows })
 }
 

@@ -5,9 +5,11 @@ use std::{fmt, fs};
 /// The properties of the machine that are needed to interpret the results.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Machine {
-    pub processor: String,
+    #[serde(rename = "processor")]
+    pub cpu: String,
     /// CPUs that this process may use.
-    pub processors: usize,
+    #[serde(rename = "processors")]
+    pub cpus: usize,
     pub memory_gib: f64,
     pub kernel: String,
 }
@@ -23,8 +25,8 @@ impl Machine {
             memory.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse().ok());
         let kernel = rustix::system::uname();
         Self {
-            processor: field("model name").unwrap_or("unknown CPU").trim().into(),
-            processors: std::thread::available_parallelism().map_or(1, usize::from),
+            cpu: field("model name").unwrap_or("unknown CPU").trim().into(),
+            cpus: std::thread::available_parallelism().map_or(1, usize::from),
             memory_gib: kib.unwrap_or(0.0) / 1024.0 / 1024.0,
             kernel: format!("{} {}", kernel.sysname().to_string_lossy(), kernel.release().to_string_lossy()),
         }
@@ -33,6 +35,6 @@ impl Machine {
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} x {}, {:.0} GiB, {}", self.processors, self.processor, self.memory_gib, self.kernel)
+        write!(f, "{} x {}, {:.0} GiB, {}", self.cpus, self.cpu, self.memory_gib, self.kernel)
     }
 }

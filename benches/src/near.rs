@@ -34,9 +34,9 @@ pub struct Report {
 }
 
 /// The key of a read: some are read much more often than others.
-fn key(dice: &mut u64) -> String {
-    *dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-    let random = (*dice >> 11) as f64 / (1u64 << 53) as f64;
+fn key(rng: &mut u64) -> String {
+    *rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+    let random = (*rng >> 11) as f64 / (1u64 << 53) as f64;
     format!("key:{}", (random.powi(6) * KEYS as f64) as u64)
 }
 
@@ -62,11 +62,11 @@ pub fn measure(target: &Target, time: Duration) -> io::Result<Report> {
             let mut readers = JoinSet::new();
             for reader in 0..READERS {
                 let (cache, mut client) = (cache.clone(), Client::new(address.clone(), Options::default()));
-                let mut dice = reader as u64;
+                let mut rng = reader as u64;
                 readers.spawn(async move {
                     let mut reads = 0;
                     while begun.elapsed() < time {
-                        let key = key(&mut dice);
+                        let key = key(&mut rng);
                         let read = match name {
                             "GET" => client.call(&[b"GET", key.as_bytes()]).await.map(drop),
                             _ => cache.get(key.as_bytes()).await.map(drop),
@@ -80,9 +80,9 @@ pub fn measure(target: &Target, time: Duration) -> io::Result<Report> {
                     Ok::<u64, io::Error>(reads)
                 });
             }
-            let mut dice = 99;
+            let mut rng = 99;
             while begun.elapsed() < time {
-                writer.call(&[b"SET", key(&mut dice).as_bytes(), &value]).await.map_err(io::Error::other)?;
+                writer.call(&[b"SET", key(&mut rng).as_bytes(), &value]).await.map_err(io::Error::other)?;
                 tokio::time::sleep(Duration::from_secs(1) / WRITES as u32).await;
             }
             let mut reads = 0;

@@ -4,7 +4,7 @@
 //! must not delay the clients that stayed connected.
 
 use crate::cpu::cpu_time;
-use crate::generator::{Mix, Pace, Paced, Requests, Seen};
+use crate::generator::{Mix, Pace, Paced, PacedStats, Requests};
 use crate::load::raise_descriptors;
 use crate::machine::Machine;
 use crate::memory::fill;
@@ -47,7 +47,7 @@ pub struct Size {
 
 /// Latency of the clients that stay connected, in milliseconds.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
-struct Noticed {
+struct LatencySummary {
     p50_ms: f64,
     p99_ms: f64,
     worst_ms: f64,
@@ -66,8 +66,8 @@ pub struct Report {
     refusals: usize,
     /// The server's CPU time for one client.
     server_cpu_us: f64,
-    quiet: Noticed,
-    during: Noticed,
+    quiet: LatencySummary,
+    during: LatencySummary,
 }
 
 /// Starts a Larder node and measures it.
@@ -96,7 +96,7 @@ pub fn measure(size: Size) -> io::Result<Report> {
     };
     let staying = Paced::start(&pace)?;
     std::thread::sleep(QUIET);
-    let quiet = Noticed::of(&staying.stop()?);
+    let quiet = LatencySummary::of(&staying.stop()?);
     eprintln!("they come back");
     let staying = Paced::start(&pace)?;
     let used = || target.pids.iter().map(|pid| cpu_time(*pid)).sum::<io::Result<Duration>>();
@@ -105,7 +105,7 @@ pub fn measure(size: Size) -> io::Result<Report> {
     rustix::process::setpriority_process(None, NICENESS)?;
     let back = LocalSet::new().block_on(&runtime, come(&target, &security, size.clients))?;
     let cpu = used()? - used_before;
-    let during = Noticed::of(&staying.stop()?);
+    let during = LatencySummary::of(&staying.stop()?);
     Ok(Report {
         machine: Machine::here(),
         version: target.version.clone(),
@@ -119,15 +119,15 @@ pub fn measure(size: Size) -> io::Result<Report> {
     })
 }
 
-impl Noticed {
-    fn of(seen: &Seen) -> Self {
+impl LatencySummary {
+    fn of(seen: &PacedStats) -> Self {
         let ms = |quantile: f64| seen.latency_ns.value_at_quantile(quantile) as f64 / 1e6;
         Self { p50_ms: ms(0.5), p99_ms: ms(0.99), worst_ms: seen.latency_ns.max() as f64 / 1e6, errors: seen.errors }
     }
 }
 
 /// Clients that are connected.
-struct Connected {
+struct Connections {
     _connections: Vec<Connection>,
     /// When each had its first answer, the earliest first.
     served: Vec<Duration>,
@@ -135,7 +135,7 @@ struct Connected {
 }
 
 /// Connects all clients at once; each waits for an answer.
-async fn come(target: &Target, security: &Security, clients: usize) -> io::Result<Connected> {
+async fn come(target: &Target, security: &Security, clients: usize) -> io::Result<Connections> {
     let (begun, refusals) = (Instant::now(), Rc::new(Cell::new(0)));
     let address = Address::new(target.address.ip().to_string(), target.address.port());
     let options = Options { connect_timeout: LIMIT, reply_timeout: Some(LIMIT), ..Options::default() };
@@ -161,7 +161,7 @@ async fn come(target: &Target, security: &Security, clients: usize) -> io::Resul
         served.push(after);
     }
     served.sort_unstable();
-    Ok(Connected { _connections: connections, served, refusals: refusals.get() })
+    Ok(Connections { _connections: connections, served, refusals: refusals.get() })
 }
 
 async fn answered(address: &Address, options: &Options, tls: &Tls) -> Result<Connection, Error> {
@@ -188,7 +188,7 @@ impl fmt::Display for Report {
         writeln!(f, "server CPU for a client   {:>8.0} us\n", self.server_cpu_us)?;
         writeln!(f, "{staying} clients that stay, {rate} commands a second, latency in milliseconds:")?;
         write!(f, "{:<16}{:>10}{:>10}{:>10}{:>10}", "", "p50", "p99", "worst", "errors")?;
-        for (during, Noticed { p50_ms, p99_ms, worst_ms, errors }) in
+        for (during, LatencySummary { p50_ms, p99_ms, worst_ms, errors }) in
             [("before", self.quiet), ("meanwhile", self.during)]
         {
             write!(f, "\n{during:<16}{p50_ms:>10.2}{p99_ms:>10.2}{worst_ms:>10.2}{errors:>10}")?;

@@ -52,13 +52,13 @@ struct Row {
 }
 
 /// Measures the rows of one kind, and remembers the first one for each command.
-struct Growing<'a> {
+struct Series<'a> {
     size: &'a Size,
     rows: &'a mut Vec<Row>,
     first: Vec<(Mix, f64, f64)>,
 }
 
-impl Growing<'_> {
+impl Series<'_> {
     fn measure(&mut self, what: &str, target: &Target, plan: &Plan) -> io::Result<()> {
         eprintln!("{what}: {}", plan.requests.mix.name());
         let runs = (0..self.size.rounds.max(1)).map(|_| measure(plan, &target.pids)).collect::<io::Result<Vec<_>>>()?;
@@ -93,7 +93,7 @@ pub fn scale(size: Size) -> io::Result<Report> {
         crate::load::raise_descriptors(*most)?;
         let target = Target::spawn_larder()?;
         fill(&target, KEYS, VALUE_BYTES)?;
-        let mut growing = Growing { size: &size, rows: &mut rows, first: Vec::new() };
+        let mut growing = Series { size: &size, rows: &mut rows, first: Vec::new() };
         for &connections in &size.connections {
             for mix in mixes {
                 let plan = plan(&target, mix, KEYS, connections, 1, operations / 4);
@@ -102,7 +102,7 @@ pub fn scale(size: Size) -> io::Result<Report> {
         }
     }
     if !size.keys.is_empty() {
-        let mut growing = Growing { size: &size, rows: &mut rows, first: Vec::new() };
+        let mut growing = Series { size: &size, rows: &mut rows, first: Vec::new() };
         for &keys in &size.keys {
             let target = Target::spawn_larder()?;
             fill(&target, keys, VALUE_BYTES)?;
@@ -118,14 +118,14 @@ pub fn scale(size: Size) -> io::Result<Report> {
         let target = Target::spawn_larder()?;
         fill(&target, KEYS, VALUE_BYTES)?;
         let once = Size { rounds: 1, ..size.clone() };
-        let mut growing = Growing { size: &once, rows: &mut rows, first: Vec::new() };
+        let mut growing = Series { size: &once, rows: &mut rows, first: Vec::new() };
         let quiet = plan(&target, Mix::Set, KEYS, CONNECTIONS, 1, operations);
         growing.measure("overwriting 1000000 keys, pipeline 1", &target, &quiet)?;
         growing.first[0].0 = Mix::Fill;
         let load = plan(&target, Mix::Fill, keys, CONNECTIONS, 1, u64::from(keys));
         growing.measure(&format!("storing {keys} new keys, pipeline 1"), &target, &load)?;
     }
-    let mut growing = Growing { size: &size, rows: &mut rows, first: Vec::new() };
+    let mut growing = Series { size: &size, rows: &mut rows, first: Vec::new() };
     for &partitions in &size.partitions {
         let target = Target::spawn_cluster_with(3, KEYS, &["--partitions", &partitions.to_string()])?;
         fill(&target, KEYS, VALUE_BYTES)?;
@@ -134,7 +134,7 @@ pub fn scale(size: Size) -> io::Result<Report> {
             growing.measure(&format!("3 nodes, {partitions} partitions, pipeline 16"), &target, &plan)?;
         }
     }
-    let mut growing = Growing { size: &size, rows: &mut rows, first: Vec::new() };
+    let mut growing = Series { size: &size, rows: &mut rows, first: Vec::new() };
     for &nodes in &size.nodes {
         let target = Target::spawn_cluster(nodes, KEYS)?;
         fill(&target, KEYS, VALUE_BYTES)?;

@@ -3,7 +3,7 @@
 use crate::leaders::{Shards, leaders, settled};
 use crate::security::Certificates;
 use cluster_tests::process::{
-    Client, Cluster, Network, Node, NodeOptions, Place, Ports, RedisServer, Security, free_ports, late,
+    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, free_ports, late,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -66,7 +66,7 @@ impl Target {
     /// # Panics
     /// If it does not start.
     pub fn spawn_larder_with(flags: &[&str]) -> io::Result<Self> {
-        Self::spawn_larder_at(Place::default(), flags)
+        Self::spawn_larder_at(NodeSite::default(), flags)
     }
 
     /// Starts a Larder node that may only use the first `CPUs` CPUs; other programs may use them, too.
@@ -76,13 +76,13 @@ impl Target {
     ///
     /// # Panics
     /// If it does not start.
-    pub fn spawn_larder_on(processors: usize) -> io::Result<Self> {
-        let first_to_last = format!("0-{}", processors.saturating_sub(1));
+    pub fn spawn_larder_on(cpus: usize) -> io::Result<Self> {
+        let first_to_last = format!("0-{}", cpus.saturating_sub(1));
         let launcher = vec!["taskset".to_owned(), "--cpu-list".to_owned(), first_to_last];
-        Self::spawn_larder_at(Place { launcher, ..Place::default() }, &[])
+        Self::spawn_larder_at(NodeSite { launcher, ..NodeSite::default() }, &[])
     }
 
-    fn spawn_larder_at(place: Place, flags: &[&str]) -> io::Result<Self> {
+    fn spawn_larder_at(place: NodeSite, flags: &[&str]) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let flags = ["--loglevel", "warning"].iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
         let mut node = Node::start("larder", directory.path(), NodeOptions { flags, place, ..NodeOptions::default() });
@@ -246,7 +246,7 @@ impl Target {
             // The slot map names nodes by their ports, so these differ.
             let ports = Ports::pick();
             network.delay(node, ports.peer, delay);
-            Place { ports: Some(ports), ..place }
+            NodeSite { ports: Some(ports), ..place }
         };
         let places = network.places().into_iter().enumerate().map(place).collect();
         let nodes = Cluster::start_at(places, &["--loglevel", "warning"]);

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_marked_is_sent_again() {
+    fn only_readonly_commands_are_retried() {
         let table = table();
         assert!(table.is_readonly(&["GET", "k"]));
         assert!(table.is_readonly(&["OBJECT", "ENCODING", "k"]));

@@ -229,9 +229,9 @@ pub(crate) const SUBSCRIPTION: &str = "messages come to one connection: use Lard
 pub(crate) const HALF: &str = "MULTI and EXEC belong in one pipeline: use Larder::transaction, or a Connection";
 const INSIDE: &str = "this transaction contains a command that is not allowed in transactions";
 
-/// Splits a pipeline into its units. `is_kept` means that one connection carries this pipeline and later ones for as
+/// Splits a pipeline into its units. `is_stateful` means that one connection carries this pipeline and later ones for as
 /// long as it lives. Stateful commands are then allowed, and a transaction may span pipelines.
-pub(crate) fn units<C, A>(commands: &[C], is_kept: bool) -> Vec<Unit>
+pub(crate) fn units<C, A>(commands: &[C], is_stateful: bool) -> Vec<Unit>
 where
     C: AsRef<[A]>,
     A: AsRef<[u8]>,
@@ -244,7 +244,7 @@ where
         next += 1;
         let refusal = match kind(start) {
             Kind::Plain | Kind::Blocking | Kind::Wait | Kind::Label => None,
-            Kind::State | Kind::End if is_kept => None,
+            Kind::State | Kind::End if is_stateful => None,
             Kind::State | Kind::Stream => Some(STATE),
             Kind::Subscription => Some(SUBSCRIPTION),
             Kind::End => Some(HALF),
@@ -253,13 +253,13 @@ where
                     let is_sound = |index: usize| {
                         !commands[index].as_ref().is_empty()
                             && (matches!(kind(index), Kind::Plain | Kind::Blocking | Kind::Wait | Kind::Label)
-                                || (is_kept && kind(index) == Kind::State))
+                                || (is_stateful && kind(index) == Kind::State))
                     };
                     let refusal = if (next..end).all(is_sound) { None } else { Some(INSIDE) };
                     next = end + 1;
                     refusal
                 }
-                None if is_kept => None,
+                None if is_stateful => None,
                 // What follows was meant to be in the transaction.
                 None => {
                     next = commands.len();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_told_by_name_and_options() {
+    fn commands_are_classified_by_name_and_options() {
         for (command, expected) in [
             ("GET k", Kind::Plain),
             ("blpop k 0", Kind::Blocking),
@@ -317,10 +317,10 @@ mod tests {
 
     #[test]
     fn whole_transactions_are_units_and_halves_are_refused() {
-        let split = |pipeline: &str, is_kept| {
+        let split = |pipeline: &str, is_stateful| {
             let commands: Vec<Vec<&str>> =
                 pipeline.split(',').map(|command| command.split_whitespace().collect()).collect();
-            let units = units(&commands, is_kept).into_iter();
+            let units = units(&commands, is_stateful).into_iter();
             units.map(|unit| (unit.commands.len(), unit.refusal)).collect::<Vec<_>>()
         };
         let units = |pipeline| split(pipeline, false);

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_tell_what_a_connection_remembers() {
+    fn session_state_follows_replies() {
         let mut session = Session::default();
         for (command, reply, expected) in [
             ("SELECT 3", "OK", (3, false)),

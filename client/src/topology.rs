@@ -27,7 +27,7 @@ pub struct Topology {
 }
 
 /// Marks a slot that no node is known to serve.
-const NOBODY: u16 = u16::MAX;
+const NO_OWNER: u16 = u16::MAX;
 
 impl Topology {
     /// Parses the reply of node `asked` to CLUSTER SLOTS.
@@ -37,7 +37,7 @@ impl Topology {
             .iter()
             .map(|entry| range(entry, asked).ok_or_else(|| Error::Topology(format!("invalid slot range {entry:?}"))))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut topology = Self { ranges: vec![], nodes: vec![], owners: vec![NOBODY; usize::from(SLOTS)] };
+        let mut topology = Self { ranges: vec![], nodes: vec![], owners: vec![NO_OWNER; usize::from(SLOTS)] };
         for range in &ranges {
             let node = topology.index(&range.leader);
             topology.owners[usize::from(range.start)..=usize::from(range.end)].fill(node);
@@ -69,7 +69,7 @@ impl Topology {
 
     /// Number of slots that no node is known to serve.
     pub fn slots_uncovered(&self) -> usize {
-        self.owners.iter().filter(|&&owner| owner == NOBODY).count()
+        self.owners.iter().filter(|&&owner| owner == NO_OWNER).count()
     }
 
     /// Records that `node` serves `slot`, as MOVED says.
@@ -86,7 +86,7 @@ impl Topology {
             self.nodes.len() - 1
         });
         // A reply has at most as many nodes as slots, and each redirection adds at most one.
-        u16::try_from(index).unwrap_or(NOBODY)
+        u16::try_from(index).unwrap_or(NO_OWNER)
     }
 }
 

@@ -174,7 +174,7 @@ async fn redirections_without_end_are_given_up() {
 }
 
 #[tokio::test]
-async fn every_node_hears_who_the_client_is() {
+async fn client_authenticates_at_every_node() {
     let (a, b) = (Mock::start().await, Mock::start().await);
     let map = slots(&[(0, 8191, &a.address), (8192, LAST, &b.address)]);
     let hellos = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));

@@ -29,7 +29,7 @@ async fn pair(answer: fn(&[&str]) -> Answer) -> (Mock, Mock, Larder) {
 }
 
 #[tokio::test]
-async fn new_connections_say_who_they_are() {
+async fn new_connections_identify_themselves() {
     let mock = Mock::start().await;
     mock.answer_all(|words| match words {
         ["HELLO", ..] => reply("%0\r\n"),
@@ -203,7 +203,7 @@ async fn nothing_of_a_batch_is_sent_if_the_client_refuses_a_command() {
 }
 
 #[tokio::test]
-async fn what_belongs_to_one_connection_is_refused() {
+async fn stateful_commands_are_refused() {
     let (_a, _b, larder) = pair(ready).await;
     for command in ["MULTI", "SUBSCRIBE", "WATCH", "WAIT", ""] {
         let command = (!command.is_empty()).then_some(command);

@@ -159,7 +159,7 @@ async fn a_scan_finds_all_keys() {
 }
 
 #[tokio::test]
-async fn blocking_commands_hold_up_nobody() {
+async fn blocking_commands_do_not_delay_other_calls() {
     let Some(redis) = Redis::start(&[]) else { return };
     let larder = connect(&redis).await;
     let waiting = tokio::spawn({
@@ -176,7 +176,7 @@ async fn blocking_commands_hold_up_nobody() {
 }
 
 #[tokio::test]
-async fn what_was_opened_for_one_runtime_serves_the_others() {
+async fn pooled_connections_work_across_runtimes() {
     let Some(redis) = Redis::start(&[]) else { return };
     let larder = connect(&redis).await;
     larder.run(("RPUSH", "queue", 1, 2, 3)).await.unwrap();
@@ -232,7 +232,7 @@ async fn subscriptions_come_back_and_say_so() {
 }
 
 #[tokio::test]
-async fn a_near_cache_hears_of_changes() {
+async fn a_near_cache_receives_invalidations() {
     let Some(redis) = Redis::start(&[]) else { return };
     let larder = connect(&redis).await;
     let near = larder.near_cache(1 << 20);

@@ -37,7 +37,7 @@ async fn a_value_is_asked_for_once_until_it_changes() {
 }
 
 #[tokio::test]
-async fn many_who_miss_a_key_cause_one_request() {
+async fn concurrent_misses_cause_one_request() {
     let mock = Mock::start().await;
     let asked = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&asked);
@@ -63,7 +63,7 @@ async fn many_who_miss_a_key_cause_one_request() {
 }
 
 #[tokio::test]
-async fn what_was_not_used_for_longest_goes_first() {
+async fn least_recently_used_keys_are_evicted() {
     let mock = Mock::start().await;
     mock.answer(|words| match words {
         ["GET", _] => reply(format!("$1000\r\n{}\r\n", "v".repeat(1000))),
@@ -125,7 +125,7 @@ async fn nothing_is_kept_when_the_connection_is_lost() {
 }
 
 #[tokio::test]
-async fn what_was_forgotten_is_asked_for_again() {
+async fn forgotten_keys_are_fetched_again() {
     let Some(redis) = Redis::start(&[]) else { return };
     let mut writer = Client::new(redis.address.clone(), options());
     let (cache, connection) = NearCache::new(redis.address.clone(), options(), 1 << 20);

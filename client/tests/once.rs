@@ -9,9 +9,9 @@ use common::{Answer, Mock, options, reply};
 use larder_client::{Batch, Client, Error, Larder, Settings};
 
 /// A seeded RNG.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % sides
@@ -23,11 +23,11 @@ type Effects = Arc<Mutex<HashMap<String, u32>>>;
 
 /// A server that answers most commands, and refuses or loses some.
 async fn unreliable(seed: u64, effects: &Effects) -> Mock {
-    let (mock, effects, mut dice) = (Mock::start().await, Arc::clone(effects), Dice(seed));
+    let (mock, effects, mut rng) = (Mock::start().await, Arc::clone(effects), Rng(seed));
     mock.answer(move |words| {
         let ["SET", id, _] = words else { return reply("+OK\r\n") };
         let take_effect = || *effects.lock().unwrap().entry((*id).to_owned()).or_default() += 1;
-        match dice.below(40) {
+        match rng.below(40) {
             0 => Answer::Close,
             1 => {
                 take_effect();

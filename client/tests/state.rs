@@ -179,7 +179,7 @@ async fn lasting_errors_are_reported_at_once() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_cache_that_was_never_connected() {
+async fn reads_fail_if_the_cache_was_never_connected() {
     let mock = Mock::start().await;
     let (cache, connection) = NearCache::new(mock.address.clone(), options(), 1 << 20);
     let waiting = cache.get(b"k");

@@ -26,7 +26,7 @@ fn certify(directory: &Path, name: &str) -> bool {
 }
 
 #[tokio::test]
-async fn who_is_not_trusted_is_told_at_once() {
+async fn untrusted_certificates_fail_at_once() {
     let directory = std::env::temp_dir().join(format!("larder-client-tls-{}", std::process::id()));
     std::fs::create_dir_all(&directory).unwrap();
     if !certify(&directory, "ours") || !certify(&directory, "others") {

@@ -6,7 +6,7 @@
 #[path = "../compat/redis_rs.rs"]
 mod redis_rs;
 
-use cluster_tests::process::{Authority, Cluster, Place, Ports, RedisServer, free_ports, miss, wait_until};
+use cluster_tests::process::{Authority, Cluster, NodeSite, Ports, RedisServer, free_ports, miss, wait_until};
 use redis::{ClientTlsConfig, TlsCertificates};
 use std::fmt::Write;
 use std::fs::{self, File};
@@ -207,7 +207,7 @@ fn stock_clients_work_with_three_nodes() {
 fn stock_clients_leave_a_node_before_it_stops() {
     // redis-py knows the node that it goes to by the host alone.
     let ports = Some(Ports::pick());
-    let places = (1..=3).map(|last| Place { host: [127, 0, 0, last].into(), ports, ..Place::default() });
+    let places = (1..=3).map(|last| NodeSite { host: [127, 0, 0, last].into(), ports, ..NodeSite::default() });
     let mut cluster = Cluster::start_at(places.collect(), &["--client-maint-notifications", "yes"]);
     let port = cluster[0].ports().client.to_string();
     let (mut failed, mut missing) = (String::new(), String::new());

@@ -3,7 +3,7 @@
 //! This needs no containers: each command runs in a network namespace of its own, under the host name that the file
 //! gives its container. Namespaces need root; if they cannot be had, the test says so and passes.
 
-use cluster_tests::process::{Client, Network, Node, NodeOptions, Place, Ports, run_larder, wait_until};
+use cluster_tests::process::{Client, Network, Node, NodeOptions, NodeSite, Ports, run_larder, wait_until};
 use parking_lot::Mutex;
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +38,7 @@ struct Containers {
     directory: tempfile::TempDir,
     /// The lines of the file of host names.
     names: String,
-    places: Vec<Place>,
+    places: Vec<NodeSite>,
     flags: Vec<Vec<String>>,
 }
 
@@ -70,10 +70,10 @@ impl Containers {
 }
 
 /// The same place, with its own file of host names.
-fn named(place: Place, hosts: &Path) -> Place {
+fn named(place: NodeSite, hosts: &Path) -> NodeSite {
     let script = format!("mount --bind {} /etc/hosts && exec \"$0\" \"$@\"", hosts.display());
     let words = ["unshare", "--mount", "sh", "-c", &script].map(str::to_owned);
-    Place { launcher: [place.launcher, words.to_vec()].concat(), ports: Some(Ports::USUAL), ..place }
+    NodeSite { launcher: [place.launcher, words.to_vec()].concat(), ports: Some(Ports::USUAL), ..place }
 }
 
 fn serves(node: &Node, password: Option<&str>) {

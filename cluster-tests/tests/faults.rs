@@ -5,7 +5,7 @@
 //! with `LARDER_COMPAT=required`, as in `.ci/run`, it fails if only a package is missing.
 
 use cluster_tests::process::{
-    Client, Cluster, Load, Network, Node, Place, SmallDisk, Value, WallClock, Windows, leave_out, miss, run_larder,
+    Client, Cluster, Load, Network, Node, NodeSite, SmallDisk, Value, WallClock, Windows, leave_out, miss, run_larder,
     wait_until,
 };
 use rustix::process::Signal;
@@ -32,18 +32,18 @@ const WINDOW_LIMIT: Duration = Duration::from_secs(30);
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Three nodes under traffic, with a measurement of how long writes fail.
-struct Field {
+struct Testbed {
     cluster: Cluster,
     load: Load,
     windows: Windows,
 }
 
-impl Field {
-    fn new(places: Vec<Place>) -> Self {
+impl Testbed {
+    fn new(places: Vec<NodeSite>) -> Self {
         Self::with(places, &[])
     }
 
-    fn with(places: Vec<Place>, args: &[&str]) -> Self {
+    fn with(places: Vec<NodeSite>, args: &[&str]) -> Self {
         let cluster = Cluster::start_at(places, args);
         let load = Load::start(cluster.addresses(), CLIENTS);
         let windows = Windows::start(&cluster.addresses(), PARTITIONS);
@@ -95,7 +95,7 @@ impl Field {
 
 #[test]
 fn crashes_and_stops_hold_writes_up_for_a_moment() {
-    let mut field = Field::new(vec![Place::default(); 3]);
+    let mut field = Testbed::new(vec![NodeSite::default(); 3]);
     for stopped in [false, true, false] {
         field.cluster.wait_even();
         let victim = field.cluster.foremost_leader();
@@ -127,7 +127,7 @@ type Cuts = Vec<(usize, usize)>;
 #[test]
 fn a_network_that_is_cut_holds_writes_up_for_a_moment() {
     let Some(network) = Network::or_leave_out(3) else { return };
-    let mut field = Field::new(network.places());
+    let mut field = Testbed::new(network.places());
     let to = |node: usize| (0..3).filter(move |other| *other != node).map(move |other| (other, node));
     let from = |node: usize| to(node).map(|(other, node)| (node, other));
     for round in 0..5 {
@@ -169,11 +169,11 @@ fn a_full_disk_stops_one_node_at_most() {
         Ok(disk) => disk,
         Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
     };
-    let mut places = vec![Place::default(); 3];
+    let mut places = vec![NodeSite::default(); 3];
     places[0].data = Some(disk.path().join("data"));
     // The metadata group records this at each start, so its file grows.
     let zone = "z".repeat(16 * 1024);
-    let mut field = Field::with(places, &["--zone", &zone]);
+    let mut field = Testbed::with(places, &["--zone", &zone]);
     field.windows.begin();
     eprintln!("the disk had {} bytes left", disk.fill());
     // Restarts make the metadata group write: registrations of the other nodes, and changes of voters.
@@ -211,9 +211,9 @@ const SHORT_MS: u64 = 1_500;
 const CLOCKS_MS: u64 = 2_000;
 
 #[test]
-fn clocks_that_jump_let_nothing_go_early_nor_stay() {
+fn clock_jumps_do_not_change_expiry() {
     let directory = tempfile::tempdir().unwrap();
-    let mut places: Vec<Place> = (1..4).map(|_| Place::default()).collect();
+    let mut places: Vec<NodeSite> = (1..4).map(|_| NodeSite::default()).collect();
     let mut clocks = Vec::new();
     for (number, place) in places.iter_mut().enumerate() {
         match WallClock::attach(place, directory.path(), number) {
@@ -221,9 +221,9 @@ fn clocks_that_jump_let_nothing_go_early_nor_stay() {
             Err(reason) => return miss(&reason),
         }
     }
-    let mut field = Field::new(places);
+    let mut field = Testbed::new(places);
     for (ahead_seconds, jumping) in [(60, 0), (-3600, 1), (3600, 2)] {
-        let keys = Lives::begin(&field.cluster);
+        let keys = ExpiringKeys::begin(&field.cluster);
         let asked = &field.cluster[(jumping + 1) % 3];
         clocks[jumping].set(ahead_seconds);
         field.goes_on();
@@ -243,12 +243,12 @@ fn clocks_that_jump_let_nothing_go_early_nor_stay() {
 }
 
 /// Keys with deadlines in every partition.
-struct Lives {
+struct ExpiringKeys {
     /// The times before the first and after the last key was written.
     written: (Instant, Instant),
 }
 
-impl Lives {
+impl ExpiringKeys {
     const KEYS: usize = 60;
 
     fn begin(cluster: &Cluster) -> Self {
@@ -299,21 +299,21 @@ fn answered(client: &mut Client, command: &str) -> Value {
 #[test]
 fn slow_links_lose_nothing() {
     let Some(network) = Network::or_leave_out(3) else { return };
-    let field = Field::new(network.places());
+    let field = Testbed::new(network.places());
     for (what, slow) in [("one slow link", 1), ("all links slow", 3)] {
         field.windows.begin();
         (0..slow).for_each(|node| network.slow(node, 2_000));
         field.windows.progress(SERVED, LIMIT);
         field.load.progress(PHASE);
         field.say(what, PARTITION_PROMISE);
-        (0..slow).for_each(|node| network.hasten(node));
+        (0..slow).for_each(|node| network.unthrottle(node));
         field.goes_on();
     }
     field.end();
 }
 
 #[test]
-fn a_node_that_answers_its_clients_is_not_removed_though_no_node_hears_it() {
+fn an_unreachable_node_that_serves_clients_is_not_removed() {
     let Some(network) = Network::or_leave_out(3) else { return };
     let cluster = Cluster::start_at(network.places(), &[]);
     (0..3).for_each(|node| network.close_port(cluster[node].ports().peer));
@@ -351,7 +351,7 @@ fn count_up(address: SocketAddr, name: usize, stop: &AtomicBool, counted: &Atomi
 
 /// Writes in flight when the link between two nodes fails are answered, also if the leader stays the same.
 #[test]
-fn two_nodes_that_lose_each_other_for_a_moment_owe_no_answer() {
+fn a_brief_link_failure_loses_no_reply() {
     let Some(network) = Network::or_leave_out(3) else { return };
     let cluster = Cluster::start_at(network.places(), &[]);
     cluster.wait_even();

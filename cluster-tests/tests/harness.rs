@@ -9,7 +9,7 @@ fn redis() -> Option<RedisServer> {
 }
 
 #[test]
-fn what_one_correct_server_answers_is_accepted() {
+fn a_correct_history_is_accepted() {
     let Some(redis) = redis() else { return };
     let load = Load::start(vec![redis.address()], 8);
     load.progress(20_000);
@@ -20,7 +20,7 @@ fn what_one_correct_server_answers_is_accepted() {
 
 #[test]
 #[should_panic(expected = "not linearizable")]
-fn what_a_server_that_forgets_answers_is_found() {
+fn lost_data_is_detected() {
     let Some(redis) = redis() else { panic!("not linearizable: not tried, redis-server is missing") };
     let load = Load::start(vec![redis.address()], 8);
     load.progress(2_000);

@@ -2,8 +2,8 @@
 //! are taken.
 
 use cluster_tests::process::{
-    Client, Cluster, Node, NodeOptions, Place, SmallDisk, Value, WallClock, free_ports, larder_binary, leave_out, miss,
-    run_larder, wait_until,
+    Client, Cluster, Node, NodeOptions, NodeSite, SmallDisk, Value, WallClock, free_ports, larder_binary, leave_out,
+    miss, run_larder, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -21,11 +21,11 @@ fn say(client: &mut Client, words: &str) -> String {
 }
 
 /// A place whose nodes are started by a shell that runs `script` first; in the script, `"$@"` starts the node.
-fn started_by(script: &str) -> Place {
-    Place { launcher: ["sh", "-c", script, "sh"].map(str::to_owned).to_vec(), ..Place::default() }
+fn started_by(script: &str) -> NodeSite {
+    NodeSite { launcher: ["sh", "-c", script, "sh"].map(str::to_owned).to_vec(), ..NodeSite::default() }
 }
 
-fn start(name: &str, directory: &tempfile::TempDir, place: Place, flags: &[&str]) -> Node {
+fn start(name: &str, directory: &tempfile::TempDir, place: NodeSite, flags: &[&str]) -> Node {
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let mut node = Node::start(name, directory.path(), NodeOptions { place, flags, ..Default::default() });
     node.wait_ready(LIMIT);
@@ -56,7 +56,7 @@ fn a_full_disk_is_waited_for() {
         Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
     };
     let directory = tempfile::tempdir().unwrap();
-    let place = Place { data: Some(disk.path().join("data")), ..Place::default() };
+    let place = NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() };
     let mut alone = start("alone", &directory, place, &["--shutdown-grace", "0"]);
     let mut client = alone.connect().unwrap();
     assert_eq!(say(&mut client, "SET k v"), "OK");
@@ -92,7 +92,7 @@ fn a_full_disk_holds_up_no_writes_and_a_crashed_node_starts_on_it() {
         Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
     };
     let directory = tempfile::tempdir().unwrap();
-    let place = Place { data: Some(disk.path().join("data")), ..Place::default() };
+    let place = NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() };
     let mut alone = start("alone", &directory, place, &["--appendonly", "yes", "--save", ""]);
     let mut client = alone.connect().unwrap();
     let (value, items) = ("v".repeat(10_000), 800);
@@ -133,7 +133,7 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
         Ok(disks) => disks,
         Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
     };
-    let place = |disk: &SmallDisk| Place { data: Some(disk.path().join("data")), ..Place::default() };
+    let place = |disk: &SmallDisk| NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() };
     let cluster = Cluster::start_at(disks.iter().map(place).collect(), &["--persist", "log"]);
     let mut client = cluster[0].connect().unwrap();
     (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("SET key:{key} {key}")), "OK"));
@@ -156,7 +156,7 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
 fn a_clock_that_is_set_forward_makes_no_client_idle() {
     const HOUR: i64 = 3600;
     let directory = tempfile::tempdir().unwrap();
-    let mut place = Place::default();
+    let mut place = NodeSite::default();
     let clock = match WallClock::attach(&mut place, directory.path(), 0) {
         Ok(clock) => clock,
         Err(reason) => return miss(&reason),
@@ -206,9 +206,9 @@ fn operators_and_orchestrators_get_through_when_all_connections_are_taken() {
 }
 
 #[test]
-fn who_knocks_again_and_again_does_not_fill_the_log() {
+fn repeated_refusals_do_not_flood_the_log() {
     let directory = tempfile::tempdir().unwrap();
-    let node = start("alone", &directory, Place::default(), &[]);
+    let node = start("alone", &directory, NodeSite::default(), &[]);
     for _ in 0..100 {
         let mut browser = TcpStream::connect(node.address()).unwrap();
         browser.write_all(b"POST / HTTP/1.1\r\n\r\n").unwrap();
@@ -223,7 +223,7 @@ fn a_secret_is_the_same_wherever_it_is_written() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("secret");
     std::fs::write(&file, "\u{feff}schl\u{fc}ssel\r\n").unwrap();
-    let first = start("first", &directory, Place::default(), &["--cluster-secret-file", &file.to_string_lossy()]);
+    let first = start("first", &directory, NodeSite::default(), &["--cluster-secret-file", &file.to_string_lossy()]);
     let place = started_by("LARDER_CLUSTER_SECRET=' schl\u{fc}ssel' exec \"$@\"");
     let options = NodeOptions { join: vec![first.peer_address()], place, ..Default::default() };
     let mut second = Node::start("second", directory.path(), options);

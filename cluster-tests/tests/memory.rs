@@ -85,13 +85,13 @@ fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
         call(&mut clients[key % 4], &[format!("SET {key} {value}")]);
         uses.push(key);
     }
-    let (mut dice, mut read) = (12345u64, 0);
+    let (mut rng, mut read) = (12345u64, 0);
     for round in 0..120 {
         let pipeline = [1, 7, 50][round % 3];
         let keys: Vec<usize> = (0..pipeline)
             .map(|_| {
-                dice = dice.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                (dice >> 33) as usize % KEYS
+                rng = rng.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+                (rng >> 33) as usize % KEYS
             })
             .collect();
         let commands: Vec<String> = keys.iter().map(|key| format!("GET {key}")).collect();
@@ -286,7 +286,7 @@ fn a_long_value_needs_room_once() {
 /// A value that is longer than the limit is answered OOM once all of it has arrived. Meanwhile nothing is evicted,
 /// except for the reserve for small writes.
 #[test]
-fn what_can_never_be_stored_pushes_nothing_out() {
+fn an_oversized_value_evicts_nothing() {
     const LIMIT: usize = 40 * 1024 * 1024;
     let cluster = Cluster::start(1, &["--maxmemory", "40mb"]);
     let mut client = cluster[0].connect().unwrap();

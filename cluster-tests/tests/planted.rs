@@ -20,7 +20,7 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::AnswerBeforeQuorum, &[], 600),
     (Bug::LostIsAnsweredOk, &[CutOff], 900),
     (Bug::UncertainIsSentAgain, &[], 300),
-    (Bug::FateIsGuessed, &[Crash, CutOff], 300),
+    (Bug::OutcomeIsGuessed, &[Crash, CutOff], 300),
     (Bug::FenceIsForgotten, &[CutPair], 300),
     (Bug::ReroutedOvertakes, &[], 300),
     (Bug::PopBeforeQuorum, &[Crash, CutOff], 300),
@@ -29,9 +29,9 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::ExecInParts, &[], 300),
     (Bug::ReadsGoAhead, &[], 300),
     (Bug::LastWaiterFirst, &[], 300),
-    (Bug::WhoGaveUpIsServed, &[], 300),
+    (Bug::TimedOutWaiterIsServed, &[], 300),
     (Bug::NullOvertakesAttempt, &[Slow], 300),
-    (Bug::EntryDiffersByCopy, &[], 300),
+    (Bug::EntryDiffersByReplica, &[], 300),
     (Bug::RefusedVoteCounts, &[], 300),
     (Bug::RestartReusesId, &[Crash], 300),
     (Bug::SnapshotMissesPreImage, &[], 600),
@@ -39,9 +39,9 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::SnapshotWithoutClock, &[Crash, ClockJump], 600),
     (Bug::FollowerEvicts, &[], 300),
     (Bug::DeadlineByOwnClock, &[], 300),
-    (Bug::DueIsShown, &[], 300),
+    (Bug::ExpiredIsVisible, &[], 300),
     (Bug::FastClockIsFollowed, &[ClockJump], 300),
-    (Bug::RoomIsNotGivenBack, &[], 300),
+    (Bug::ReservedMemoryLeaks, &[], 300),
     (Bug::RefusedIsRetriedAtOnce, &[Pause, CutOff], 300),
     (Bug::ReadDoesNotTouch, &[], 300),
     (Bug::UnreachableIsDead, &[], 600),
@@ -70,7 +70,7 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::EvictionInvalidatesNothing, &[], 600),
     (Bug::MissHidesWrite, &[], 300),
     (Bug::OwnChangeHidesTheNext, &[], 300),
-    (Bug::SubscribersAreNotTold, &[], 300),
+    (Bug::SubscriptionsAreNotSent, &[], 300),
 ];
 
 /// Bugs that many seeds do not show.
@@ -79,11 +79,11 @@ const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 4_500),
     (Bug::EmptiedAnswers, &[Pause], 600),
     (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 600),
-    (Bug::UnsavedCopiesVote, &[SuddenPowerCut, FullDisk, UnfinishedUpgrade], 1_200),
+    (Bug::UnsavedReplicasVote, &[SuddenPowerCut, FullDisk, UnfinishedUpgrade], 1_200),
 ];
 
 /// Bugs that only long histories show, and the number of seeds within which each must be found.
-const LONG_TABLE: &[(Bug, u64)] = &[(Bug::CopyBeginsUnderItsOldId, 300), (Bug::EndedCopyBeginsAgain, 300)];
+const LONG_TABLE: &[(Bug, u64)] = &[(Bug::ReplicaBeginsUnderItsOldId, 300), (Bug::EndedReplicaBeginsAgain, 300)];
 
 type Row = (Bug, Kind<'static>, u64);
 

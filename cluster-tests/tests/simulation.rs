@@ -35,7 +35,7 @@ fn counted(report: &Report, text: &str) -> u64 {
 }
 
 #[test]
-fn promises_are_kept() {
+fn invariants_hold() {
     let report = run(seeds("LARDER_SEEDS", 0..700), Kind::Short(&[]), "");
     assert!(
         counted(&report, "commands answered") > 4 * counted(&report, "commands refused"),
@@ -47,7 +47,7 @@ fn promises_are_kept() {
 }
 
 #[test]
-fn promises_are_kept_through_long_absences() {
+fn invariants_hold_through_long_absences() {
     let report = run(seeds("LARDER_LONG_SEEDS", 0..50), Kind::Long, " --long");
     assert!(
         counted(&report, "commands answered") > counted(&report, "commands refused"),
@@ -58,7 +58,7 @@ fn promises_are_kept_through_long_absences() {
 
 /// All nodes write a WAL, and are repeatedly killed at once.
 #[test]
-fn answered_writes_survive_power_cuts() {
+fn acknowledged_writes_survive_power_cuts() {
     let faults = [Fault::PowerCut, Fault::Crash, Fault::Transfer];
     let option = " --faults power-cut,crash,transfer";
     let report = run(seeds("LARDER_POWER_SEEDS", 0..50), Kind::Short(&faults), option);
@@ -69,7 +69,7 @@ fn answered_writes_survive_power_cuts() {
 /// Power is cut at any moment, also during snapshot transfers; two nodes of three crash; a node comes back late; a disk
 /// is full.
 #[test]
-fn answered_writes_survive_any_crash() {
+fn acknowledged_writes_survive_any_crash() {
     let faults = [Fault::SuddenPowerCut, Fault::CrashTwo, Fault::CutOff, Fault::FullDisk, Fault::Stop];
     let option = " --faults sudden-power-cut,crash-two,cut-off,full-disk,stop";
     let report = run(seeds("LARDER_POWER_SEEDS", 0..50), Kind::Short(&faults), option);
@@ -79,7 +79,7 @@ fn answered_writes_survive_any_crash() {
 }
 
 #[test]
-fn answered_writes_survive_a_bad_disk() {
+fn acknowledged_writes_survive_a_bad_disk() {
     let report = run(seeds("LARDER_POWER_SEEDS", 0..30), Kind::Short(&[Fault::BadDisk]), " --faults bad-disk");
     assert!(counted(&report, "of them with torn, damaged, missing or old files") > 50);
 }

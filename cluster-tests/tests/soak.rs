@@ -4,7 +4,7 @@
 use cluster_tests::soak;
 
 #[test]
-fn a_cluster_that_works_for_a_while_is_what_it_was() {
+fn a_short_soak_leaks_nothing() {
     let findings = soak::run(soak::ROUND_OPERATIONS, |round| eprintln!("{round}"));
     findings.check().unwrap();
 }

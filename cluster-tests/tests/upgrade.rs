@@ -2,7 +2,7 @@
 //!
 //! `LARDER_EARLIER` names the earlier program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
 
-use cluster_tests::process::{Client, Cluster, Load, Place, leave_out, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, NodeSite, leave_out, run_larder, wait_until};
 use rustix::process::Signal;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -118,7 +118,7 @@ fn files_open_after_a_full_stop() {
     };
     let (stop, kill) = (Signal::TERM, Signal::KILL);
     for (mode, signals) in [(CHECKPOINTS, [stop; 3]), (LOG, [stop, stop, kill]), (LOG, [kill, kill, stop])] {
-        let old = Place { program: Some(earlier.clone()), ..Place::default() };
+        let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
         let mut cluster = Cluster::start_at(vec![old; 3], mode);
         fill(&mut cluster[0].connect().unwrap());
         let before = contents(&mut cluster[1].connect().unwrap());
@@ -136,7 +136,7 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
         return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
     };
-    let old = Place { program: Some(earlier.clone()), ..Place::default() };
+    let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
     let mut cluster = Cluster::start_at(vec![old; 3], LOG);
     fill(&mut cluster[0].connect().unwrap());
     let before = contents(&mut cluster[1].connect().unwrap());

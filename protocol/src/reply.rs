@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_left_out_and_told() {
+    fn overflow_is_dropped_and_reported() {
         let mut reply = ReplyBuffer::default();
         reply.bulk(&[b'x'; 100]);
         let length = reply.len();

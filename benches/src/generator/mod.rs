@@ -14,7 +14,7 @@ use crate::leaders::Shards;
 use cluster_tests::process::Security;
 use connection::Connection;
 use hdrhistogram::Histogram;
-pub use paced::{Pace, Paced, Seen};
+pub use paced::{Pace, Paced, PacedStats};
 pub use request::{Mix, Requests, key_name};
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use std::io;

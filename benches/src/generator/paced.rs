@@ -37,11 +37,11 @@ pub struct Pace {
 /// A running load.
 pub struct Paced {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<io::Result<Seen>>,
+    thread: JoinHandle<io::Result<PacedStats>>,
 }
 
 /// What the clients measured.
-pub struct Seen {
+pub struct PacedStats {
     /// Nanoseconds from when each command was due until its reply; for commands without a reply, until the end.
     pub latency_ns: Histogram<u64>,
     /// Number of error replies.
@@ -75,7 +75,7 @@ impl Paced {
     ///
     /// # Errors
     /// If a connection failed.
-    pub fn stop(self) -> io::Result<Seen> {
+    pub fn stop(self) -> io::Result<PacedStats> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| io::Error::other("the generator panicked"))?
     }
@@ -102,7 +102,12 @@ impl Lane {
     }
 }
 
-fn run(epoll: &rustix::fd::OwnedFd, lanes: &mut [Lane], interval: Duration, stop: &AtomicBool) -> io::Result<Seen> {
+fn run(
+    epoll: &rustix::fd::OwnedFd,
+    lanes: &mut [Lane],
+    interval: Duration,
+    stop: &AtomicBool,
+) -> io::Result<PacedStats> {
     let mut latency_ns = Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).map_err(io::Error::other)?;
     let mut record =
         |due: Instant, now: Instant| latency_ns.saturating_record(now.duration_since(due).as_nanos() as u64);
@@ -142,5 +147,5 @@ fn run(epoll: &rustix::fd::OwnedFd, lanes: &mut [Lane], interval: Duration, stop
     lanes.iter().flat_map(|lane| lane.sent.iter().chain(&lane.due)).for_each(|due| record(*due, now));
     let errors = lanes.iter().map(|lane| lane.connection.errors()).sum();
     let samples = lanes.iter().filter_map(|lane| lane.connection.first_error()).take(SAMPLES).map(Into::into).collect();
-    Ok(Seen { latency_ns, errors, samples })
+    Ok(PacedStats { latency_ns, errors, samples })
 }

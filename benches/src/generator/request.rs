@@ -168,19 +168,19 @@ impl ConnectionRequests {
             return;
         }
         for _ in 0..count {
-            let dice = self.random();
-            let key = self.key(dice >> 32);
+            let rng = self.random();
+            let key = self.key(rng >> 32);
             let is_get = match self.mix {
                 Mix::Get => true,
                 Mix::Set | Mix::Fill | Mix::Template => false,
-                Mix::NineToOne => !(dice as u32).is_multiple_of(10),
+                Mix::NineToOne => !(rng as u32).is_multiple_of(10),
             };
             let (template, digits_at) = if is_get { &self.get } else { &self.set };
             let start = out.len() + digits_at;
             out.extend_from_slice(template);
             write_digits(&mut out[start..start + DIGITS], key);
             if let Some(back) = self.ttl_from_end.filter(|_| !is_get) {
-                let ttl_ms = TTL_MS.start + dice as u32 % (TTL_MS.end - TTL_MS.start);
+                let ttl_ms = TTL_MS.start + rng as u32 % (TTL_MS.end - TTL_MS.start);
                 let start = out.len() - back;
                 write_digits(&mut out[start..start + TTL_DIGITS], ttl_ms);
             }
@@ -198,8 +198,8 @@ impl ConnectionRequests {
         }
     }
 
-    fn key(&mut self, dice: u64) -> u32 {
-        let pick = |among: usize| ((dice * among as u64) >> 32) as usize;
+    fn key(&mut self, rng: u64) -> u32 {
+        let pick = |among: usize| ((rng * among as u64) >> 32) as usize;
         match (&self.only, self.mix) {
             (Some(only), _) => only[pick(only.len())],
             (None, Mix::Fill) => self.next.fetch_add(1, Ordering::Relaxed) % self.keys,

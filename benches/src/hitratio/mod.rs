@@ -11,7 +11,7 @@ use crate::cpu::resident_bytes;
 use crate::machine::Machine;
 use crate::target::Target;
 use cluster_tests::process::Client;
-use replay::{Replayed, replay};
+use replay::{ReplayResult, replay};
 use std::time::Duration;
 use std::{fmt, io};
 use trace::Trace;
@@ -40,7 +40,7 @@ struct Row {
     idle_bytes: u64,
     keys: i64,
     #[serde(flatten)]
-    replayed: Replayed,
+    replayed: ReplayResult,
 }
 
 #[derive(Debug, serde::Serialize)]

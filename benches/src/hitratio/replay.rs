@@ -15,7 +15,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
-pub struct Replayed {
+pub struct ReplayResult {
     /// Share of the requests that found their value.
     pub hit_ratio: f64,
     /// Stores that were refused.
@@ -28,7 +28,7 @@ pub struct Replayed {
 ///
 /// # Errors
 /// If the connection fails, or a reply is malformed.
-pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Result<Replayed> {
+pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Result<ReplayResult> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
@@ -71,7 +71,7 @@ pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Resul
             progress.show(number * BATCH, trace.accesses.len());
         }
     }
-    Ok(Replayed { hit_ratio: hits as f64 / trace.accesses.len().max(1) as f64, refused, peak_bytes })
+    Ok(ReplayResult { hit_ratio: hits as f64 / trace.accesses.len().max(1) as f64, refused, peak_bytes })
 }
 
 struct Connection {

@@ -87,7 +87,7 @@ impl Trace {
 
     /// Generates a trace with this many requests for about this many keys.
     pub fn make(what: Synthetic, requests: usize, keys: u32) -> Self {
-        let mut dice = Dice(0x9E37_79B9_7F4A_7C15);
+        let mut rng = Rng(0x9E37_79B9_7F4A_7C15);
         let zipf = Zipf::new(keys, 0.9);
         let mut accesses = Vec::with_capacity(requests);
         let scan = (keys / 2).min(requests as u32 / 16);
@@ -98,10 +98,10 @@ impl Trace {
                 scanned += 1;
                 scanned - 1
             } else {
-                zipf.next(&mut dice)
+                zipf.next(&mut rng)
             };
             // The size depends only on the key.
-            let mut own = Dice(u64::from(key) + 1);
+            let mut own = Rng(u64::from(key) + 1);
             let part = own.next();
             let bytes = match what {
                 Synthetic::Etc => (214.476 / 0.348_238 * ((1.0 - part).powf(-0.348_238) - 1.0)).min(1024.0 * 1024.0),
@@ -129,9 +129,9 @@ fn access(numbers: &mut HashMap<String, u32>, fields: &[&str], (key, size): (usi
 }
 
 /// SplitMix64.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// A random number between 0 and 1.
     fn next(&mut self) -> f64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -157,8 +157,8 @@ impl Zipf {
         Self { sums: (1..=keys.max(1)).map(&mut add).collect() }
     }
 
-    fn next(&self, dice: &mut Dice) -> u32 {
-        let wanted = dice.next() * self.sums[self.sums.len() - 1];
+    fn next(&self, rng: &mut Rng) -> u32 {
+        let wanted = rng.next() * self.sums[self.sums.len() - 1];
         self.sums.partition_point(|sum| *sum < wanted) as u32
     }
 }

@@ -6,14 +6,14 @@
 
 mod trouble;
 
-use crate::generator::{Mix, Pace, Paced, Requests, Seen};
+use crate::generator::{Mix, Pace, Paced, PacedStats, Requests};
 use crate::machine::Machine;
 use crate::memory::fill;
 use crate::target::Target;
 use std::net::TcpStream;
 use std::time::Duration;
 use std::{fmt, io};
-pub use trouble::Trouble;
+pub use trouble::HeavyWork;
 
 /// Bytes of the values that busy connections read and write.
 const VALUE_BYTES: usize = 64;
@@ -86,7 +86,7 @@ pub fn load(size: Size) -> io::Result<Report> {
         std::thread::sleep(size.quiet);
         Ok(())
     })?];
-    for trouble in Trouble::ALL {
+    for trouble in HeavyWork::ALL {
         eprintln!("{}", trouble.name());
         let prepared = trouble.prepare(&target, size)?;
         lines.push(line(trouble.name(), &target, size, || prepared.happen())?);
@@ -103,7 +103,7 @@ fn line<K>(during: &str, target: &Target, size: Size, happen: impl FnOnce() -> i
     let begun = std::time::Instant::now();
     let happened = happen();
     let seconds = begun.elapsed().as_secs_f64();
-    let Seen { latency_ns, errors, samples } = paced.stop()?;
+    let PacedStats { latency_ns, errors, samples } = paced.stop()?;
     // A node that was started by `happen` is stopped only now, after the measurement.
     drop(happened?);
     let us = |quantile: f64| latency_ns.value_at_quantile(quantile) as f64 / 1000.0;

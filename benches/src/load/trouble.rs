@@ -22,7 +22,7 @@ const WRITTEN_PER_SECOND: u64 = 20_000;
 
 /// A kind of heavy work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum HeavyWork {
     /// Keys are written to a full node.
     Eviction,
     /// Many keys expire in the same second.
@@ -35,7 +35,7 @@ pub enum Trouble {
     Join,
 }
 
-impl Trouble {
+impl HeavyWork {
     /// The order matters: after the last one, the node is no longer alone.
     pub const ALL: [Self; 5] = [Self::Eviction, Self::Expiry, Self::LargeValue, Self::LargeSet, Self::Join];
 
@@ -54,9 +54,9 @@ impl Trouble {
     ///
     /// # Errors
     /// If a reply is an error.
-    pub fn prepare(self, target: &Target, size: Size) -> io::Result<Prepared> {
+    pub fn prepare(self, target: &Target, size: Size) -> io::Result<PreparedWork> {
         let mut client = Client::connect(target.address, TIMEOUT)?;
-        let mut prepared = Prepared { trouble: self, size, due_ms: 0, peer: target.peer(), client: None };
+        let mut prepared = PreparedWork { trouble: self, size, due_ms: 0, peer: target.peer(), client: None };
         match self {
             Self::Eviction => {
                 // The limit is the memory that is used now, plus a tenth of what will be written.
@@ -91,8 +91,8 @@ impl Trouble {
 }
 
 /// Work that is ready to start.
-pub struct Prepared {
-    trouble: Trouble,
+pub struct PreparedWork {
+    trouble: HeavyWork,
     size: Size,
     due_ms: u64,
     peer: Option<std::net::SocketAddr>,
@@ -100,12 +100,12 @@ pub struct Prepared {
 }
 
 /// A node that has joined. It is stopped when this value is dropped, which must not happen during the measurement.
-pub struct Joined {
+pub struct JoinedNode {
     _node: Node,
     _directory: tempfile::TempDir,
 }
 
-impl Prepared {
+impl PreparedWork {
     /// Does the work and waits until it is over.
     ///
     /// # Errors
@@ -113,17 +113,17 @@ impl Prepared {
     ///
     /// # Panics
     /// If it does not end.
-    pub fn happen(self) -> io::Result<Option<Joined>> {
+    pub fn happen(self) -> io::Result<Option<JoinedNode>> {
         let mut client = self.client.ok_or_else(|| io::Error::other("not prepared"))?;
         match self.trouble {
-            Trouble::Eviction => {
+            HeavyWork::Eviction => {
                 let value = vec![b'x'; EVICTING_BYTES];
                 pipelined(&mut client, self.size.evicting, |client, number| {
                     client.queue(&[b"SET", format!("evicting:{number}").as_bytes(), &value]);
                 })?;
                 expect_ok(&client.words("CONFIG SET maxmemory 0")?)?;
             }
-            Trouble::Expiry => {
+            HeavyWork::Expiry => {
                 // Measured from half a second before the deadline until all keys are removed.
                 let until = (self.due_ms - 500).saturating_sub(unix_ms());
                 std::thread::sleep(Duration::from_millis(until));
@@ -133,9 +133,9 @@ impl Prepared {
                     other => Err(format!("{other:?} of {goal}")),
                 });
             }
-            Trouble::LargeValue => delete(&mut client, "large")?,
-            Trouble::LargeSet => delete(&mut client, "members")?,
-            Trouble::Join => {
+            HeavyWork::LargeValue => delete(&mut client, "large")?,
+            HeavyWork::LargeSet => delete(&mut client, "members")?,
+            HeavyWork::Join => {
                 let peer = self.peer.ok_or_else(|| io::Error::other("no peer port is known"))?;
                 let directory = tempfile::tempdir()?;
                 let flags = ["--loglevel", "warning"].map(String::from).to_vec();
@@ -143,7 +143,7 @@ impl Prepared {
                 let mut node = Node::start("joining", directory.path(), options);
                 node.wait_ready(TIMEOUT);
                 std::thread::sleep(AFTER);
-                return Ok(Some(Joined { _node: node, _directory: directory }));
+                return Ok(Some(JoinedNode { _node: node, _directory: directory }));
             }
         }
         Ok(None)

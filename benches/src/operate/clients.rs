@@ -22,7 +22,7 @@ const WRITES: u64 = 10;
 const SAMPLES: usize = 5;
 
 /// The clients' latencies and errors since the last `take`.
-pub(super) struct Seen {
+pub(super) struct ClientStats {
     /// From when each command was sent until its reply. One that had to wait for the reply before it counts from when
     /// it was due.
     pub latency_ns: Histogram<u64>,
@@ -34,7 +34,7 @@ pub(super) struct Seen {
     second: (Instant, Histogram<u64>),
 }
 
-impl Seen {
+impl ClientStats {
     fn new() -> io::Result<Self> {
         let latency_ns = Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).map_err(io::Error::other)?;
         let second = (Instant::now(), latency_ns.clone());
@@ -65,7 +65,7 @@ struct Shared {
     is_over: AtomicBool,
     /// Commands that were due before this are not sent any more.
     since: Mutex<Instant>,
-    seen: Mutex<Seen>,
+    seen: Mutex<ClientStats>,
     keys: u64,
     value: Vec<u8>,
     interval: Duration,
@@ -79,7 +79,7 @@ impl Clients {
     /// Starts `count` clients, which together send `rate` commands per second on keys `key:0` to `key:N`.
     pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, (keys, value): (u64, Vec<u8>)) -> io::Result<Self> {
         let interval = Duration::from_secs(1) * count / rate.max(1);
-        let (nodes, seen) = (Mutex::new(nodes), Mutex::new(Seen::new()?));
+        let (nodes, seen) = (Mutex::new(nodes), Mutex::new(ClientStats::new()?));
         let shared = Arc::new(Shared {
             nodes,
             is_over: AtomicBool::new(false),
@@ -114,8 +114,8 @@ impl Clients {
     }
 
     /// Returns the measurements since the last call, and resets them.
-    pub fn take(&self) -> io::Result<Seen> {
-        Ok(std::mem::replace(&mut *locked(&self.shared.seen), Seen::new()?))
+    pub fn take(&self) -> io::Result<ClientStats> {
+        Ok(std::mem::replace(&mut *locked(&self.shared.seen), ClientStats::new()?))
     }
 }
 

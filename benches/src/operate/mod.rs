@@ -8,7 +8,7 @@ pub use full_restart::{FullRestart, full_restart};
 
 use crate::figures::median;
 use crate::machine::Machine;
-use clients::{Clients, Seen};
+use clients::{ClientStats, Clients};
 use cluster_tests::process::{Client, Cluster, RedisServer, run_larder};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -71,7 +71,7 @@ struct Watch<'a> {
     size: Size,
     rows: Vec<Row>,
     /// The measurements after the last step, which are the baseline of the next one.
-    after: Option<Seen>,
+    after: Option<ClientStats>,
 }
 
 impl Watch<'_> {
@@ -91,7 +91,7 @@ impl Watch<'_> {
         let during = self.clients.take()?;
         self.clients.catch_up();
         let after = quietly()?;
-        let p99 = |seen: &Seen| seen.latency_ns.value_at_quantile(0.99) as f64 / 1e6;
+        let p99 = |seen: &ClientStats| seen.latency_ns.value_at_quantile(0.99) as f64 / 1e6;
         self.rows.push(Row {
             what: what.into(),
             seconds,

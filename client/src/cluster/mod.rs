@@ -129,7 +129,7 @@ impl ClusterClient {
         };
         let mut backoff = Backoff::new(&client.options);
         loop {
-            match client.learn().await {
+            match client.load_topology().await {
                 Ok(()) => return Ok(client),
                 Err(error) if error.is_refusal() && backoff.wait().await => {}
                 Err(error) if error.is_refusal() => return Err(Error::Deadline(Box::new(error))),

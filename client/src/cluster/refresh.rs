@@ -76,7 +76,7 @@ impl ClusterClient {
     }
 
     /// Reads the topology and the command table at the start.
-    pub(super) async fn learn(&mut self) -> Result<(), Error> {
+    pub(super) async fn load_topology(&mut self) -> Result<(), Error> {
         self.refresh().await?;
         let mut last = Error::Topology("no node is known".into());
         for node in self.topology.nodes().to_vec() {

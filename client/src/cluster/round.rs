@@ -92,7 +92,7 @@ impl ClusterClient {
                     successor = replaced_by.or(successor);
                     for (member, result) in group.members.into_iter().zip(replies) {
                         let command = commands[member.index].as_ref();
-                        again.extend(self.settle(member, command, &group.address, result, results));
+                        again.extend(self.record_result(member, command, &group.address, result, results));
                     }
                     if connection.has_failed() {
                         self.refresh_wanted = true;
@@ -104,7 +104,7 @@ impl ClusterClient {
                     self.refresh_wanted = true;
                     for member in group.members {
                         let command = commands[member.index].as_ref();
-                        again.extend(self.settle(member, command, &group.address, Err(error.clone()), results));
+                        again.extend(self.record_result(member, command, &group.address, Err(error.clone()), results));
                     }
                 }
             }
@@ -148,7 +148,7 @@ impl ClusterClient {
     }
 
     /// Stores the result of a command, or returns the command if it has to be retried.
-    pub(super) fn settle<A: AsRef<[u8]>>(
+    pub(super) fn record_result<A: AsRef<[u8]>>(
         &mut self,
         member: Pending,
         command: &[A],

@@ -7,13 +7,13 @@ use crate::Value;
 /// Tracks the commands on a connection that await push messages instead of replies.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmations {
-    awaited: VecDeque<Awaited>,
+    awaited: VecDeque<PendingConfirmation>,
     /// The last message that confirmed a command, or the error that refused one.
     last: Option<Value>,
 }
 
 #[derive(Debug)]
-struct Awaited {
+struct PendingConfirmation {
     /// The command's name in lower case, which its messages begin with.
     name: Vec<u8>,
     /// Number of replies that precede it on the connection.
@@ -29,7 +29,7 @@ impl Confirmations {
         let [name, channels @ ..] = command else { return };
         let due = (!channels.is_empty()).then_some(channels.len());
         let name = name.as_ref().to_ascii_lowercase();
-        self.awaited.push_back(Awaited { name, replies_before, due, is_called });
+        self.awaited.push_back(PendingConfirmation { name, replies_before, due, is_called });
     }
 
     /// Whether confirmations are outstanding that are certain to arrive.
@@ -42,8 +42,8 @@ impl Confirmations {
     }
 
     /// Records a push message.
-    pub fn pushed(&mut self, push: &Value) {
-        let Some(Awaited { name, due, .. }) = self.awaited.front_mut() else { return };
+    pub fn record_push(&mut self, push: &Value) {
+        let Some(PendingConfirmation { name, due, .. }) = self.awaited.front_mut() else { return };
         let kind = push.as_slice().and_then(|parts| parts.first()?.as_bytes());
         if kind.is_none_or(|kind| kind != name) {
             return;
@@ -59,7 +59,12 @@ impl Confirmations {
 
     /// Records the reply that follows `replies_before` others. Returns it if it answers another command; otherwise
     /// returns whether to deliver it among the push messages.
-    pub fn replied(&mut self, reply: Value, replies_before: u64, others_wait: bool) -> Result<Value, Option<Value>> {
+    pub fn record_reply(
+        &mut self,
+        reply: Value,
+        replies_before: u64,
+        others_wait: bool,
+    ) -> Result<Value, Option<Value>> {
         while let Some(awaited) = self.awaited.front().filter(|awaited| awaited.replies_before <= replies_before) {
             let (is_called, is_done) = (awaited.is_called, awaited.due.is_none() && others_wait);
             self.awaited.pop_front();

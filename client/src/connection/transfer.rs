@@ -116,12 +116,12 @@ impl Connection {
         loop {
             match self.decoder.decode(&mut self.input) {
                 Ok(Some(push @ Value::Push(_))) => {
-                    self.confirmations.pushed(&push);
+                    self.confirmations.record_push(&push);
                     self.pushes.push_back(push);
                 }
                 Ok(Some(reply)) => {
                     let others_wait = self.answered < self.requested;
-                    match self.confirmations.replied(reply, self.answered, others_wait) {
+                    match self.confirmations.record_reply(reply, self.answered, others_wait) {
                         Ok(reply) if others_wait => {
                             self.answered += 1;
                             self.replies.push_back(reply);

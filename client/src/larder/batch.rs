@@ -97,7 +97,7 @@ impl Larder {
         let mut pending: Vec<usize> = (0..commands.len()).collect();
         let mut retries = Retries::default();
         while !pending.is_empty() {
-            let (bytes, lengths) = joined(pending.iter().map(|&index| commands[index].encoded()));
+            let (bytes, lengths) = concatenate(pending.iter().map(|&index| commands[index].encoded()));
             let attempted = self.attempt_all(&bytes, lengths).await;
             let mut refused = None;
             for (index, result) in std::mem::take(&mut pending).into_iter().zip(attempted) {
@@ -175,7 +175,7 @@ impl Larder {
             return Value::Array(Vec::new()).to();
         }
         let commands = batch.commands.iter().map(Command::encoded);
-        let (bytes, lengths) = joined([MULTI].into_iter().chain(commands).chain([EXEC]));
+        let (bytes, lengths) = concatenate([MULTI].into_iter().chain(commands).chain([EXEC]));
         let mut retries = Retries::default();
         loop {
             let mut replies = self.attempt_all(&bytes, lengths.clone()).await;
@@ -210,7 +210,7 @@ impl Larder {
 }
 
 /// Concatenates encoded commands. Returns the bytes and the length of each command.
-fn joined<'a>(commands: impl Iterator<Item = &'a [u8]>) -> (Vec<u8>, Vec<usize>) {
+fn concatenate<'a>(commands: impl Iterator<Item = &'a [u8]>) -> (Vec<u8>, Vec<usize>) {
     let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
     for command in commands {
         bytes.extend_from_slice(command);

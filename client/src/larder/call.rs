@@ -44,11 +44,11 @@ impl<T> Call<T> {
                 return State::Sent(reply);
             }
         }
-        self.go_on(None)
+        self.start_slow_path(None)
     }
 
     /// Hands the command to [`Larder::send`] after a failed attempt.
-    fn go_on(&mut self, failure: Option<Error>) -> State {
+    fn start_slow_path(&mut self, failure: Option<Error>) -> State {
         let command = std::mem::replace(&mut self.command, Command::new(()));
         State::Long(Box::pin(self.larder.clone().send(command, failure)))
     }
@@ -66,7 +66,7 @@ impl<T: FromValue> Future for Call<T> {
                     let result = ready!(Pin::new(reply).poll(context)).unwrap_or_else(|_| Err(ended()));
                     match result.and_then(Value::into_result) {
                         Ok(value) => return Poll::Ready(value.to()),
-                        Err(error) => this.go_on(Some(error)),
+                        Err(error) => this.start_slow_path(Some(error)),
                     }
                 }
                 State::Long(result) => return Poll::Ready(ready!(result.as_mut().poll(context)).and_then(Value::to)),

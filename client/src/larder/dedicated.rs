@@ -23,7 +23,7 @@ pub(super) struct Idle {
 
 impl Larder {
     /// Sends a command over a dedicated connection, and waits for the reply as long as the server is alive. Call this
-    /// only through [`Larder::at_home`], since the connection returns to the pool.
+    /// only through [`Larder::on_client_runtime`], since the connection returns to the pool.
     pub(super) async fn call_dedicated(&self, command: Command) -> Result<Value, Error> {
         let words: Vec<&[u8]> = command.words().collect();
         let mut retries = Retries::default();
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_wait_is_known() {
+    fn blocking_timeouts_are_parsed() {
         for (command, expected) in [
             ("BLPOP block 1.5", Some(1500)),
             ("bzmpop 2 1 k MIN", Some(2000)),

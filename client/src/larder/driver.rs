@@ -14,13 +14,13 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::queue::{Next, Queue, Waiter};
-use super::watch::{Health, Watch};
+use super::watch::{Health, HealthMonitor};
 use crate::access::Access;
 use crate::{Connection, Error, Value};
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 /// Asks the server for a notice before it shuts down. Most servers do not support this.
-const WANTS_FAREWELL: &[u8] =
+const REQUEST_SHUTDOWN_NOTICE: &[u8] =
     b"*5\r\n$6\r\nCLIENT\r\n$19\r\nMAINT_NOTIFICATIONS\r\n$2\r\nON\r\n$20\r\nmoving-endpoint-type\r\n$4\r\nnone\r\n";
 /// Minimum and maximum backoff when no address is reachable.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
@@ -103,9 +103,9 @@ impl<'a> Link<'a> {
     /// Serves the queue until the connection ends. Returns the one that replaces it, if there is one already.
     async fn serve(mut self) -> Option<(usize, Connection)> {
         let Driver { queue, access } = self.driver;
-        let mut watch = Watch::new(access, self.index);
+        let mut watch = HealthMonitor::new(access, self.index);
         if self.connection.protocol() == ProtocolVersion::Resp3 {
-            self.send_own(WANTS_FAREWELL);
+            self.send_own(REQUEST_SHUTDOWN_NOTICE);
         }
         loop {
             match queue.take(&mut self.connection, &mut self.waiters, std::mem::take(&mut self.answered)) {
@@ -122,7 +122,7 @@ impl<'a> Link<'a> {
             tokio::select! {
                 biased;
                 has_received = self.connection.step() => if has_received {
-                    watch.heard();
+                    watch.record_input();
                 },
                 () = until(self.leaves) => {
                     self.leaves = None;
@@ -144,7 +144,7 @@ impl<'a> Link<'a> {
                     }
                 },
             }
-            self.hand_out();
+            self.deliver_results();
             if self.connection.failure().is_some() {
                 return replacement;
             }
@@ -154,14 +154,14 @@ impl<'a> Link<'a> {
     /// Sends an encoded command whose reply is discarded.
     fn send_own(&mut self, command: &[u8]) {
         self.connection.append(&mut command.into(), [command.len()].into_iter());
-        self.waiters.push_back(Waiter::Nobody);
+        self.waiters.push_back(Waiter::Internal);
     }
 
     /// Delivers all available results to their waiters.
-    fn hand_out(&mut self) {
+    fn deliver_results(&mut self) {
         self.connection.decode();
         while let Some(push) = self.connection.take_push() {
-            if let Some(grace) = grace_of(&push) {
+            if let Some(grace) = shutdown_grace(&push) {
                 // With a single address, another server has to take it over first, for example behind a load balancer.
                 let is_only = self.driver.access.addresses.len() == 1;
                 self.leaves = Some(Instant::now() + if is_only { grace / 2 } else { Duration::ZERO });
@@ -186,7 +186,7 @@ async fn until(instant: Option<Instant>) {
 }
 
 /// The grace period in a shutdown notice: how long the server keeps serving. `None` for other push messages.
-fn grace_of(push: &Value) -> Option<Duration> {
+fn shutdown_grace(push: &Value) -> Option<Duration> {
     match push.as_slice()? {
         [kind, _, seconds, ..] if kind.as_str() == Some("MOVING") => {
             Some(Duration::from_secs(seconds.as_i64()?.try_into().ok()?))

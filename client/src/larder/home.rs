@@ -10,7 +10,7 @@ impl Larder {
     ///
     /// A socket belongs to the runtime on which it was opened. A caller's runtime may shut down or stop being driven
     /// while the socket is still in use.
-    pub(super) async fn at_home<T: Send + 'static>(
+    pub(super) async fn on_client_runtime<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {

@@ -176,7 +176,7 @@ impl Larder {
             Kind::Plain => {}
             Kind::Blocking => {
                 let larder = self.clone();
-                return self.at_home(async move { larder.call_dedicated(command).await }).await;
+                return self.on_client_runtime(async move { larder.call_dedicated(command).await }).await;
             }
             kind => return Err(Error::Invalid(refusal(kind).into())),
         }

@@ -51,7 +51,7 @@ pub(super) enum Waiter {
     /// Several commands.
     Many(Many),
     /// An internal command of the connection, whose reply is discarded.
-    Nobody,
+    Internal,
 }
 
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Waiter {
         match self {
             Self::One(length, _) => length + WAITER_BYTES,
             Self::Many(many) => many.bytes,
-            Self::Nobody => 0,
+            Self::Internal => 0,
         }
     }
 
@@ -85,7 +85,7 @@ impl Waiter {
         match self {
             Self::One(length, _) => std::slice::from_ref(length),
             Self::Many(many) => &many.lengths,
-            Self::Nobody => &[],
+            Self::Internal => &[],
         }
     }
 
@@ -101,7 +101,7 @@ impl Waiter {
                 }
                 drop(many.done.send(many.results));
             }
-            Self::Nobody => {}
+            Self::Internal => {}
         }
         None
     }

@@ -19,7 +19,7 @@ const CHECKS_SILENT_MAX: u32 = 10;
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The health monitor of one connection.
-pub(super) struct Watch<'a> {
+pub(super) struct HealthMonitor<'a> {
     access: &'a Access,
     /// The index of the server's address.
     index: usize,
@@ -45,7 +45,7 @@ pub(super) enum Health {
     Dead(Box<(usize, Connection)>),
 }
 
-impl<'a> Watch<'a> {
+impl<'a> HealthMonitor<'a> {
     pub fn new(access: &'a Access, index: usize) -> Self {
         let next = Box::pin(sleep(IDLE_PERIOD));
         Self { access, index, next, is_busy: false, silent: 0, silent_max: CHECKS_SILENT, replacement: None }
@@ -60,7 +60,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Records that input has arrived from the server.
-    pub fn heard(&mut self) {
+    pub fn record_input(&mut self) {
         (self.silent, self.silent_max) = (0, CHECKS_SILENT);
         self.replacement = None;
     }

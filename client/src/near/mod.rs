@@ -43,7 +43,7 @@ type Answer = Result<Option<Bytes>, Error>;
 /// [`Larder`](crate::Larder) gets a cache from [`Larder::near_cache`](crate::Larder::near_cache).
 #[derive(Clone)]
 pub struct NearCache {
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<CacheState>>,
     wanted: mpsc::UnboundedSender<Bytes>,
 }
 
@@ -67,7 +67,7 @@ pub struct NearFigures {
     pub bytes: usize,
 }
 
-struct Kept {
+struct CacheState {
     values: HashMap<Bytes, (Option<Bytes>, u64)>,
     /// The keys by their last use.
     uses: BTreeMap<u64, Bytes>,
@@ -88,7 +88,7 @@ struct Waiting {
     later: Vec<oneshot::Sender<Answer>>,
 }
 
-fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
+fn lock(kept: &Mutex<CacheState>) -> MutexGuard<'_, CacheState> {
     kept.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -129,7 +129,7 @@ impl NearCache {
         access: impl Into<Arc<Access>>,
         bytes_max: usize,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let kept = Arc::new(Mutex::new(Kept {
+        let kept = Arc::new(Mutex::new(CacheState {
             values: HashMap::new(),
             uses: BTreeMap::new(),
             clock: 0,
@@ -207,7 +207,7 @@ impl NearCache {
     }
 }
 
-impl Kept {
+impl CacheState {
     fn find(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         let (value, used) = self.values.get_mut(key)?;
         self.clock += 1;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::{Kept, lock};
+use super::{CacheState, lock};
 use crate::access::Access;
 use crate::backoff::Backoff;
 use crate::{Connection, Error, Value};
@@ -21,7 +21,7 @@ const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The requests of all clones of a cache. Dropping this releases all waiting callers.
 pub(super) struct Requests {
     pub keys: mpsc::UnboundedReceiver<Bytes>,
-    pub kept: Arc<Mutex<Kept>>,
+    pub kept: Arc<Mutex<CacheState>>,
 }
 
 impl Drop for Requests {
@@ -99,7 +99,7 @@ async fn connect(access: &Access) -> Result<(usize, Connection), Error> {
 /// Answers requests while the connection lasts.
 async fn use_connection(
     mut server: Server<'_>,
-    kept: &Mutex<Kept>,
+    kept: &Mutex<CacheState>,
     requests: &mut mpsc::UnboundedReceiver<Bytes>,
     open: &mut Vec<Bytes>,
 ) -> End {
@@ -141,7 +141,7 @@ async fn use_connection(
 
 /// Fetches the open keys and answers their waiters. Keys that need another fetch stay open. Returns false if the
 /// connection is lost.
-async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>) -> bool {
+async fn ask(server: &mut Server<'_>, kept: &Mutex<CacheState>, open: &mut Vec<Bytes>) -> bool {
     let Server { access, index, connection } = server;
     let commands: Vec<[&[u8]; 2]> = open.iter().map(|key| [&b"GET"[..], key]).collect();
     let answers = tokio::select! {
@@ -186,7 +186,7 @@ async fn ask(server: &mut Server<'_>, kept: &Mutex<Kept>, open: &mut Vec<Bytes>)
 }
 
 /// Applies an invalidation message and returns its keys; `None` if it invalidates everything.
-fn invalidate(kept: &mut Kept, push: &Value) -> Option<Vec<Bytes>> {
+fn invalidate(kept: &mut CacheState, push: &Value) -> Option<Vec<Bytes>> {
     let [kind, what] = push.as_slice().unwrap_or_default() else { return Some(Vec::new()) };
     if kind.as_str() != Some("invalidate") {
         return Some(Vec::new());

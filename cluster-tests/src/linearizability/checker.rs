@@ -38,13 +38,13 @@ pub(super) enum Answer<'a, M: Model> {
     /// There is an order.
     Order,
     /// There is none. Carries the longest partial order that was found, and the state after it.
-    NoOrder(Stuck<'a, M>),
+    NoOrder(PartialOrder<'a, M>),
     /// The search visited too many configurations.
     GaveUp,
 }
 
 /// The furthest that a search got.
-pub(super) struct Stuck<'a, M: Model> {
+pub(super) struct PartialOrder<'a, M: Model> {
     pub order: Vec<&'a Operation<M::Input, M::Output>>,
     pub state: M::State,
 }
@@ -120,7 +120,7 @@ impl<'a, M: Model> Search<'a, M> {
                 let Some(frame) = stack.last_mut() else {
                     let (order, state) = best.unwrap_or((Vec::new(), self.model.initial()));
                     let order = order.into_iter().map(|pick| self.operation(pick)).collect();
-                    return Answer::NoOrder(Stuck { order, state });
+                    return Answer::NoOrder(PartialOrder { order, state });
                 };
                 if let Some((pick, next)) = frame.choices.pop() {
                     self.mark(pick);

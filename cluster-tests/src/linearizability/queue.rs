@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pop_of_unknown_fate_may_have_taken_one() {
+    fn a_pop_of_unknown_outcome_may_have_taken_one() {
         let lost = (QueueInput::Pop, None);
         assert!(is_right(&[push("a", 1), lost.clone(), pop(None)]));
         assert!(is_right(&[push("a", 1), lost.clone(), pop(Some("a"))]));

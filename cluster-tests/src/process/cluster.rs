@@ -1,6 +1,6 @@
 //! A cluster of several node processes.
 
-use super::node::{Node, NodeOptions, Place};
+use super::node::{Node, NodeOptions, NodeSite};
 use super::topology::{SlotRange, slot_ranges};
 use super::wait::wait_until;
 use larder_protocol::SLOTS;
@@ -59,14 +59,14 @@ impl Cluster {
     /// # Panics
     /// If that does not happen.
     pub fn start(count: usize, flags: &[&str]) -> Self {
-        Self::start_at(vec![Place::default(); count], flags)
+        Self::start_at(vec![NodeSite::default(); count], flags)
     }
 
     /// Starts a node at each place, each with `flags`, and waits until all are full members.
     ///
     /// # Panics
     /// If that does not happen.
-    pub fn start_at(places: Vec<Place>, flags: &[&str]) -> Self {
+    pub fn start_at(places: Vec<NodeSite>, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let turn = Turn::wait();
         let directory = tempfile::tempdir().expect("a temporary directory");
@@ -80,10 +80,10 @@ impl Cluster {
 
     /// Starts one more node on loopback, which joins through the others, and returns its position.
     pub fn add(&mut self) -> usize {
-        self.add_at(Place::default())
+        self.add_at(NodeSite::default())
     }
 
-    fn add_at(&mut self, place: Place) -> usize {
+    fn add_at(&mut self, place: NodeSite) -> usize {
         let join = self.nodes.iter().map(Node::peer_address).collect();
         let name = format!("node-{}", self.nodes.len() + 1);
         let options = NodeOptions { join, flags: self.flags.clone(), place };

@@ -47,7 +47,7 @@ pub enum Problem {
 /// Running clients.
 pub struct Load {
     shared: Arc<Shared>,
-    clients: Vec<JoinHandle<Recorded>>,
+    clients: Vec<JoinHandle<Recording>>,
 }
 
 struct Shared {
@@ -67,7 +67,7 @@ pub struct Report {
 }
 
 #[derive(Default)]
-struct Recorded {
+struct Recording {
     history: History<StringInput, StringOutput>,
     problems: Vec<(Duration, Problem)>,
 }
@@ -145,13 +145,13 @@ struct Worker {
     shared: Arc<Shared>,
     random: u64,
     sequence: u64,
-    recorded: Recorded,
+    recorded: Recording,
 }
 
 impl Worker {
     fn new(number: u32, shared: Arc<Shared>) -> Self {
         let random = 0x9E37_79B9_7F4A_7C15 ^ (u64::from(number) + 1);
-        Self { number, shared, random, sequence: 0, recorded: Recorded::default() }
+        Self { number, shared, random, sequence: 0, recorded: Recording::default() }
     }
 
     /// xorshift64*: keys and commands need only vary, so any generator will do.
@@ -162,7 +162,7 @@ impl Worker {
         self.random.wrapping_mul(0x2545_F491_4F6C_DD1D) % below
     }
 
-    fn run(mut self) -> Recorded {
+    fn run(mut self) -> Recording {
         let mut turn = self.number as usize;
         while !self.stopped() {
             let addresses = self.shared.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -252,11 +252,11 @@ impl Worker {
     fn next(&mut self) -> (String, StringInput) {
         self.sequence += 1;
         let generation = self.shared.operations.load(Ordering::Relaxed) / GENERATION;
-        let (kind, key, dice) = (self.random(3), self.random(KEYS), self.random(10));
+        let (kind, key, rng) = (self.random(3), self.random(KEYS), self.random(10));
         let token = format!("{}.{}", self.number, self.sequence);
-        let read = dice < 4;
+        let read = rng < 4;
         let (name, input) = match kind {
-            0 if dice == 9 => ("register", StringInput::Delete),
+            0 if rng == 9 => ("register", StringInput::Delete),
             0 => ("register", StringInput::Set(token.into())),
             1 => ("log", StringInput::Append(format!("{token}{}", oracle::TOKEN_END as char).into())),
             _ => ("counter", StringInput::Increment(1)),

@@ -38,7 +38,7 @@ pub use late::late;
 pub use left_out::{leave_out, miss};
 pub use load::{Load, Problem, Report};
 pub use netns::{Network, NoNetwork};
-pub use node::{Node, NodeOptions, Place, run_larder};
+pub use node::{Node, NodeOptions, NodeSite, run_larder};
 pub use ports::{Ports, free_ports};
 pub use redis::RedisServer;
 pub use resp::{Client, Value, encode, read_value};

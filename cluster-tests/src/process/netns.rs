@@ -10,7 +10,7 @@
 
 use super::late::late;
 use super::left_out::{leave_out, miss};
-use super::node::Place;
+use super::node::NodeSite;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -132,11 +132,11 @@ impl Network {
     }
 
     /// The places at which the nodes are to be started.
-    pub fn places(&self) -> Vec<Place> {
-        let place = |node| Place {
+    pub fn places(&self) -> Vec<NodeSite> {
+        let place = |node| NodeSite {
             host: self.host(node),
             launcher: ["ip", "netns", "exec", &self.space(node)].map(str::to_owned).to_vec(),
-            ..Place::default()
+            ..NodeSite::default()
         };
         (0..self.nodes).map(place).collect()
     }
@@ -190,7 +190,7 @@ impl Network {
     }
 
     /// Ends the limit of [`Network::slow`].
-    pub fn hasten(&self, node: usize) {
+    pub fn unthrottle(&self, node: usize) {
         self.in_node(node, &["tc", "qdisc", "del", "dev", "eth0", "root"]);
     }
 

@@ -26,12 +26,12 @@ pub struct NodeOptions {
     /// Further flags of `larder serve`.
     pub flags: Vec<String>,
     /// Where and as what it runs.
-    pub place: Place,
+    pub place: NodeSite,
 }
 
 /// Where a node runs, and with which program. The default is the program under test on loopback.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct NodeSite {
     /// The address that it listens on.
     pub host: Ipv4Addr,
     /// Words before the program's name: a launcher that then becomes the node, as `ip netns exec` does.
@@ -44,13 +44,13 @@ pub struct Place {
     pub ports: Option<Ports>,
 }
 
-impl Default for Place {
+impl Default for NodeSite {
     fn default() -> Self {
         Self { host: Ipv4Addr::LOCALHOST, launcher: Vec::new(), data: None, program: None, ports: None }
     }
 }
 
-impl Place {
+impl NodeSite {
     /// The part of the node's command line that depends on its place.
     fn command(&self) -> Command {
         let mut words: Vec<OsString> = self.launcher.iter().map(OsString::from).collect();

@@ -3,12 +3,12 @@
 //! Boot time, which leases use, is read from the kernel without the C library, and monotonic time is left alone. So
 //! only the wall clock jumps, as if an operator set the machine's time.
 
-use super::node::Place;
+use super::node::NodeSite;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Where Debian and its derivatives, Fedora and Arch install libraries.
-const DIRECTORIES: [&str; 4] = ["/usr/lib", "/usr/lib64", "/usr/local/lib", "/lib"];
+const METADATA_GROUPS: [&str; 4] = ["/usr/lib", "/usr/lib64", "/usr/local/lib", "/lib"];
 /// The variant for programs with several threads.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
@@ -26,8 +26,8 @@ impl WallClock {
     ///
     /// # Panics
     /// If the file cannot be written.
-    pub fn attach(place: &mut Place, directory: &Path, number: usize) -> Result<Self, String> {
-        let library = library().ok_or_else(|| format!("{LIBRARY} is in none of {DIRECTORIES:?}"))?;
+    pub fn attach(place: &mut NodeSite, directory: &Path, number: usize) -> Result<Self, String> {
+        let library = library().ok_or_else(|| format!("{LIBRARY} is in none of {METADATA_GROUPS:?}"))?;
         let clock = Self { file: directory.join(format!("clock-{number}")) };
         clock.set(0);
         place.launcher.extend([
@@ -54,7 +54,7 @@ impl WallClock {
 }
 
 fn library() -> Option<PathBuf> {
-    let architectures = DIRECTORIES.iter().flat_map(|directory| {
+    let architectures = METADATA_GROUPS.iter().flat_map(|directory| {
         let inner = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
         inner.chain([PathBuf::from(directory)])
     });

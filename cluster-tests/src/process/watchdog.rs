@@ -35,15 +35,15 @@ static WATCHDOG: LazyLock<Mutex<Option<(Child, ChildStdin)>>> = LazyLock::new(||
 
 /// Registers `pid`: it is killed if this process ends before [`forget`].
 pub fn guard(pid: u32) {
-    tell('+', pid);
+    send_line('+', pid);
 }
 
 /// Removes `pid`. To be called once the process was waited for, because its number may soon belong to another one.
 pub fn forget(pid: u32) {
-    tell('-', pid);
+    send_line('-', pid);
 }
 
-fn tell(verb: char, pid: u32) {
+fn send_line(verb: char, pid: u32) {
     if let Some((_, stdin)) = &mut *WATCHDOG.lock().unwrap_or_else(PoisonError::into_inner) {
         // If the shell is gone, destructors still kill the nodes.
         let _ = stdin.write_all(format!("{verb} {pid}\n").as_bytes());
@@ -57,7 +57,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn what_is_registered_dies_with_the_pipe_and_what_is_forgotten_does_not() {
+    fn only_registered_processes_die_with_the_pipe() {
         let sleep = || Command::new("sleep").arg("600").spawn().expect("sleep");
         let (mut guarded, mut forgotten) = (sleep(), sleep());
         let mut shell = Command::new("/bin/sh").args(["-c", SCRIPT]).stdin(Stdio::piped()).spawn().expect("a shell");

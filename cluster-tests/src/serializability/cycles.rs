@@ -1,12 +1,12 @@
 //! Finds cycles in the dependency graph of transactions.
 
 use super::places::Lists;
-use super::{Fate, Transaction};
+use super::{Transaction, TransactionOutcome};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Why one transaction must have come before another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Why<'a> {
+enum Dependency<'a> {
     /// Write-read: the second one saw the first one's append to this list.
     Found(&'a str),
     /// Read-write: the first one did not see the second one's append.
@@ -15,7 +15,7 @@ enum Why<'a> {
     Earlier,
 }
 
-type Edges<'a> = Vec<BTreeMap<usize, Why<'a>>>;
+type Edges<'a> = Vec<BTreeMap<usize, Dependency<'a>>>;
 
 /// Fails with the shortest cycle that is found.
 pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), String> {
@@ -25,21 +25,21 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
             edges[from].entry(to).or_insert(why);
         }
     };
-    let mut happened: Vec<bool> = history.iter().map(|one| one.fate == Fate::Done).collect();
+    let mut happened: Vec<bool> = history.iter().map(|one| one.outcome == TransactionOutcome::Done).collect();
     for (key, list) in lists {
         for (number, span) in &list.spans {
             happened[*number] = true;
             let (before, next) =
                 (list.writers.range(..=span.before).next_back(), list.writers.range(span.after + 1..).next());
-            before.into_iter().for_each(|(_, writer)| add(*writer, *number, Why::Found(key)));
-            next.into_iter().for_each(|(_, writer)| add(*number, *writer, Why::Missed(key)));
+            before.into_iter().for_each(|(_, writer)| add(*writer, *number, Dependency::Found(key)));
+            next.into_iter().for_each(|(_, writer)| add(*number, *writer, Dependency::Missed(key)));
         }
         let last = list.writers.range(..=list.read).next_back();
         for late in &list.behind {
             happened[*late] = true;
-            last.into_iter().for_each(|(_, writer)| add(*writer, *late, Why::Missed(key)));
+            last.into_iter().for_each(|(_, writer)| add(*writer, *late, Dependency::Missed(key)));
             let readers = list.spans.iter().filter(|(_, span)| span.after == list.read);
-            readers.for_each(|(reader, _)| add(*reader, *late, Why::Missed(key)));
+            readers.for_each(|(reader, _)| add(*reader, *late, Dependency::Missed(key)));
         }
     }
     earlier(history, &happened, &mut add);
@@ -48,9 +48,9 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
     for (at, number) in cycle.iter().enumerate() {
         let next = cycle[(at + 1) % cycle.len()];
         let why = match edges[*number][&next] {
-            Why::Found(key) => format!("was before the next one, which found what it left in {key}"),
-            Why::Missed(key) => format!("was before the next one, whose element of {key} it did not find"),
-            Why::Earlier => "was answered before the next one was sent".to_owned(),
+            Dependency::Found(key) => format!("was before the next one, which found what it left in {key}"),
+            Dependency::Missed(key) => format!("was before the next one, whose element of {key} it did not find"),
+            Dependency::Earlier => "was answered before the next one was sent".to_owned(),
         };
         text += &format!("\n  {}\n    {why}", history[*number]);
     }
@@ -58,13 +58,17 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
 }
 
 /// Adds the real-time edges, except those implied by transitivity.
-fn earlier<'a>(history: &[Transaction], happened: &[bool], add: &mut impl FnMut(usize, usize, Why<'a>)) {
+fn earlier<'a>(history: &[Transaction], happened: &[bool], add: &mut impl FnMut(usize, usize, Dependency<'a>)) {
     let all = || history.iter().enumerate().filter(|(number, _)| happened[*number]);
     for (number, transaction) in all() {
-        let before = || all().filter(|(_, one)| one.fate == Fate::Done && one.returned_ns < transaction.invoked_ns);
+        let before = || {
+            all().filter(|(_, one)| one.outcome == TransactionOutcome::Done && one.returned_ns < transaction.invoked_ns)
+        };
         // A transaction that returned before one of these was sent is already ordered through it.
         let latest = before().map(|(_, one)| one.invoked_ns).max().unwrap_or(0);
-        before().filter(|(_, one)| one.returned_ns >= latest).for_each(|(one, _)| add(one, number, Why::Earlier));
+        before()
+            .filter(|(_, one)| one.returned_ns >= latest)
+            .for_each(|(one, _)| add(one, number, Dependency::Earlier));
     }
 }
 

@@ -36,7 +36,7 @@ impl Step {
 
 /// What a client knows of the effect of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum TransactionOutcome {
     /// It took effect between its two instants.
     Done,
     /// It certainly had no effect.
@@ -49,7 +49,7 @@ pub enum Fate {
 pub struct Transaction {
     pub client: u32,
     pub steps: Vec<Step>,
-    pub fate: Fate,
+    pub outcome: TransactionOutcome,
     /// Monotonic time just before it was sent.
     pub invoked_ns: u64,
     /// Monotonic time just after its reply was read; meaningless if that is unknown.
@@ -73,7 +73,7 @@ impl fmt::Display for Transaction {
                 }
             }
         }
-        write!(f, "] {:?}, {:.6} to {:.6}", self.fate, self.invoked_ns as f64 / 1e9, self.returned_ns as f64 / 1e9)
+        write!(f, "] {:?}, {:.6} to {:.6}", self.outcome, self.invoked_ns as f64 / 1e9, self.returned_ns as f64 / 1e9)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Infers the position of each transaction in the write order of each list.
 
-use super::{Fate, Step, Transaction};
+use super::{Step, Transaction, TransactionOutcome};
 use std::collections::{BTreeMap, HashMap};
 
 /// What a transaction did to a list: it found `before` elements and left `after`.
@@ -53,7 +53,7 @@ pub(super) fn find(history: &[Transaction]) -> Result<Lists<'_>, String> {
     }
     let mut lists = Lists::new();
     // Whether a transaction certainly took effect.
-    let mut happened: Vec<bool> = history.iter().map(|one| one.fate == Fate::Done).collect();
+    let mut happened: Vec<bool> = history.iter().map(|one| one.outcome == TransactionOutcome::Done).collect();
     let mut place_of: HashMap<u64, usize> = HashMap::new();
     for (key, (elements, by)) in &longest {
         let list = lists.entry(key).or_default();
@@ -63,7 +63,7 @@ pub(super) fn find(history: &[Transaction]) -> Result<Lists<'_>, String> {
             let Some((writer, _)) = appended.get(element).filter(|(_, wanted)| wanted == key) else {
                 return Err(format!("{key} has {element}, which no transaction appended to it:\n  {reader}"));
             };
-            if history[*writer].fate == Fate::Refused {
+            if history[*writer].outcome == TransactionOutcome::Refused {
                 return Err(format!("a refused transaction took effect:\n  {}\n  {reader}", history[*writer]));
             }
             if place_of.insert(*element, place).is_some() {
@@ -93,7 +93,7 @@ pub(super) fn find(history: &[Transaction]) -> Result<Lists<'_>, String> {
 }
 
 fn done(history: &[Transaction]) -> impl Iterator<Item = (usize, &Transaction)> {
-    history.iter().enumerate().filter(|(_, transaction)| transaction.fate == Fate::Done)
+    history.iter().enumerate().filter(|(_, transaction)| transaction.outcome == TransactionOutcome::Done)
 }
 
 /// Whether the element that was read at a position is one that the transaction has appended.
@@ -105,15 +105,15 @@ fn is_writer_of(place: usize, transaction: &Transaction, key: &str, place_of: &H
 }
 
 /// A span, and the positions of the elements that were appended.
-type Known = (Span, Vec<usize>);
+type SpanAndPositions = (Span, Vec<usize>);
 
 /// The span of a transaction in each of its lists; `None` if its position is unknown. Fails if another transaction
 /// interleaved with its steps.
 fn spans<'a>(
     transaction: &'a Transaction,
     place_of: &HashMap<u64, usize>,
-) -> Result<BTreeMap<&'a str, Option<Known>>, String> {
-    let mut spans: BTreeMap<&str, Option<Known>> = BTreeMap::new();
+) -> Result<BTreeMap<&'a str, Option<SpanAndPositions>>, String> {
+    let mut spans: BTreeMap<&str, Option<SpanAndPositions>> = BTreeMap::new();
     for step in &transaction.steps {
         let known = spans.entry(step.key()).or_default();
         let now = known.as_ref().map(|(span, _)| span.after);

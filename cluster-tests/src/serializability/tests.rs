@@ -1,6 +1,6 @@
 //! Right and wrong histories, and a comparison with a check that tries every order.
 
-use super::{Fate, Step, Transaction, check};
+use super::{Step, Transaction, TransactionOutcome, check};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ fn transaction(line: &str) -> Transaction {
     let mut words = line.split(' ');
     let client = u32::from(words.next().unwrap().as_bytes()[0] - b'a');
     let (invoked, returned) = words.next().unwrap().split_once('-').unwrap();
-    let (mut steps, mut fate) = (Vec::new(), Fate::Done);
+    let (mut steps, mut outcome) = (Vec::new(), TransactionOutcome::Done);
     for word in words {
         if let Some((key, element)) = word.split_once('+') {
             let (element, length) = element.split_once('@').map_or((element, None), |(one, at)| (one, at.parse().ok()));
@@ -23,11 +23,11 @@ fn transaction(line: &str) -> Transaction {
             let list = list.split(',').filter(|element| !element.is_empty()).map(|element| element.parse().unwrap());
             steps.push(Step::Read { key: key.into(), list: Some(list.collect()) });
         } else {
-            fate = if word == "!" { Fate::Refused } else { Fate::Unknown };
+            outcome = if word == "!" { TransactionOutcome::Refused } else { TransactionOutcome::Unknown };
         }
     }
     let ns = |text: &str| text.parse::<u64>().unwrap();
-    Transaction { client, steps, fate, invoked_ns: ns(invoked), returned_ns: ns(returned) }
+    Transaction { client, steps, outcome, invoked_ns: ns(invoked), returned_ns: ns(returned) }
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn wrong_histories_are_found() {
 }
 
 #[test]
-fn what_is_wrong_is_told_by_the_fewest_transactions() {
+fn the_shortest_cycle_is_reported() {
     let mut text = String::from("a 0-9 x= y+1; b 0-9 y= x+2; c 10-11 x=2 y=1");
     (20..200).step_by(2).for_each(|at| text += &format!("; d {at}-{} z+{at}", at + 1));
     let reason = check(&history(&text)).unwrap_err();
@@ -129,11 +129,23 @@ fn observed() -> impl Strategy<Value = Vec<Transaction>> {
                 }
             });
             let steps = steps.collect();
-            history.push(Transaction { client, steps, fate: Fate::Done, invoked_ns, returned_ns: invoked_ns + takes });
+            history.push(Transaction {
+                client,
+                steps,
+                outcome: TransactionOutcome::Done,
+                invoked_ns,
+                returned_ns: invoked_ns + takes,
+            });
         }
         let read = |(key, list): (&str, Vec<u64>)| Step::Read { key: key.to_owned(), list: Some(list) };
         let steps = KEYS.into_iter().zip(lists).map(read).collect();
-        history.push(Transaction { client: 99, steps, fate: Fate::Done, invoked_ns: 100, returned_ns: 101 });
+        history.push(Transaction {
+            client: 99,
+            steps,
+            outcome: TransactionOutcome::Done,
+            invoked_ns: 100,
+            returned_ns: 101,
+        });
         history
     })
 }

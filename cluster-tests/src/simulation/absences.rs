@@ -9,13 +9,13 @@
 //! being changed, so a history of minutes fits into some ten seconds of virtual time.
 
 use super::cluster::Cluster;
-use super::faults::{self, tell};
+use super::faults::{self, record_fault};
 use super::network::{below, chance};
 use super::node::Node;
-use super::runtime::{MachineClock, Pid, Sim, WORLD, current, ms, sleep, spawn_on};
-use larder_base::ids::{CopyId, NodeNo, PartitionId};
+use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::directory::{DirectoryCommand, DirectoryError};
+use larder_cluster::metadata::{MetadataCommand, MetadataError};
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const REST_MS: u64 = 350;
 
 /// Drives a cluster through one or two absences.
 pub async fn run(cluster: Arc<Cluster>) {
-    spawn_on(WORLD, mind(Arc::clone(&cluster)));
+    spawn_on(ENV, restart_failed_replicas(Arc::clone(&cluster)));
     for _ in 0..1 + below(2) {
         let away = leave(&cluster);
         if chance(500) {
@@ -47,14 +47,14 @@ pub async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-struct Away {
+struct AbsentNode {
     no: NodeNo,
     /// Set if its process is stopped as well.
     paused: Option<Pid>,
 }
 
 /// Cuts one node off from all others, sometimes two, and may stop its process as well.
-fn leave(cluster: &Cluster) -> Vec<Away> {
+fn leave(cluster: &Cluster) -> Vec<AbsentNode> {
     let mut running = cluster.running();
     let mut away = Vec::new();
     for _ in 0..if chance(150) { 2 } else { 1 } {
@@ -64,28 +64,29 @@ fn leave(cluster: &Cluster) -> Vec<Away> {
         let (index, no) = running.swap_remove(below(running.len() as u64) as usize);
         let paused = cluster.pid(index).filter(|_| chance(300));
         cluster.network.counters.absence.add(1);
-        tell(
+        record_fault(
             cluster,
             format!("node {no} is cut off{}", if paused.is_some() { ", and its process stopped" } else { "" }),
         );
         cluster.network.isolate(no);
         paused.inspect(|pid| current().pause(*pid));
-        away.push(Away { no, paused });
+        away.push(AbsentNode { no, paused });
     }
     away
 }
 
 /// Restores the links of the nodes that are away one by one, in random order.
-async fn come_back(cluster: &Cluster, away: Vec<Away>) {
-    for Away { no, paused } in away {
+async fn come_back(cluster: &Cluster, away: Vec<AbsentNode>) {
+    for AbsentNode { no, paused } in away {
         if let Some(pid) = paused {
-            tell(cluster, format!("the process of node {no} goes on"));
+            record_fault(cluster, format!("the process of node {no} goes on"));
             current().resume(pid);
         }
-        let mut others: Vec<NodeNo> = cluster.directory.truth().nodes.keys().copied().filter(|it| *it != no).collect();
+        let mut others: Vec<NodeNo> =
+            cluster.metadata.latest_state().nodes.keys().copied().filter(|it| *it != no).collect();
         while !others.is_empty() {
             let other = others.swap_remove(below(others.len() as u64) as usize);
-            tell(cluster, format!("nodes {no} and {other} reach each other again"));
+            record_fault(cluster, format!("nodes {no} and {other} reach each other again"));
             cluster.network.find(no, other);
             sleep(ms(if chance(300) { below(100) } else { below(2_000) })).await;
         }
@@ -99,7 +100,7 @@ async fn there_and_back(cluster: &Arc<Cluster>) {
     let index = join(cluster);
     rest(cluster).await;
     let newest = cluster.running().into_iter().find(|(running, _)| *running == index);
-    if let Some((index, no)) = newest.filter(|(_, no)| bears_the_loss_of(cluster, *no)) {
+    if let Some((index, no)) = newest.filter(|(_, no)| tolerates_loss_of(cluster, *no)) {
         remove(cluster, index, no);
         rest(cluster).await;
     }
@@ -107,7 +108,7 @@ async fn there_and_back(cluster: &Arc<Cluster>) {
 
 fn join(cluster: &Arc<Cluster>) -> usize {
     cluster.network.counters.join.add(1);
-    tell(cluster, "a machine joins");
+    record_fault(cluster, "a machine joins");
     cluster.add_machine(MachineClock::default())
 }
 
@@ -120,19 +121,19 @@ fn change(cluster: &Arc<Cluster>) {
     let counters = &cluster.network.counters;
     match below(10) {
         0..=2 => {
-            let members = cluster.directory.truth().nodes.len();
+            let members = cluster.metadata.latest_state().nodes.len();
             // Sometimes two at once: if one of them dies, the replicas of the other are dropped half-way.
             for _ in members..NODES_MAX.min(members + 1 + usize::from(chance(300))) {
                 join(cluster);
             }
         }
-        3..=6 if running.len() > 3 && bears_the_loss_of(cluster, no) => remove(cluster, index, no),
+        3..=6 if running.len() > 3 && tolerates_loss_of(cluster, no) => remove(cluster, index, no),
         7 if chance(500) => faults::drain(cluster, no),
-        7 if bears_the_loss_of(cluster, no) => {
+        7 if tolerates_loss_of(cluster, no) => {
             counters.crash.add(1);
             faults::crash(cluster, index, no, ms(below(2_000)));
         }
-        8 if chance(500) && bears_the_loss_of(cluster, no) => end_a_copy(cluster, index),
+        8 if chance(500) && tolerates_loss_of(cluster, no) => end_a_replica(cluster, index),
         _ => faults::transfer(cluster),
     }
 }
@@ -142,7 +143,7 @@ async fn pause(cluster: &Cluster) {
     match below(10) {
         0..=4 => rest(cluster).await,
         5..=8 => {
-            let changing = || cluster.directory.truth().partitions.iter().any(|record| record.planned.is_some());
+            let changing = || cluster.metadata.latest_state().partitions.iter().any(|record| record.planned.is_some());
             for _ in 0..300 {
                 if changing() {
                     break;
@@ -157,11 +158,11 @@ async fn pause(cluster: &Cluster) {
 
 async fn rest(cluster: &Cluster) {
     let quiet = async {
-        let (mut known, mut quiet_ms) = (cluster.directory.truth(), 0);
+        let (mut known, mut quiet_ms) = (cluster.metadata.latest_state(), 0);
         while quiet_ms < REST_MS {
             sleep(ms(10)).await;
             quiet_ms += 10;
-            let now = cluster.directory.truth();
+            let now = cluster.metadata.latest_state();
             if !Arc::ptr_eq(&known, &now) {
                 (known, quiet_ms) = (now, 0);
             }
@@ -173,9 +174,9 @@ async fn rest(cluster: &Cluster) {
 /// Whether the metadata group and every partition keep a majority of living members without this node, counting those
 /// that are away: more is not promised. In some cases the majority of replicas must also be able to reach each other,
 /// so that clients are served meanwhile.
-fn bears_the_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
-    let state = cluster.directory.truth();
-    let (voters, _) = cluster.directory.members();
+fn tolerates_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
+    let state = cluster.metadata.latest_state();
+    let (voters, _) = cluster.metadata.members();
     let voters_left = voters.iter().filter(|voter| **voter != no && cluster.network.node(**voter).is_some()).count();
     if 2 * voters_left <= voters.len() {
         return false;
@@ -190,11 +191,12 @@ fn bears_the_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
     let left: Vec<&Arc<Node>> = others().filter(reached).collect();
     state.partitions.iter().enumerate().all(|(index, record)| {
         let id = PartitionId(index as u16);
-        let has_ended = |node: &Node| node.member.copies.group(id).is_some_and(|it| !it.is_running());
-        let left: BTreeSet<CopyId> =
-            left.iter().filter(|node| !has_ended(node)).map(|node| node.member.copies.copy(id)).collect();
+        let has_ended = |node: &Node| node.member.replicas.group(id).is_some_and(|it| !it.is_running());
+        let left: BTreeSet<ReplicaId> =
+            left.iter().filter(|node| !has_ended(node)).map(|node| node.member.replicas.replica(id)).collect();
         [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().all(|voters| {
-            let living = voters.iter().filter(|copy| left.contains(copy) && !state.is_dead(record, **copy)).count();
+            let living =
+                voters.iter().filter(|replica| left.contains(replica) && !state.is_dead(record, **replica)).count();
             voters.len() >= 3 && living > voters.len() / 2
         })
     })
@@ -203,24 +205,24 @@ fn bears_the_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
 /// A node dies for good, and an operator removes it.
 fn remove(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     cluster.network.counters.removal.add(1);
-    tell(cluster, format!("node {no} dies for good and is removed"));
+    record_fault(cluster, format!("node {no} dies for good and is removed"));
     cluster.retire(index);
-    let directory = Arc::clone(&cluster.directory);
-    spawn_on(WORLD, async move {
-        let command = || DirectoryCommand::SetNodeState { no, state: NodeState::Down };
-        while let Err(error) = directory.propose(None, command()).await
-            && !matches!(error, DirectoryError::Refused(_))
+    let metadata = Arc::clone(&cluster.metadata);
+    spawn_on(ENV, async move {
+        let command = || MetadataCommand::SetNodeState { no, state: NodeState::Down };
+        while let Err(error) = metadata.propose(None, command()).await
+            && !matches!(error, MetadataError::Refused(_))
         {}
     });
 }
 
 /// Ends the Raft core of one replica, as openraft does when it finds that a Raft invariant was violated.
-fn end_a_copy(cluster: &Cluster, index: usize) {
+fn end_a_replica(cluster: &Cluster, index: usize) {
     let Some(node) = cluster.node(index) else { return };
-    let groups = node.member.copies.groups();
+    let groups = node.member.replicas.groups();
     let Some(group) = groups.get(below(groups.len() as u64) as usize).cloned() else { return };
-    cluster.network.counters.copy_fault.add(1);
-    tell(
+    cluster.network.counters.replica_fault.add(1);
+    record_fault(
         cluster,
         format!("the replica of partition {} on node {} stops on a fault", group.partition().id(), node.member.me.node),
     );
@@ -228,14 +230,14 @@ fn end_a_copy(cluster: &Cluster, index: usize) {
 }
 
 /// Plays the operator: restarts nodes whose replicas have ended, one at a time, and only where this costs no majority.
-async fn mind(cluster: Arc<Cluster>) {
+async fn restart_failed_replicas(cluster: Arc<Cluster>) {
     while !cluster.network.judge.is_broken() {
         sleep(ms(100 + below(600))).await;
         let Some((index, no)) = cluster.running().into_iter().find(|(index, _)| needs_restart(&cluster, *index)) else {
             continue;
         };
-        if bears_the_loss_of(&cluster, no) {
-            tell(&cluster, format!("node {no} is restarted to recover its replicas"));
+        if tolerates_loss_of(&cluster, no) {
+            record_fault(&cluster, format!("node {no} is restarted to recover its replicas"));
             cluster.kill(index);
             cluster.boot(index);
         }
@@ -245,5 +247,5 @@ async fn mind(cluster: Arc<Cluster>) {
 fn needs_restart(cluster: &Cluster, index: usize) -> bool {
     cluster
         .node(index)
-        .is_some_and(|node| node.member.copies.groups().iter().any(|group| !group.is_running() && !group.is_sealed()))
+        .is_some_and(|node| node.member.replicas.groups().iter().any(|group| !group.is_running() && !group.is_sealed()))
 }

@@ -10,7 +10,7 @@ use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::{Value, encode, read_value};
 use bytes::Bytes;
-use larder_engine::tracking::vigil;
+use larder_engine::tracking::watchdog;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,10 +43,10 @@ const ROUNDS_AT_REST: u64 = 3;
 /// This is the time a node needs to detect a missed invalidation. Its timers may run 5 % slow. Besides, messages take
 /// up to 60 ms, and several are needed: the change or a new leader is announced, and a node that is slow pauses for up
 /// to 45 ms before each of them.
-pub const STALE_MAX: Duration = Duration::from_millis(vigil::STALE_MAX.as_millis() as u64 * 21 / 20 + 300);
+pub const STALE_MAX: Duration = Duration::from_millis(watchdog::STALE_MAX.as_millis() as u64 * 21 / 20 + 300);
 
 /// A cache hit: a value that a client used without asking the server.
-pub struct Use {
+pub struct CacheHit {
     /// The client's connection.
     pub connection: u64,
     pub key: String,
@@ -59,7 +59,7 @@ pub struct Use {
     pub since_ns: u64,
 }
 
-impl fmt::Display for Use {
+impl fmt::Display for CacheHit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { connection, key, value, read_ns, at_ns, .. } = self;
         let seconds = |ns: u64| ns as f64 / 1e9;
@@ -385,7 +385,7 @@ impl Cache {
         let at_ns = current().now_ns();
         let since_ns = self.must_be_current_since();
         let (connection, key) = (self.connection, key.to_owned());
-        cluster.record_use(Use { connection, key, value, read_ns, at_ns, since_ns });
+        cluster.record_use(CacheHit { connection, key, value, read_ns, at_ns, since_ns });
         true
     }
 

@@ -213,7 +213,7 @@ pub async fn exchange(cluster: &Cluster, connection: &mut Connection, commands: 
             Outcome::Failed => counters.refused.add(1),
             Outcome::Unknown => counters.uncertain.add(1),
         }
-        cluster.network.judge.hear(&Event::Answered(command));
+        cluster.network.judge.on_event(&Event::Answered(command));
     }
     assert!(rest.is_empty(), "more replies than commands: {:?}", String::from_utf8_lossy(rest));
     reply.is_some()

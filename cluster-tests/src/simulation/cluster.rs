@@ -1,24 +1,24 @@
 //! A cluster: its machines, the network between them, the metadata group, and the histories that clients record.
 
-use super::caches::Use;
+use super::caches::CacheHit;
 use super::client::{Command, PORT, exchange};
-use super::directory::Directory;
 use super::disk::{Disk, Persistence};
 use super::judge::{Event, Scene};
-use super::network::{Network, Weather, below};
+use super::metadata::MetadataGroup;
+use super::network::{Network, NetworkConditions, below};
 use super::node::{self, Connection, Identity, Node, NodeSettings};
-use super::runtime::{MachineClock, Pid, Sim, WORLD, current, ms, sleep, spawn_on};
+use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use crate::linearizability::{
     History, Operation, Outcome, PairInput, PairOutput, QueueInput, QueueOutput, StringInput,
 };
-use crate::serializability::{Fate, Transaction};
-use larder_base::clock::Judgement;
-use larder_base::ids::{CopyId, NodeName, NodeNo, PartitionId};
-use larder_base::layout::Layout;
-use larder_base::level::Level;
+use crate::serializability::{Transaction, TransactionOutcome};
+use larder_base::clock::SkewCorrection;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{NodeName, NodeNo, PartitionId, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
-use larder_cluster::directory::{DirectoryCommand, DirectoryState};
+use larder_cluster::metadata::{MetadataCommand, MetadataState};
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ struct Machine {
 
 pub struct Cluster {
     pub network: Arc<Network>,
-    pub directory: Arc<Directory>,
+    pub metadata: Arc<MetadataGroup>,
     settings: NodeSettings,
     persistence: Option<Persistence>,
     machines: Mutex<Vec<Machine>>,
@@ -51,7 +51,7 @@ pub struct Cluster {
     pairs: Mutex<History<PairInput, PairOutput>>,
     transactions: Mutex<Vec<Transaction>>,
     queues: Mutex<History<QueueInput, QueueOutput>>,
-    uses: Mutex<Vec<Use>>,
+    uses: Mutex<Vec<CacheHit>>,
     connections: AtomicU64,
     disks: AtomicU64,
     over: AtomicBool,
@@ -65,17 +65,17 @@ impl Cluster {
     /// disks.
     pub fn new(
         network: Arc<Network>,
-        create: (DirectoryCommand, Level),
+        create: (MetadataCommand, FeatureLevel),
         settings: NodeSettings,
         repair_after: u64,
         persistence: Option<Persistence>,
     ) -> Arc<Self> {
         larder_commands::install();
-        let directory = Directory::new(&network, create, repair_after);
-        spawn_on(WORLD, Arc::clone(&directory).run());
+        let metadata = MetadataGroup::new(&network, create, repair_after);
+        spawn_on(ENV, Arc::clone(&metadata).run());
         let cluster = Arc::new(Self {
             network,
-            directory,
+            metadata,
             settings,
             persistence,
             machines: Mutex::default(),
@@ -89,10 +89,10 @@ impl Cluster {
             over: AtomicBool::new(false),
         });
         let watched = Arc::clone(&cluster);
-        spawn_on(WORLD, async move {
+        spawn_on(ENV, async move {
             loop {
                 sleep(ms(5)).await;
-                watched.look();
+                watched.inspect();
             }
         });
         cluster
@@ -126,15 +126,15 @@ impl Cluster {
                 }
             }
             let mut clock = machine.clock;
-            clock.judgement = Judgement::default();
+            clock.judgement = SkewCorrection::default();
             clock.resume(current().now_ns());
             let pid = current().new_process(clock);
             machine.pid = Some(pid);
             (pid, machine.identity.clone(), machine.disk.clone())
         };
-        let first = index == 0 && self.directory.truth().nodes.is_empty();
+        let first = index == 0 && self.metadata.latest_state().nodes.is_empty();
         if let Some(no) = identity.no.or(first.then_some(NodeNo(1)))
-            && (self.is_of_the_past(no, &identity) || !self.network.starts(no, pid, identity.port))
+            && (self.is_outdated_disk(no, &identity) || !self.network.starts(no, pid, identity.port))
         {
             self.network.judge.note(|| format!("the machine has a clone of the disk of node {no}"));
             self.machines.lock()[index].gone = true;
@@ -142,12 +142,12 @@ impl Cluster {
         }
         let cluster = Arc::clone(self);
         spawn_on(pid, async move {
-            let (network, directory) = (Arc::clone(&cluster.network), Arc::clone(&cluster.directory));
+            let (network, metadata) = (Arc::clone(&cluster.network), Arc::clone(&cluster.metadata));
             // Only the first node creates the cluster; the others wait until it exists.
-            while !first && directory.truth().nodes.is_empty() {
+            while !first && metadata.latest_state().nodes.is_empty() {
                 sleep(ms(1)).await;
             }
-            match node::start(network, directory, identity, cluster.settings, disk).await {
+            match node::start(network, metadata, identity, cluster.settings, disk).await {
                 Some(node) => cluster.has_joined(index, &node),
                 None => cluster.machines.lock()[index].gone = true,
             }
@@ -155,13 +155,13 @@ impl Cluster {
     }
 
     fn has_joined(&self, index: usize, node: &Node) {
-        let state = node.member.directory.state();
+        let state = node.member.metadata.state();
         let identity = &mut self.machines.lock()[index].identity;
         identity.no = Some(node.member.me.node);
         identity.cluster = state.cluster.as_ref().map(|cluster| cluster.id);
         let is_resuming = state.nodes.get(&node.member.me.node).is_some_and(|record| record.resuming);
         self.network.counters.resumed.add(is_resuming.into());
-        self.network.judge.hear(&Event::Back(node.member.me.node));
+        self.network.judge.on_event(&Event::Back(node.member.me.node));
     }
 
     /// Kills the process of a machine: its memory is lost, its disk is kept.
@@ -184,8 +184,8 @@ impl Cluster {
 
     /// Whether the metadata group already knows this start of the node or a later one: then the disk is an outdated
     /// clone. A real node learns this from the other nodes.
-    fn is_of_the_past(&self, no: NodeNo, identity: &Identity) -> bool {
-        let state = self.directory.truth();
+    fn is_outdated_disk(&self, no: NodeNo, identity: &Identity) -> bool {
+        let state = self.metadata.latest_state();
         let known = state.nodes.get(&no).map(|node| node.incarnation);
         known.is_some_and(|known| *identity.numbers.lock() <= known) && !planted(Bug::RestartReusesId)
     }
@@ -227,14 +227,14 @@ impl Cluster {
         // The original's persisted data is of no use to the clone, which is refused.
         let disk = self.new_disk();
         let numbers = Arc::new(Mutex::new(*identity.numbers.lock()));
-        let copy = Machine {
+        let replica = Machine {
             identity: Identity { port, numbers, ..identity.clone() },
             disk,
             clock: *clock,
             pid: None,
             gone: false,
         };
-        machines.push(copy);
+        machines.push(replica);
         machines.len() - 1
     }
 
@@ -304,7 +304,7 @@ impl Cluster {
     /// Records a transaction on lists.
     pub fn record_transaction(&self, transaction: Transaction) {
         self.network.judge.note(|| transaction.to_string());
-        if transaction.fate == Fate::Done && transaction.steps.len() > 1 {
+        if transaction.outcome == TransactionOutcome::Done && transaction.steps.len() > 1 {
             self.network.counters.list_transaction.add(1);
         }
         self.transactions.lock().push(transaction);
@@ -320,25 +320,25 @@ impl Cluster {
     }
 
     /// Records a hit in a client-side cache.
-    pub fn record_use(&self, kept: Use) {
+    pub fn record_use(&self, kept: CacheHit) {
         self.network.judge.note(|| format!("client {kept}"));
         self.network.counters.kept.add(1);
         self.uses.lock().push(kept);
     }
 
     /// The recorded hits in client-side caches.
-    pub fn take_uses(&self) -> Vec<Use> {
+    pub fn take_uses(&self) -> Vec<CacheHit> {
         std::mem::take(&mut *self.uses.lock())
     }
 
     /// The partition map epoch: how often the partitions were merged or split again.
-    pub fn layout(&self) -> Layout {
+    pub fn layout(&self) -> PartitionMapEpoch {
         self.network.nodes().iter().map(|node| node.member.routes.layout()).max().unwrap_or_default()
     }
 
     /// Number of replica resyncs on the nodes that are alive.
-    pub fn copies_refilled(&self) -> u64 {
-        self.network.nodes().iter().map(|node| node.copies_refilled()).sum()
+    pub fn replicas_resynced(&self) -> u64 {
+        self.network.nodes().iter().map(|node| node.replicas_resynced()).sum()
     }
 
     /// The recorded transactions and commands on queues.
@@ -367,10 +367,10 @@ impl Cluster {
     }
 
     /// Runs every few milliseconds: shows the nodes to the judge, and stops nodes that have left or were refused.
-    fn look(&self) {
+    fn inspect(&self) {
         let nodes = self.network.nodes();
-        self.network.judge.look(&Scene { nodes: &nodes });
-        let truth = self.directory.truth();
+        self.network.judge.inspect(&Scene { nodes: &nodes });
+        let latest_state = self.metadata.latest_state();
         // A node that was refused when it came back ends its process.
         let refused = |machine: &Machine| machine.gone && machine.pid.is_some();
         let refused: Vec<usize> = {
@@ -379,8 +379,8 @@ impl Cluster {
         };
         refused.into_iter().for_each(|index| self.kill(index));
         for (index, no) in self.running() {
-            let left = truth.nodes.get(&no).is_none_or(|node| node.state == NodeState::Left);
-            if left && self.directory.state(no).nodes.get(&no).is_none_or(|node| node.state == NodeState::Left) {
+            let left = latest_state.nodes.get(&no).is_none_or(|node| node.state == NodeState::Left);
+            if left && self.metadata.state(no).nodes.get(&no).is_none_or(|node| node.state == NodeState::Left) {
                 self.retire(index);
                 self.network.judge.note(|| format!("node {no} has left and stops"));
             }
@@ -390,7 +390,7 @@ impl Cluster {
     /// Undoes all faults of machines and network; small errors of the wall clocks stay.
     pub fn mend(self: &Arc<Self>) {
         self.network.heal();
-        self.network.set_weather(Weather::FAIR);
+        self.network.set_conditions(NetworkConditions::FAIR);
         for (index, _) in self.running() {
             let Some(pid) = self.pid(index) else { continue };
             current().set_clock(pid, |clock, now_ns| {
@@ -409,11 +409,11 @@ impl Cluster {
     /// Removes nodes that will not come back, as an operator does: if partitions have lost their majority with them, or
     /// if no new node has taken their address. Only an operator can know that they are lost.
     async fn remove_the_lost(&self) {
-        let state = self.directory.truth();
+        let state = self.metadata.latest_state();
         let running: BTreeSet<NodeNo> = self.running().into_iter().map(|(_, no)| no).collect();
         let is_stuck = state.partitions.iter().any(|record| {
             [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().any(|voters| {
-                let lives = |copy: &&CopyId| running.contains(&copy.node) && !state.is_dead(record, **copy);
+                let lives = |replica: &&ReplicaId| running.contains(&replica.node) && !state.is_dead(record, **replica);
                 2 * voters.iter().filter(lives).count() <= voters.len()
             })
         });
@@ -424,8 +424,8 @@ impl Cluster {
         let lost = state.nodes.keys().copied().filter(|no| !running.contains(no));
         for no in lost.filter(|no| is_stuck || !is_replaced(no)) {
             self.network.judge.note(|| format!("an operator removes node {no}"));
-            let command = DirectoryCommand::SetNodeState { no, state: NodeState::Down };
-            let _ = self.directory.propose(None, command).await;
+            let command = MetadataCommand::SetNodeState { no, state: NodeState::Down };
+            let _ = self.metadata.propose(None, command).await;
         }
     }
 
@@ -435,7 +435,7 @@ impl Cluster {
         let deadline_ns = current().now_ns() + SETTLE_MS_MAX * 1_000_000;
         loop {
             sleep(ms(50)).await;
-            let reason = match self.unrest() {
+            let reason = match self.unsettled_reason() {
                 None => return Ok(()),
                 Some(reason) => reason,
             };
@@ -472,13 +472,13 @@ impl Cluster {
             let others = nodes.iter().map(|other| other.member.me.node);
             others.filter(|other| !self.network.is_linked(node.member.me.node, *other)).collect::<Vec<_>>()
         };
-        let mut text = format!("metadata: {:?} leads, members {:?}", self.directory.leader(), self.directory.members());
+        let mut text = format!("metadata: {:?} leads, members {:?}", self.metadata.leader(), self.metadata.members());
         for node in &nodes {
             let roles: Vec<Role> =
                 node.member.routes.partitions().iter().map(|partition| partition.lock().role).collect();
             text += &format!("\n    {:?} {roles:?}, without a link to {:?}", node.member.me, cut_off(node));
         }
-        for record in &self.directory.truth().partitions {
+        for record in &self.metadata.latest_state().partitions {
             text += &format!("\n    {record:?}");
         }
         text
@@ -489,8 +489,9 @@ impl Cluster {
     pub async fn until_logged(&self) -> bool {
         const LOOKS: usize = 400;
         for _ in 0..LOOKS {
-            let has_gaps = |node: &Arc<Node>| node.member.copies.journal().is_some_and(|log| log.has_gaps());
-            if self.off().is_empty() && self.unrest().is_none() && !self.network.nodes().iter().any(has_gaps) {
+            let has_gaps = |node: &Arc<Node>| node.member.replicas.wal().is_some_and(|log| log.has_gaps());
+            if self.off().is_empty() && self.unsettled_reason().is_none() && !self.network.nodes().iter().any(has_gaps)
+            {
                 return true;
             }
             sleep(ms(20)).await;
@@ -509,7 +510,7 @@ impl Cluster {
                 };
                 nodes.iter().any(leads)
             };
-            if self.off().is_empty() && (0..self.directory.truth().partitions.len()).all(is_led) {
+            if self.off().is_empty() && (0..self.metadata.latest_state().partitions.len()).all(is_led) {
                 return;
             }
             sleep(ms(20)).await;
@@ -517,10 +518,10 @@ impl Cluster {
     }
 
     /// Why the cluster has not settled yet.
-    fn unrest(&self) -> Option<String> {
-        let state = self.directory.truth();
+    fn unsettled_reason(&self) -> Option<String> {
+        let state = self.metadata.latest_state();
         let nodes = self.network.nodes();
-        if nodes.iter().any(|node| node.member.copies.is_stopped()) {
+        if nodes.iter().any(|node| node.member.replicas.is_stopped()) {
             return Some("a node is shutting down".into());
         }
         if self.machines.lock().iter().any(|machine| !machine.gone && machine.identity.no.is_none()) {
@@ -529,7 +530,7 @@ impl Cluster {
         for node in state.nodes.values() {
             let runs = nodes
                 .iter()
-                .any(|running| running.member.me == CopyId { node: node.no, incarnation: node.incarnation });
+                .any(|running| running.member.me == ReplicaId { node: node.no, incarnation: node.incarnation });
             match node.state {
                 NodeState::Up if runs && !node.away => {}
                 state => return Some(format!("node {} is {state:?}, running: {runs}", node.no)),
@@ -577,9 +578,9 @@ impl Cluster {
     pub async fn until_up(&self, count: usize) -> bool {
         let done = async {
             loop {
-                let state = self.directory.truth();
+                let state = self.metadata.latest_state();
                 let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
-                if up >= count && self.unrest().is_none() {
+                if up >= count && self.unsettled_reason().is_none() {
                     return;
                 }
                 sleep(ms(20)).await;
@@ -589,23 +590,23 @@ impl Cluster {
     }
 }
 
-fn unrest_of(state: &DirectoryState, nodes: &[Arc<Node>], id: PartitionId) -> Option<String> {
+fn unrest_of(state: &MetadataState, nodes: &[Arc<Node>], id: PartitionId) -> Option<String> {
     let record = state.partition(id)?;
-    let wanted: BTreeSet<CopyId> = record.target.iter().filter_map(|no| state.copy_on(record, *no)).collect();
-    let voters: BTreeSet<CopyId> = record.voters.iter().copied().collect();
+    let wanted: BTreeSet<ReplicaId> = record.target.iter().filter_map(|no| state.replica_on(record, *no)).collect();
+    let voters: BTreeSet<ReplicaId> = record.voters.iter().copied().collect();
     if record.planned.is_some() || wanted != voters || wanted.is_empty() {
         return Some(format!("partition {id}: voters {voters:?}, planned {:?}, wanted {wanted:?}", record.planned));
     }
     let mut applied = BTreeMap::new();
     let mut leaders = 0;
-    for node in nodes.iter().filter(|node| voters.contains(&node.member.copies.copy(id))) {
+    for node in nodes.iter().filter(|node| voters.contains(&node.member.replicas.replica(id))) {
         let partition = &node.member.routes.partitions()[id.index()];
         let state = partition.lock();
         leaders += usize::from(matches!(state.role, Role::Leader | Role::Solo));
         applied.insert(node.member.me, state.applied());
         let solo = state.role == Role::Solo;
         drop(state);
-        if !solo && !node.member.copies.group(id).is_some_and(|group| group.is_caught_up_voter()) {
+        if !solo && !node.member.replicas.group(id).is_some_and(|group| group.is_caught_up_voter()) {
             return Some(format!("partition {id}: the replica of {:?} is not caught up", node.member.me));
         }
     }

@@ -4,15 +4,15 @@
 use super::judge::{Event, Judge};
 use super::network::{below, chance};
 use super::node::Node;
-use super::runtime::{Sim, boot_ns, ms, sleep, spawn, world};
+use super::runtime::{Sim, boot_ns, env, ms, sleep, spawn};
 use larder_base::ids::NodeNo;
-use larder_cluster::directory::DirectoryState;
-use larder_cluster::inspection::{Inspection, Opening};
-use larder_cluster::keeping::Pace;
 use larder_cluster::member::Member;
+use larder_cluster::metadata::MetadataState;
+use larder_cluster::recovery::checkpoint::Pace;
+use larder_cluster::recovery::inspection::{Inspection, OpenParams};
 use larder_persist::checkpoint::FILE_NAME;
 use larder_persist::wal::{SyncMode, segments};
-use larder_replication::partition::{Role, Unsaved};
+use larder_replication::partition::{CheckpointObstacle, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use tempfile::TempDir;
 /// The data directory of a machine.
 #[derive(Debug)]
 pub struct Disk {
-    directory: TempDir,
+    metadata: TempDir,
     pub persistence: Persistence,
     is_full: AtomicBool,
     /// Whether a clean shutdown has written the checkpoint, and no node has used the disk since.
@@ -49,7 +49,7 @@ pub struct Backup(BTreeMap<PathBuf, Vec<u8>>);
 
 /// Damage to the files of a node that is off.
 #[derive(Debug, Clone, Copy)]
-pub enum Harm {
+pub enum DiskDamage {
     /// A file is truncated.
     Torn(Victim),
     /// One byte of a file is corrupted.
@@ -66,7 +66,7 @@ pub enum Victim {
     Log,
 }
 
-impl Harm {
+impl DiskDamage {
     pub fn draw() -> Self {
         let victim = if chance(500) { Victim::Items } else { Victim::Log };
         [Self::Torn(victim), Self::Damaged(victim), Self::Missing(victim), Self::Older][below(4) as usize]
@@ -77,12 +77,12 @@ impl Disk {
     pub fn new(persistence: Persistence) -> Self {
         // Prefer a tmpfs, because each WAL is synced when it is created.
         let memory = Path::new("/dev/shm");
-        let directory = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-        Self { directory: directory.expect("a directory"), persistence, is_full: false.into(), is_clean: false.into() }
+        let metadata = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
+        Self { metadata: metadata.expect("a directory"), persistence, is_full: false.into(), is_clean: false.into() }
     }
 
     pub fn path(&self) -> &Path {
-        self.directory.path()
+        self.metadata.path()
     }
 
     /// Whether the disk is full, so that WAL writes and checkpoints fail.
@@ -129,14 +129,17 @@ impl Disk {
 
     /// Stops the node's replicas and writes its last checkpoint, as `app::ending` does. Runs in the node's own process.
     pub async fn shut_down(&self, member: &Member<Sim>) {
-        member.copies.stop_all().await;
+        member.replicas.stop_all().await;
         // A snapshot may still be on its way.
         let partitions = member.routes.partitions();
-        while partitions.iter().any(|partition| partition.view_to_save(true).err() == Some(Unsaved::Busy)) {
+        while partitions
+            .iter()
+            .any(|partition| partition.open_checkpoint_reader(true).err() == Some(CheckpointObstacle::Busy))
+        {
             sleep(ms(10)).await;
         }
         if !self.is_full() {
-            member.copies.save(self.path(), &member.directory.state(), Pace::Last).expect("the disk works");
+            member.replicas.save(self.path(), &member.metadata.state(), Pace::Last).expect("the disk works");
             self.is_clean.store(true, Ordering::Relaxed);
         }
     }
@@ -144,19 +147,19 @@ impl Disk {
     /// Reports to the judge which replica states are on this disk now that its process has ended. There is no `node` if
     /// it was still starting.
     pub fn note_end(&self, no: NodeNo, node: Option<&Node>, judge: &Judge) {
-        let Some(Member { copies, routes, directory, .. }) = node.map(|node| &*node.member) else { return };
+        let Some(Member { replicas, routes, metadata, .. }) = node.map(|node| &*node.member) else { return };
         let is_clean = self.is_clean.load(Ordering::Relaxed);
         if self.persistence == Persistence::Checkpoints && !is_clean {
-            return judge.hear(&Event::StateLost(no));
+            return judge.on_event(&Event::StateLost(no));
         }
-        let mut replicas = Vec::new();
+        let mut ended = Vec::new();
         for partition in routes.partitions().iter() {
-            let (id, group) = (partition.id(), copies.group(partition.id()));
+            let (id, group) = (partition.id(), replicas.group(partition.id()));
             let state = partition.lock();
             let is_solo = state.role == Role::Solo || state.is_stopped_solo;
             let generation = match &group {
                 Some(group) => group.generation(),
-                None if is_solo => directory.state().partitions[id.index()].generation,
+                None if is_solo => metadata.state().partitions[id.index()].generation,
                 None => continue,
             };
             // A replica's log is truncated before a snapshot is installed, and one that awaits a resync has items that
@@ -164,15 +167,18 @@ impl Disk {
             let is_between = group
                 .zip(state.applied())
                 .is_some_and(|(group, last)| group.capture((last, Default::default()), false).is_none());
-            let is_diverged = state.early_entry().is_some_and(|early| early.leader_id.term == 0);
-            let is_unsaved = copies.journal().is_some_and(|log| log.has_gap(id));
+            let is_diverged = state.speculative_entry().is_some_and(|early| early.leader_id.term == 0);
+            let is_unsaved = replicas.wal().is_some_and(|log| log.has_gap(id));
             let has_items = is_solo || state.applied().is_some();
-            replicas.push(((id, generation, copies.copy(id)), has_items && !is_between && !is_diverged && !is_unsaved));
+            ended.push((
+                (id, generation, replicas.replica(id)),
+                has_items && !is_between && !is_diverged && !is_unsaved,
+            ));
         }
-        judge.hear(&Event::Ended(&replicas));
+        judge.on_event(&Event::Ended(&ended));
     }
 
-    pub fn suffer(&self, harm: Harm, earlier: &Backup) {
+    pub fn suffer(&self, harm: DiskDamage, earlier: &Backup) {
         let Backup(mut files) = self.backup();
         files.keys().for_each(|path| fs::remove_file(path).expect("the disk works"));
         // The position of the damage is drawn independently of the file's length, which depends on more than the seed.
@@ -183,14 +189,14 @@ impl Disk {
             paths.get(which % paths.len().max(1)).map(|path| (*path).clone())
         };
         match harm {
-            Harm::Older => files.clone_from(&earlier.0),
-            Harm::Missing(victim) => drop(chosen(victim).and_then(|path| files.remove(&path))),
-            Harm::Torn(victim) => {
+            DiskDamage::Older => files.clone_from(&earlier.0),
+            DiskDamage::Missing(victim) => drop(chosen(victim).and_then(|path| files.remove(&path))),
+            DiskDamage::Torn(victim) => {
                 if let Some(bytes) = chosen(victim).and_then(|path| files.get_mut(&path)) {
                     bytes.truncate(bytes.len() * place / 1000);
                 }
             }
-            Harm::Damaged(victim) => {
+            DiskDamage::Damaged(victim) => {
                 if let Some(bytes) = chosen(victim).and_then(|path| files.get_mut(&path)) {
                     let at = bytes.len() * place / 1000;
                     bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= 0x55);
@@ -202,25 +208,25 @@ impl Disk {
 }
 
 /// Recovers a starting node from its disk and attaches a WAL. Runs in the node's own process.
-pub fn attach(member: &Arc<Member<Sim>>, state: &DirectoryState, disk: &Arc<Disk>, inspection: Inspection) {
+pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>, inspection: Inspection) {
     let log = match disk.persistence {
         Persistence::Checkpoints => None,
         Persistence::Log => Some((SyncMode::Never, false)),
         Persistence::SyncedLog => Some((SyncMode::Always, false)),
     };
-    let opening = Opening { state, me: member.me, is_alone: false, log, world: world(), progress: Arc::default() };
-    let (kept, journal) = inspection.open(opening).expect("the disk works");
+    let opening = OpenParams { state, me: member.me, is_alone: false, log, env: env(), progress: Arc::default() };
+    let (kept, wal) = inspection.open(opening).expect("the disk works");
     disk.is_clean.store(false, Ordering::Relaxed);
-    member.copies.set_kept(Arc::new(kept), journal.clone());
-    member.copies.set_saves_at_stop(true);
+    member.replicas.set_kept(Arc::new(kept), wal.clone());
+    member.replicas.set_saves_at_stop(true);
     spawn(save(Arc::clone(member), Arc::clone(disk)));
-    let Some(log) = journal else { return };
+    let Some(log) = wal else { return };
     let disk = Arc::clone(disk);
     spawn(async move {
         loop {
             sleep(Duration::from_micros(below(10_000))).await;
             match disk.is_full() {
-                true => log.fullness().store(true, Ordering::Relaxed),
+                true => log.full_flag().store(true, Ordering::Relaxed),
                 false => drop(log.write()),
             }
         }
@@ -233,21 +239,21 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
     let (mut next_ns, pause_ms_max) = (0, if chance(500) { 50 } else { 1000 });
     loop {
         sleep(ms(20 + below(pause_ms_max))).await;
-        let has_gaps = member.copies.journal().is_some_and(|log| log.has_gaps());
-        if disk.is_full() || member.copies.is_stopped() || !has_gaps && boot_ns() < next_ns {
+        let has_gaps = member.replicas.wal().is_some_and(|log| log.has_gaps());
+        if disk.is_full() || member.replicas.is_stopped() || !has_gaps && boot_ns() < next_ns {
             continue;
         }
         next_ns = boot_ns() + below(3_000_000_000);
         // A checkpoint waits for busy replicas, and nothing else runs meanwhile.
-        let is_busy = |unsaved| unsaved == Unsaved::Busy;
+        let is_busy = |unsaved| unsaved == CheckpointObstacle::Busy;
         let partitions = member.routes.partitions();
-        if partitions.iter().any(|partition| partition.view_to_save(false).err().is_some_and(is_busy)) {
+        if partitions.iter().any(|partition| partition.open_checkpoint_reader(false).err().is_some_and(is_busy)) {
             continue;
         }
-        let held = partitions.iter().filter(|partition| partition.view_to_save(false).is_ok());
+        let held = partitions.iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
         let layouts: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.layout()).collect();
         if layouts.len() <= 1 {
-            member.copies.save(disk.path(), &member.directory.state(), Pace::Fast).expect("the disk works");
+            member.replicas.save(disk.path(), &member.metadata.state(), Pace::Fast).expect("the disk works");
         }
     }
 }

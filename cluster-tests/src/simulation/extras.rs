@@ -6,7 +6,7 @@
 
 use super::cluster::Cluster;
 use super::runtime::{Handle, Sim, current, ms, sleep};
-use super::{caches, chat, lasting, line, lists, queues, transactions};
+use super::{caches, lasting, line, lists, pubsub, queues, transactions};
 use crate::process::{Value, encode, read_value};
 use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
@@ -93,7 +93,7 @@ impl Extras {
                 Sim::spawn(caches::keep(Arc::clone(cluster), keeps)),
             ]
         });
-        let chat = self.has_caches().then(|| Sim::spawn(chat::run(Arc::clone(cluster), stream(9, 0))));
+        let chat = self.has_caches().then(|| Sim::spawn(pubsub::run(Arc::clone(cluster), stream(9, 0))));
         transactions.chain(queues).chain(lists).chain(lasting).chain(caches).chain(chat).collect()
     }
 
@@ -106,7 +106,7 @@ impl Extras {
     pub async fn finish(self, cluster: &Cluster) -> Result<(), String> {
         if self.caches > 0 {
             caches::check_at_rest(cluster, Stream::new(self.seed, 8 << 8), self.evicts).await;
-            chat::check_at_rest(cluster).await?;
+            pubsub::check_at_rest(cluster).await?;
         }
         if self.transactions > 0 {
             transactions::read_all(cluster).await?;

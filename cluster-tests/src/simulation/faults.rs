@@ -2,12 +2,12 @@
 
 use super::cluster::Cluster;
 use super::judge::Event;
-use super::network::{Weather, below, chance};
-use super::runtime::{MachineClock, Pid, Sim, WORLD, current, ms, sleep, spawn_on};
+use super::network::{NetworkConditions, below, chance};
+use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::{power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
-use larder_cluster::directory::DirectoryCommand;
+use larder_cluster::metadata::MetadataCommand;
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub enum Fault {
     /// Two nodes ask the metadata group for permission to stop, and are started again once they have stopped.
     Stop,
     /// The metadata group gets another leader.
-    DirectoryElection,
+    MetadataElection,
     /// Messages are delayed, lost and duplicated.
     Storm,
     /// A node is killed and comes back at its address with an empty disk.
@@ -100,7 +100,7 @@ pub const FAULTS: [Fault; 19] = [
     Fault::Join,
     Fault::Drain,
     Fault::Stop,
-    Fault::DirectoryElection,
+    Fault::MetadataElection,
     Fault::Storm,
     Fault::LoseDisk,
     Fault::Move,
@@ -125,7 +125,7 @@ impl Fault {
             Self::Join => "join",
             Self::Drain => "drain",
             Self::Stop => "stop",
-            Self::DirectoryElection => "directory-election",
+            Self::MetadataElection => "directory-election",
             Self::Storm => "storm",
             Self::LoseDisk => "lose-disk",
             Self::Move => "move",
@@ -156,7 +156,7 @@ pub struct Plan {
     /// Maximum number of machines: [`Fault::Join`] adds none beyond.
     pub machines_max: usize,
     /// How the network behaves while there is no storm.
-    pub weather: Weather,
+    pub conditions: NetworkConditions,
 }
 
 pub async fn run(cluster: Arc<Cluster>, plan: Plan) {
@@ -170,20 +170,21 @@ pub async fn run(cluster: Arc<Cluster>, plan: Plan) {
     }
 }
 
-pub(super) fn tell(cluster: &Cluster, what: impl AsRef<str>) {
-    cluster.network.judge.hear(&Event::Fault(what.as_ref()));
+pub(super) fn record_fault(cluster: &Cluster, what: impl AsRef<str>) {
+    cluster.network.judge.on_event(&Event::Fault(what.as_ref()));
 }
 
 /// Whether every partition keeps a running majority if this node dies as well. The loss of a majority is left to
 /// [`Fault::CrashTwo`].
-fn bears_a_crash(cluster: &Cluster, no: NodeNo) -> bool {
-    let state = cluster.directory.truth();
+fn tolerates_crash(cluster: &Cluster, no: NodeNo) -> bool {
+    let state = cluster.metadata.latest_state();
     let nodes = cluster.network.nodes();
     state.partitions.iter().zip(0..).all(|(record, id)| {
         let others = nodes.iter().filter(|node| node.member.me.node != no);
-        let runs: BTreeSet<_> = others.map(|node| node.member.copies.copy(PartitionId(id))).collect();
+        let runs: BTreeSet<_> = others.map(|node| node.member.replicas.replica(PartitionId(id))).collect();
         [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().all(|voters| {
-            let left = voters.iter().filter(|copy| runs.contains(copy) && !state.is_dead(record, **copy)).count();
+            let left =
+                voters.iter().filter(|replica| runs.contains(replica) && !state.is_dead(record, **replica)).count();
             voters.len() >= 3 && left > voters.len() / 2
         })
     })
@@ -192,14 +193,14 @@ fn bears_a_crash(cluster: &Cluster, no: NodeNo) -> bool {
 /// Whether the metadata group lists a node that does not run. One more loss could then cost the metadata group its
 /// majority, without which it decides nothing.
 fn is_being_replaced(cluster: &Cluster) -> bool {
-    let state = cluster.directory.truth();
+    let state = cluster.metadata.latest_state();
     let running: BTreeSet<NodeNo> = cluster.running().into_iter().map(|(_, no)| no).collect();
     state.nodes.keys().any(|no| !running.contains(no))
 }
 
 /// Whether the metadata group keeps a majority if this node loses its log.
-fn directory_bears_the_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
-    let (voters, _) = cluster.directory.members();
+fn metadata_tolerates_loss_of(cluster: &Cluster, no: NodeNo) -> bool {
+    let (voters, _) = cluster.metadata.members();
     2 * voters.iter().filter(|voter| **voter != no).count() > voters.len()
 }
 
@@ -214,7 +215,7 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
     let counters = &cluster.network.counters;
     match fault {
         Fault::Crash => {
-            if bears_a_crash(cluster, no) {
+            if tolerates_crash(cluster, no) {
                 counters.crash.add(1);
                 crash(cluster, index, no, ms(below(1500)));
             }
@@ -229,9 +230,9 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Pause => {
             counters.pause.add(1);
             let time = ms(50 + below(2500));
-            tell(cluster, format!("node {no} is paused for {time:?}"));
+            record_fault(cluster, format!("node {no} is paused for {time:?}"));
             current().pause(pid);
-            spawn_on(WORLD, async move {
+            spawn_on(ENV, async move {
                 sleep(time).await;
                 current().resume(pid);
             });
@@ -241,10 +242,10 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Suspend => {
             counters.suspend.add(1);
             let time = ms(50 + below(2500));
-            tell(cluster, format!("the machine of node {no} is suspended for {time:?}"));
+            record_fault(cluster, format!("the machine of node {no} is suspended for {time:?}"));
             current().pause(pid);
             current().set_clock(pid, MachineClock::suspend);
-            spawn_on(WORLD, async move {
+            spawn_on(ENV, async move {
                 sleep(time).await;
                 current().set_clock(pid, MachineClock::resume);
                 current().resume(pid);
@@ -252,8 +253,8 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         }
         Fault::Slow => {
             counters.slow.add(1);
-            tell(cluster, format!("node {no} is slow"));
-            spawn_on(WORLD, async move {
+            record_fault(cluster, format!("node {no} is slow"));
+            spawn_on(ENV, async move {
                 for _ in 0..40 {
                     current().pause(pid);
                     sleep(ms(5 + below(40))).await;
@@ -267,15 +268,15 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
             counters.clock_jump.add(1);
             // Half of the jumps are small; the others go so far ahead that the node must not follow them.
             let to_ms = if chance(500) { below(800) as i64 - 400 } else { 2_000 + below(60_000) as i64 };
-            tell(cluster, format!("the wall clock of node {no} jumps to {to_ms} ms off"));
+            record_fault(cluster, format!("the wall clock of node {no} jumps to {to_ms} ms off"));
             current().set_clock(pid, |clock, _| clock.wall_offset_ms = to_ms);
         }
         Fault::ClockDrift => {
             counters.clock_drift.add(1);
             let ppm = below(100_000) as i64 - 50_000;
-            tell(cluster, format!("the clocks of node {no} run {ppm} ppm fast for a while"));
+            record_fault(cluster, format!("the clocks of node {no} run {ppm} ppm fast for a while"));
             current().set_clock(pid, |clock, now_ns| clock.set_rate(now_ns, ppm));
-            spawn_on(WORLD, async move {
+            spawn_on(ENV, async move {
                 // After a while the rate is normal and the error corrected, so that the wall clock never gets too far
                 // off.
                 sleep(ms(3000)).await;
@@ -289,49 +290,49 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Join => {
             if cluster.machine_count() < plan.machines_max {
                 counters.join.add(1);
-                tell(cluster, "a machine joins");
+                record_fault(cluster, "a machine joins");
                 cluster.add_machine(MachineClock::default());
             }
         }
         Fault::Drain => drain(cluster, no),
         Fault::Stop => {
             for (index, no) in cluster.running().into_iter().take(2) {
-                spawn_on(WORLD, stop(Arc::clone(cluster), index, no));
+                spawn_on(ENV, stop(Arc::clone(cluster), index, no));
             }
         }
-        Fault::DirectoryElection => {
-            tell(cluster, "the metadata group gets another leader");
-            cluster.directory.depose(cluster.directory.leader());
+        Fault::MetadataElection => {
+            record_fault(cluster, "the metadata group gets another leader");
+            cluster.metadata.depose(cluster.metadata.leader());
         }
         Fault::LoseDisk => {
-            if bears_a_crash(cluster, no) && !is_being_replaced(cluster) && directory_bears_the_loss_of(cluster, no) {
+            if tolerates_crash(cluster, no) && !is_being_replaced(cluster) && metadata_tolerates_loss_of(cluster, no) {
                 counters.disk_lost.add(1);
-                tell(cluster, format!("node {no} loses its disk"));
+                record_fault(cluster, format!("node {no} loses its disk"));
                 crash(cluster, index, no, ms(below(1500)));
                 cluster.lose_disk(index);
-                cluster.network.judge.hear(&Event::StateLost(no));
+                cluster.network.judge.on_event(&Event::StateLost(no));
             }
         }
         Fault::Move => {
             counters.moved.add(1);
             let all = chance(200);
             for (index, no) in cluster.running().into_iter().filter(|(other, _)| all || *other == index) {
-                if all || bears_a_crash(cluster, no) {
+                if all || tolerates_crash(cluster, no) {
                     crash(cluster, index, no, ms(below(1500)));
                     cluster.move_away(index);
                 }
             }
         }
         Fault::CopyDisk => {
-            if bears_a_crash(cluster, no) {
+            if tolerates_crash(cluster, no) {
                 counters.disk_copied.add(1);
                 crash(cluster, index, no, ms(below(1500)));
-                let copy = cluster.copy_disk(index);
-                tell(cluster, format!("the disk of node {no} is copied"));
+                let replica = cluster.copy_disk(index);
+                record_fault(cluster, format!("the disk of node {no} is copied"));
                 let cluster = Arc::clone(cluster);
-                spawn_on(WORLD, async move {
+                spawn_on(ENV, async move {
                     sleep(ms(below(1500))).await;
-                    cluster.boot(copy);
+                    cluster.boot(replica);
                 });
             }
         }
@@ -348,23 +349,24 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::UnfinishedUpgrade => {}
         Fault::Storm => {
             counters.storm.add(1);
-            tell(cluster, "a storm");
-            let bad = Weather { delay_us_max: 8_000, late_permille: 60, lost_permille: 80, doubled_permille: 60 };
-            cluster.network.set_weather(bad);
-            let (network, weather) = (Arc::clone(&cluster.network), plan.weather);
-            spawn_on(WORLD, async move {
+            record_fault(cluster, "a storm");
+            let bad =
+                NetworkConditions { delay_us_max: 8_000, late_permille: 60, lost_permille: 80, doubled_permille: 60 };
+            cluster.network.set_conditions(bad);
+            let (network, conditions) = (Arc::clone(&cluster.network), plan.conditions);
+            spawn_on(ENV, async move {
                 sleep(ms(200 + below(1500))).await;
-                network.set_weather(weather);
+                network.set_conditions(conditions);
             });
         }
     }
 }
 
 pub(super) fn crash(cluster: &Arc<Cluster>, index: usize, no: NodeNo, off: std::time::Duration) {
-    tell(cluster, format!("node {no} is killed, and comes back after {off:?}"));
+    record_fault(cluster, format!("node {no} is killed, and comes back after {off:?}"));
     cluster.kill(index);
     let cluster = Arc::clone(cluster);
-    spawn_on(WORLD, async move {
+    spawn_on(ENV, async move {
         sleep(off).await;
         cluster.boot(index);
     });
@@ -387,10 +389,10 @@ fn cut(cluster: &Arc<Cluster>, fault: Fault, no: NodeNo) {
     };
     counter.add(1);
     let time = ms(50 + below(3000));
-    tell(cluster, format!("cut for {time:?}: {ways:?}"));
+    record_fault(cluster, format!("cut for {time:?}: {ways:?}"));
     ways.iter().for_each(|(from, to)| cluster.network.cut(*from, *to));
     let network = Arc::clone(&cluster.network);
-    spawn_on(WORLD, async move {
+    spawn_on(ENV, async move {
         sleep(time).await;
         ways.iter().for_each(|(from, to)| network.mend(*from, *to));
     });
@@ -400,30 +402,30 @@ pub(super) fn transfer(cluster: &Cluster) {
     for node in cluster.network.nodes() {
         if chance(500) {
             cluster.network.counters.transfer.add(1);
-            tell(cluster, format!("node {} hands its leaderships over", node.member.me.node));
+            record_fault(cluster, format!("node {} hands its leaderships over", node.member.me.node));
             spawn_on(node.pid, async move {
-                node.member.copies.hand_over().await;
+                node.member.replicas.hand_over().await;
             });
         }
     }
 }
 
 pub(super) fn drain(cluster: &Arc<Cluster>, no: NodeNo) {
-    let state = cluster.directory.truth();
+    let state = cluster.metadata.latest_state();
     let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
     if up < 4 || state.nodes.get(&no).is_none_or(|node| node.state != NodeState::Up) {
         return;
     }
     cluster.network.counters.drain.add(1);
-    tell(cluster, format!("node {no} is drained"));
-    let directory = Arc::clone(&cluster.directory);
-    spawn_on(WORLD, async move {
-        let command = |state| DirectoryCommand::SetNodeState { no, state };
-        let _ = directory.propose(None, command(NodeState::Draining)).await;
+    record_fault(cluster, format!("node {no} is drained"));
+    let metadata = Arc::clone(&cluster.metadata);
+    spawn_on(ENV, async move {
+        let command = |state| MetadataCommand::SetNodeState { no, state };
+        let _ = metadata.propose(None, command(NodeState::Draining)).await;
         if chance(300) {
             sleep(ms(below(1500))).await;
             // Refused if the node has left by now.
-            let _ = directory.propose(None, command(NodeState::Up)).await;
+            let _ = metadata.propose(None, command(NodeState::Up)).await;
         }
     });
 }
@@ -436,7 +438,7 @@ async fn stop(cluster: Arc<Cluster>, index: usize, no: NodeNo) {
     let (leave, granted) = tokio::sync::oneshot::channel();
     spawn_on(pid, async move {
         for _ in 0..30 {
-            let state = asked.directory.state(no);
+            let state = asked.metadata.state(no);
             let settled = |other: &NodeNo| {
                 let runs = asked.network.node(*other).map(|node| node.member.me.incarnation);
                 let is_known =
@@ -445,10 +447,10 @@ async fn stop(cluster: Arc<Cluster>, index: usize, no: NodeNo) {
             };
             let unavailable: BTreeSet<NodeNo> =
                 state.nodes.keys().copied().filter(|other| *other != no && !settled(other)).collect();
-            let command = DirectoryCommand::AcquireStop { copy: node.member.me, unavailable };
-            if asked.directory.propose(Some(no), command).await.is_ok() {
+            let command = MetadataCommand::AcquireStop { replica: node.member.me, unavailable };
+            if asked.metadata.propose(Some(no), command).await.is_ok() {
                 for _ in 0..20 {
-                    if node.member.copies.hand_over().await {
+                    if node.member.replicas.hand_over().await {
                         break;
                     }
                     sleep(ms(50)).await;
@@ -462,7 +464,7 @@ async fn stop(cluster: Arc<Cluster>, index: usize, no: NodeNo) {
     let granted = matches!(Sim::timeout(ms(8_000), granted).await, Ok(Ok(())));
     if granted && cluster.pid(index) == Some(pid) {
         cluster.network.counters.stop.add(1);
-        cluster.network.judge.hear(&Event::StopsWithLeave(no));
+        cluster.network.judge.on_event(&Event::StopsWithPermit(no));
         restarts::shut_down(&cluster, index).await;
         sleep(ms(100 + below(500))).await;
         cluster.boot(index);

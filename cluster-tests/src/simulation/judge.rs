@@ -1,7 +1,7 @@
 //! The judge: receives events, inspects the nodes every few milliseconds, and stops a run at the first invariant
 //! violation.
 
-use super::caches::Use;
+use super::caches::CacheHit;
 use super::client::Command;
 use super::invariants::{self, Invariant};
 use super::node::Node;
@@ -10,8 +10,8 @@ use super::statistics::Counters;
 use crate::linearizability::{History, PairInput, PairOutput, QueueInput, QueueOutput};
 use crate::serializability::Transaction;
 use bytes::Bytes;
-use larder_base::ids::{CopyId, NodeNo, PartitionId};
-use larder_cluster::directory::{DirectoryCommand, DirectoryResponse, DirectoryState};
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_cluster::metadata::{MetadataCommand, MetadataResponse, MetadataState};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,18 +26,18 @@ pub enum Event<'a> {
     },
     /// The metadata group decided on a command.
     Decided {
-        command: &'a DirectoryCommand,
-        response: &'a DirectoryResponse,
+        command: &'a MetadataCommand,
+        response: &'a MetadataResponse,
         /// The state after the command.
-        state: &'a Arc<DirectoryState>,
+        state: &'a Arc<MetadataState>,
     },
     /// A client learnt the outcome of a command.
     Answered(&'a Command),
     /// A node stops with the metadata group's permission.
-    StopsWithLeave(NodeNo),
+    StopsWithPermit(NodeNo),
     /// A process has ended. For each replica that ran in it: partition, generation and id, and whether its state is
     /// whole on disk.
-    Ended(&'a [((PartitionId, u32, CopyId), bool)]),
+    Ended(&'a [((PartitionId, u32, ReplicaId), bool)]),
     /// A node's disk no longer has the whole state of any of its replicas.
     StateLost(NodeNo),
     /// A node has started and joined.
@@ -63,11 +63,11 @@ pub struct Evidence<'a> {
     /// The commands on queues.
     pub queues: &'a History<QueueInput, QueueOutput>,
     /// The hits in client-side caches.
-    pub uses: &'a [Use],
+    pub uses: &'a [CacheHit],
     /// What was wrong with the order in which waiting clients were served at the end.
     pub line: Option<&'a str>,
     /// The latest metadata state.
-    pub directory: &'a DirectoryState,
+    pub metadata: &'a MetadataState,
     /// The nodes that run.
     pub nodes: &'a [Arc<Node>],
     /// Why the cluster did not settle, if it did not.
@@ -77,7 +77,7 @@ pub struct Evidence<'a> {
     /// Whether memory was limited, so that items may have been evicted.
     pub evicts: bool,
     /// Whether nodes wrote a WAL, so that no crash excuses a lost write.
-    pub keeps_all: bool,
+    pub has_wal: bool,
     pub counters: &'a Counters,
     /// The connection that read every key at the end.
     pub last_connection: u64,
@@ -139,22 +139,22 @@ impl Judge {
         }
     }
 
-    pub fn hear(&self, event: &Event<'_>) {
+    pub fn on_event(&self, event: &Event<'_>) {
         match event {
             Event::Fault(what) => self.note(|| format!("FAULT {what}")),
             Event::Decided { command, response, .. } => self.note(|| format!("metadata {command:?} -> {response:?}")),
             Event::Answered(command) => self.note(|| format!("client {command}")),
-            Event::StopsWithLeave(no) => self.note(|| format!("node {no} stops with leave")),
+            Event::StopsWithPermit(no) => self.note(|| format!("node {no} stops with leave")),
             Event::Back(no) => self.note(|| format!("node {no} is back")),
             Event::Ended(replicas) => self.note(|| format!("ended, and whole on disk: {replicas:?}")),
             Event::StateLost(no) => self.note(|| format!("node {no} has lost its state")),
             Event::GroupMessage { .. } => {}
         }
-        self.each(|invariant| invariant.hear(event));
+        self.each(|invariant| invariant.on_event(event));
     }
 
-    pub fn look(&self, scene: &Scene<'_>) {
-        self.each(|invariant| invariant.look(scene));
+    pub fn inspect(&self, scene: &Scene<'_>) {
+        self.each(|invariant| invariant.inspect(scene));
     }
 
     pub fn finish(&self, evidence: &Evidence<'_>) {

@@ -32,12 +32,12 @@ const TRIES: u32 = 5;
 pub async fn check(cluster: &Cluster) -> Result<(), String> {
     for number in 0..TRIES {
         let queue = format!("line{number}");
-        let Some(led) = Led::find(cluster, queue.as_bytes()) else {
+        let Some(led) = QueueLeader::find(cluster, queue.as_bytes()) else {
             sleep(ms(LOOKS.1)).await;
             continue;
         };
         // The clients that waited before have disconnected or timed out.
-        if number == 0 && !led.comes_to(0).await && led.leads_still() {
+        if number == 0 && !led.await_blocked(0).await && led.is_still_leader() {
             return Err(format!(
                 "{} wait at node {} though no client is blocked",
                 led.partition.waiting().0,
@@ -45,7 +45,7 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
             ));
         }
         let served = led.serve(cluster, queue.as_bytes()).await;
-        match led.leads_still() {
+        match led.is_still_leader() {
             true if served? => {
                 cluster.network.counters.line.add(CLIENTS as u64);
                 return Ok(());
@@ -57,15 +57,15 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
 }
 
 /// The leader's replica of a queue's partition.
-struct Led {
+struct QueueLeader {
     partition: Arc<Partition>,
     leader: NodeNo,
     term: u64,
 }
 
-impl Led {
+impl QueueLeader {
     fn find(cluster: &Cluster, queue: &[u8]) -> Option<Self> {
-        let count = cluster.directory.truth().partitions.len() as u16;
+        let count = cluster.metadata.latest_state().partitions.len() as u16;
         let index = PartitionId::of_slot(slot_of(queue), count).index();
         cluster.network.nodes().into_iter().find_map(|node| {
             let partition = Arc::clone(&node.member.routes.partitions()[index]);
@@ -77,13 +77,13 @@ impl Led {
         })
     }
 
-    fn leads_still(&self) -> bool {
+    fn is_still_leader(&self) -> bool {
         let state = self.partition.lock();
         (state.role, state.term) == (Role::Leader, self.term)
     }
 
     /// Waits until `count` clients are waiting; false if that takes too long.
-    async fn comes_to(&self, count: usize) -> bool {
+    async fn await_blocked(&self, count: usize) -> bool {
         for _ in 0..LOOKS.0 {
             if self.partition.waiting().0 == count {
                 return true;
@@ -103,7 +103,7 @@ impl Led {
             encode(&[b"BLPOP", queue, WAIT_SECONDS], &mut request);
             let _ = open.requests.send(request);
             line.push(open);
-            if !self.comes_to(before + number).await {
+            if !self.await_blocked(before + number).await {
                 return Ok(false);
             }
         }

@@ -1,14 +1,14 @@
 //! A node's links to the others: requests, messages between replicas, and forwarded commands.
 
-use super::directory::Directory;
+use super::metadata::MetadataGroup;
 use super::network::Network;
 use super::runtime::{Sim, ms, sleep, spawn};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
-use larder_cluster::forwarding::ForwardLinks;
-use larder_cluster::member_addresses::{PeerLinks, Place};
-use larder_cluster::service;
+use larder_cluster::membership::addresses::{MemberAddress, PeerLinks};
+use larder_cluster::routing::forwarding::ForwardLinks;
+use larder_cluster::rpc::service;
 use larder_peer::CallError;
 use larder_replication::raft::{GroupRpc, PeerUnreachable};
 use std::sync::{Arc, Weak};
@@ -18,7 +18,7 @@ use std::time::Duration;
 #[derive(Clone)]
 pub(super) struct Link {
     pub network: Weak<Network>,
-    pub directory: Arc<Directory>,
+    pub metadata: Arc<MetadataGroup>,
     pub me: NodeNo,
 }
 
@@ -34,15 +34,15 @@ impl Link {
         async { call.ok_or(CallError::NotSent)?.await }
     }
 
-    /// Like `Returning::stay_in_touch`.
-    pub async fn stay_in_touch(self, place: Place) {
+    /// Like `Returning::poll_peers`.
+    pub async fn poll_peers(self, place: MemberAddress) {
         for turn in 0.. {
             sleep(ms(3000)).await;
             let Some(network) = self.network.upgrade() else { return };
             let linked = self.connected();
             match linked.get(turn % linked.len().max(1)) {
-                Some(other) => network.exchange(&place, *other, &self.directory),
-                None => network.introduce(&place, &self.directory),
+                Some(other) => network.exchange(&place, *other, &self.metadata),
+                None => network.introduce(&place, &self.metadata),
             }
         }
     }
@@ -51,7 +51,7 @@ impl Link {
 impl PeerLinks for Link {
     fn link(&self) {
         if let Some(network) = self.network.upgrade() {
-            network.seek(self.me, &self.directory.state(self.me));
+            network.seek(self.me, &self.metadata.state(self.me));
         }
     }
 
@@ -69,7 +69,7 @@ impl PeerLinks for Link {
         Box::pin(self.request(to, service, body, timeout))
     }
 
-    fn tell_all(&self, service: u8, body: &Bytes) {
+    fn broadcast(&self, service: u8, body: &Bytes) {
         for other in self.connected() {
             let told = self.request(other, service, body.clone(), ms(500));
             spawn(async move { drop(told.await) });

@@ -5,7 +5,7 @@ use super::cluster::Cluster;
 use super::extras::{Stream, ask, is_refusal};
 use super::node::Connection;
 use crate::process::Value;
-use crate::serializability::{Fate, Step, Transaction};
+use crate::serializability::{Step, Transaction, TransactionOutcome};
 use std::sync::Arc;
 
 const LISTS: u64 = 4;
@@ -41,7 +41,7 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
             }
         });
         let steps = steps.collect();
-        if carry_out(&cluster, &mut open, client, steps).await.is_some() {
+        if execute(&cluster, &mut open, client, steps).await.is_some() {
             connection = Some(open);
         }
         stream.pause(60).await;
@@ -49,7 +49,12 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
 }
 
 /// Executes one transaction and records it. Returns its outcome, or `None` if the connection can no longer be used.
-async fn carry_out(cluster: &Cluster, open: &mut Connection, client: u32, mut steps: Vec<Step>) -> Option<Fate> {
+async fn execute(
+    cluster: &Cluster,
+    open: &mut Connection,
+    client: u32,
+    mut steps: Vec<Step>,
+) -> Option<TransactionOutcome> {
     let words = steps.iter().map(|step| match step {
         Step::Append { key, element, .. } => vec!["RPUSH".to_owned(), key.clone(), element.to_string()],
         Step::Read { key, .. } => vec!["LRANGE".to_owned(), key.clone(), "0".to_owned(), "-1".to_owned()],
@@ -62,27 +67,27 @@ async fn carry_out(cluster: &Cluster, open: &mut Connection, client: u32, mut st
         words.iter().map(|words| words.iter().map(|word| word.as_bytes()).collect()).collect();
     let commands: Vec<&[&[u8]]> = commands.iter().map(Vec::as_slice).collect();
     let (replies, invoked_ns, returned_ns) = ask(cluster, open, &commands, REPLY_TIMEOUT_MS).await;
-    let fate = match replies.as_ref().and_then(|replies| replies.last()) {
-        None => Fate::Unknown,
-        Some(Value::Error(error)) if is_refusal(error) => Fate::Refused,
-        Some(Value::Error(_)) => Fate::Unknown,
+    let outcome = match replies.as_ref().and_then(|replies| replies.last()) {
+        None => TransactionOutcome::Unknown,
+        Some(Value::Error(error)) if is_refusal(error) => TransactionOutcome::Refused,
+        Some(Value::Error(_)) => TransactionOutcome::Unknown,
         Some(reply) if is_single => {
-            steps[0].hear(reply);
-            Fate::Done
+            steps[0].record_reply(reply);
+            TransactionOutcome::Done
         }
         Some(Value::Array(Some(replies))) if replies.len() == steps.len() => {
-            steps.iter_mut().zip(replies).for_each(|(step, reply)| step.hear(reply));
-            Fate::Done
+            steps.iter_mut().zip(replies).for_each(|(step, reply)| step.record_reply(reply));
+            TransactionOutcome::Done
         }
         Some(other) => panic!("EXEC of {steps:?} is answered {other:?}"),
     };
-    cluster.record_transaction(Transaction { client, steps, fate, invoked_ns, returned_ns });
-    replies.map(|_| fate)
+    cluster.record_transaction(Transaction { client, steps, outcome, invoked_ns, returned_ns });
+    replies.map(|_| outcome)
 }
 
 impl Step {
     /// Records the server's reply.
-    fn hear(&mut self, reply: &Value) {
+    fn record_reply(&mut self, reply: &Value) {
         match (self, reply) {
             (Self::Append { length, .. }, Value::Integer(now)) => *length = usize::try_from(*now).ok(),
             (Self::Read { list, .. }, Value::Array(Some(elements))) => {
@@ -102,7 +107,7 @@ pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
         loop {
             let mut open = cluster.connect().ok_or("no node runs at rest")?;
             let steps = vec![Step::Read { key: key.clone(), list: None }];
-            if carry_out(cluster, &mut open, client, steps).await == Some(Fate::Done) {
+            if execute(cluster, &mut open, client, steps).await == Some(TransactionOutcome::Done) {
                 break;
             }
             tries += 1;

@@ -11,10 +11,8 @@
 
 mod absences;
 mod caches;
-mod chat;
 mod client;
 mod cluster;
-mod directory;
 mod disk;
 mod extras;
 mod faults;
@@ -24,10 +22,12 @@ mod lasting;
 mod line;
 mod link;
 mod lists;
+mod metadata;
 mod network;
 mod node;
 mod port;
 mod power;
+mod pubsub;
 mod queues;
 mod restarts;
 mod run;

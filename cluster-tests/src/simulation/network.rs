@@ -4,17 +4,18 @@
 //! groups may be lost, late or duplicated. Requests with a reply (forwarded commands, orders) may be lost with their
 //! link but are never duplicated, because a stream delivers each of them once.
 
-use super::directory::Directory;
 use super::judge::{Event, Judge};
+use super::metadata::MetadataGroup;
 use super::node::Node;
-use super::runtime::{Pid, Sim, WORLD, current, ms, sleep, spawn_on};
+use super::runtime::{ENV, Pid, Sim, current, ms, sleep, spawn_on};
 use super::statistics::Counters;
 use super::streams::Streams;
 use bytes::Bytes;
 use larder_base::ids::NodeNo;
-use larder_cluster::directory::DirectoryState;
-use larder_cluster::member_addresses::{Heard, Place, to_be_linked};
-use larder_cluster::{forwarding, service};
+use larder_cluster::membership::addresses::{AnnouncedAddresses, MemberAddress, dial_targets};
+use larder_cluster::metadata::MetadataState;
+use larder_cluster::routing::forwarding;
+use larder_cluster::rpc::service;
 use larder_peer::CallError;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ const RETRANSMITTED_PERMILLE: u32 = 500;
 
 /// Delay, loss and duplication rates of the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// Longest ordinary delay in one direction, in microseconds.
     pub delay_us_max: u64,
     /// Messages that take much longer, per thousand.
@@ -40,13 +41,13 @@ pub struct Weather {
     pub doubled_permille: u32,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// Short delays and nothing else.
     pub const FAIR: Self = Self { delay_us_max: 400, late_permille: 0, lost_permille: 0, doubled_permille: 0 };
 }
 
 struct State {
-    weather: Weather,
+    conditions: NetworkConditions,
     nodes: BTreeMap<NodeNo, Arc<Node>>,
     /// The processes of running nodes, registered or not.
     processes: BTreeMap<NodeNo, Pid>,
@@ -60,17 +61,17 @@ struct State {
     /// The addresses at which each node looks for others. Of two nodes, the one with the lower number connects.
     sought: BTreeMap<NodeNo, BTreeMap<NodeNo, u16>>,
     /// The peer addresses that each node has learned from announcements.
-    told: BTreeMap<NodeNo, Heard>,
+    told: BTreeMap<NodeNo, AnnouncedAddresses>,
 }
 
 impl State {
     /// Whether no message gets through in this direction.
     fn is_cut(&self, from: NodeNo, to: NodeNo) -> bool {
-        from != to && (self.is_torn(from, to) || !self.is_found(from.min(to), from.max(to)))
+        from != to && (self.is_partitioned(from, to) || !self.is_found(from.min(to), from.max(to)))
     }
 
     /// Whether a network partition blocks this direction.
-    fn is_torn(&self, from: NodeNo, to: NodeNo) -> bool {
+    fn is_partitioned(&self, from: NodeNo, to: NodeNo) -> bool {
         let misses = |one, other| self.isolated.get(&one).is_some_and(|found| !found.contains(&other));
         self.cut.contains(&(from, to)) || misses(from, to) || misses(to, from)
     }
@@ -91,9 +92,9 @@ pub struct Network {
 
 impl Network {
     /// A network without nodes.
-    pub fn new(weather: Weather, counters: Arc<Counters>, judge: Arc<Judge>) -> Arc<Self> {
+    pub fn new(conditions: NetworkConditions, counters: Arc<Counters>, judge: Arc<Judge>) -> Arc<Self> {
         let state = State {
-            weather,
+            conditions,
             nodes: BTreeMap::new(),
             processes: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -120,10 +121,10 @@ impl Network {
 
     /// Makes node `no` look for its peers at the addresses in the metadata state, or at those that were announced to
     /// it.
-    pub fn seek(&self, no: NodeNo, state: &DirectoryState) {
+    pub fn seek(&self, no: NodeNo, state: &MetadataState) {
         let mut this = self.state.lock();
         let places = this.told.entry(no).or_default().places(state);
-        let sought = to_be_linked(places).into_iter().map(|(other, peer)| (other, peer.port)).collect();
+        let sought = dial_targets(places).into_iter().map(|(other, peer)| (other, peer.port)).collect();
         this.sought.insert(no, sought);
         drop(this);
         self.note_links();
@@ -131,13 +132,13 @@ impl Network {
 
     /// A node that has started again announces its address to all nodes that it can reach, and they send it the
     /// addresses of the others.
-    pub fn introduce(&self, place: &Place, directory: &Directory) {
-        self.answering(place.no).into_iter().for_each(|other| self.exchange(place, other, directory));
+    pub fn introduce(&self, place: &MemberAddress, metadata: &MetadataGroup) {
+        self.answering(place.no).into_iter().for_each(|other| self.exchange(place, other, metadata));
     }
 
     /// Exchanges addresses with one node.
-    pub fn exchange(&self, place: &Place, other: NodeNo, directory: &Directory) {
-        let known = directory.state(other);
+    pub fn exchange(&self, place: &MemberAddress, other: NodeNo, metadata: &MetadataGroup) {
+        let known = metadata.state(other);
         {
             let mut state = self.state.lock();
             let heard = state.told.entry(other).or_default();
@@ -149,7 +150,7 @@ impl Network {
             }
         }
         self.seek(other, &known);
-        self.seek(place.no, &directory.state(place.no));
+        self.seek(place.no, &metadata.state(place.no));
     }
 
     /// The nodes that `no` reaches if it tries every address.
@@ -157,7 +158,7 @@ impl Network {
         let state = self.state.lock();
         let works = |pid: &Pid| !current().is_paused(*pid);
         let others = state.processes.iter().filter(|(other, pid)| **other != no && works(pid));
-        let cut = |other| state.is_torn(no, other) || state.is_torn(other, no);
+        let cut = |other| state.is_partitioned(no, other) || state.is_partitioned(other, no);
         others.map(|(other, _)| *other).filter(|other| !cut(*other)).collect()
     }
 
@@ -234,8 +235,8 @@ impl Network {
         self.note_links();
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.state.lock().weather = weather;
+    pub fn set_conditions(&self, conditions: NetworkConditions) {
+        self.state.lock().conditions = conditions;
     }
 
     /// Whether two nodes are connected and the process of the second one is not paused.
@@ -263,7 +264,7 @@ impl Network {
             self.counters.message_cut.add(1);
             return false;
         }
-        let lost = chance(state.weather.lost_permille);
+        let lost = chance(state.conditions.lost_permille);
         if lost {
             self.counters.message_lost.add(1);
         }
@@ -272,12 +273,12 @@ impl Network {
 
     /// The delay of the next message.
     pub fn delay(&self) -> Duration {
-        let weather = self.state.lock().weather;
-        let late = chance(weather.late_permille);
+        let conditions = self.state.lock().conditions;
+        let late = chance(conditions.late_permille);
         if late {
             self.counters.message_late.add(1);
         }
-        let longest = if late { 60_000 } else { weather.delay_us_max };
+        let longest = if late { 60_000 } else { conditions.delay_us_max };
         Duration::from_micros(current().draw(|rng| rng.random_range(20..=longest.max(21))))
     }
 
@@ -294,7 +295,7 @@ impl Network {
             return self.call_in_order(from, to, body, timeout).await;
         }
         let (done, answer) = oneshot::channel();
-        spawn_on(WORLD, self.transit(from, to, service, body, done));
+        spawn_on(ENV, self.transit(from, to, service, body, done));
         match Sim::timeout(timeout, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(CallError::Lost),
@@ -317,7 +318,7 @@ impl Network {
             return;
         }
         if service == service::GROUP {
-            self.judge.hear(&Event::GroupMessage { body: &body });
+            self.judge.on_event(&Event::GroupMessage { body: &body });
         }
         sleep(self.delay()).await;
         // Messages for a suspended machine are retransmitted some time after it resumes.
@@ -333,11 +334,11 @@ impl Network {
             self.retransmit((from, to), service, body);
             return self.lose((from, to), service, done).await;
         }
-        let doubled = self.state.lock().weather.doubled_permille;
+        let doubled = self.state.lock().conditions.doubled_permille;
         if service == service::GROUP && chance(doubled) {
             self.counters.message_doubled.add(1);
             let (network, body, delay) = (Arc::clone(&self), body.clone(), self.delay() + self.delay());
-            spawn_on(WORLD, async move {
+            spawn_on(ENV, async move {
                 sleep(delay).await;
                 drop(network.deliver(from, to, service, body));
             });
@@ -363,12 +364,12 @@ impl Network {
     /// request id are delivered: the next connection closes the previous one, and other commands have no further
     /// protection.
     fn retransmit(self: &Arc<Self>, (from, to): (NodeNo, NodeNo), service: u8, body: Bytes) {
-        if forwarding::has_receipt(service, &body) && chance(RETRANSMITTED_PERMILLE) {
+        if forwarding::has_request_id(service, &body) && chance(RETRANSMITTED_PERMILLE) {
             let network = Arc::clone(self);
             // No connection reaches a later process of the node.
             let process = move |network: &Self| network.state.lock().processes.get(&to).copied();
             let receiver = process(self);
-            spawn_on(WORLD, async move {
+            spawn_on(ENV, async move {
                 sleep(ms(below(3000))).await;
                 if network.is_linked(from, to) && process(&network) == receiver {
                     network.counters.message_retransmitted.add(1);

@@ -2,33 +2,34 @@
 //!
 //! Only the links, the metadata group and the clients' sockets are simulated.
 
-use super::directory::{Directory, View};
 use super::disk;
 use super::link::Link;
+use super::metadata::{MetadataGroup, View};
 use super::network::Network;
 use super::port::Port;
-use super::runtime::{Pid, Sim, boot_ns, current, ms, sleep, spawn, spawn_on, world};
+use super::runtime::{Pid, Sim, boot_ns, current, env, ms, sleep, spawn, spawn_on};
 use bytes::Bytes;
-use larder::conversation::Conversation;
 use larder::dispatch::{Dispatcher, MemoryGate};
-use larder_base::ids::{CopyId, Incarnation, NodeName, NodeNo};
+use larder::executor::ClientExecutor;
+use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::HostPort;
-use larder_cluster::directory::{Applied, DirectoryCommand, DirectoryError, Registration};
-use larder_cluster::inspection::Inspection;
-use larder_cluster::member::{Member, Surroundings};
-use larder_cluster::member_addresses::Place;
-use larder_cluster::{forwarding, service};
-use larder_engine::bus::{exchange, hearing};
+use larder_cluster::member::{Member, MemberDependencies};
+use larder_cluster::membership::addresses::MemberAddress;
+use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError, Registration};
+use larder_cluster::recovery::inspection::Inspection;
+use larder_cluster::routing::forwarding;
+use larder_cluster::rpc::service;
+use larder_engine::bus::{exchange, receiver};
 use larder_engine::client::session::{Client, PortKind, Session};
 use larder_engine::node::NodePort;
-use larder_engine::scripting::sharing;
+use larder_engine::scripting::propagation;
 use larder_engine::spec::table;
-use larder_engine::tracking::vigil;
+use larder_engine::tracking::watchdog;
 use larder_keyspace::{EvictionPolicy, LfuParameters};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
-use larder_replication::partition::upkeep::Upkeep;
-use larder_replication::partition::{Refusal, ShareOutcome};
+use larder_replication::partition::maintenance::Maintenance;
+use larder_replication::partition::{Refusal, SubBatchOutcome};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -69,14 +70,14 @@ pub struct NodeSettings {
     /// Eviction policy.
     pub policy: EvictionPolicy,
     /// Whether clients use client-side caching, so that nodes must send each other invalidations.
-    pub tells_changes: bool,
+    pub sends_invalidations: bool,
 }
 
 /// Registers the node and starts to serve. Runs in the node's own process; `None` if the metadata group refuses the
 /// node.
 pub async fn start(
     network: Arc<Network>,
-    directory: Arc<Directory>,
+    metadata: Arc<MetadataGroup>,
     identity: Identity,
     settings: NodeSettings,
     disk: Option<Arc<disk::Disk>>,
@@ -109,9 +110,9 @@ pub async fn start(
     let pid = current().process();
     let registering = async {
         loop {
-            match directory.propose(identity.no, DirectoryCommand::RegisterNode(registration.clone())).await {
+            match metadata.propose(identity.no, MetadataCommand::RegisterNode(registration.clone())).await {
                 Ok(Applied::Registered { no }) => break Some(no),
-                Ok(_) | Err(DirectoryError::Refused(_)) => break None,
+                Ok(_) | Err(MetadataError::Refused(_)) => break None,
                 Err(_) => sleep(ms(200)).await,
             }
         }
@@ -119,7 +120,7 @@ pub async fn start(
     let introducing = async {
         loop {
             if let Some(no) = identity.no {
-                network.introduce(&Place { no, incarnation, peer: registration.peer.clone() }, &directory);
+                network.introduce(&MemberAddress { no, incarnation, peer: registration.peer.clone() }, &metadata);
             }
             sleep(ms(50 + super::network::below(200))).await;
         }
@@ -132,18 +133,18 @@ pub async fn start(
     if !network.starts(no, pid, identity.port) {
         return None;
     }
-    let me = CopyId { node: no, incarnation };
+    let me = ReplicaId { node: no, incarnation };
     let state = loop {
-        let state = directory.state(no);
+        let state = metadata.state(no);
         if state.nodes.get(&no).is_some_and(|node| node.incarnation == me.incarnation) {
             break state;
         }
         sleep(ms(20)).await;
     };
-    let link = Link { network: Arc::downgrade(&network), directory: Arc::clone(&directory), me: no };
-    let surroundings = Surroundings {
-        world: world(),
-        directory: Arc::new(View { directory, me: no }),
+    let link = Link { network: Arc::downgrade(&network), metadata: Arc::clone(&metadata), me: no };
+    let surroundings = MemberDependencies {
+        env: env(),
+        metadata: Arc::new(View { metadata, me: no }),
         links: Arc::new(link.clone()),
         forwarder: Arc::new(link.clone()),
         rpc: Arc::new(link.clone()),
@@ -161,7 +162,7 @@ pub async fn start(
         last.0 += 1;
         Ok(*last)
     });
-    spawn(link.stay_in_touch(Place { no, incarnation, peer: registration.peer }));
+    spawn(link.poll_peers(MemberAddress { no, incarnation, peer: registration.peer }));
     Some(node)
 }
 
@@ -169,23 +170,24 @@ impl Node {
     fn new(pid: Pid, member: Arc<Member<Sim>>, settings: NodeSettings) -> Self {
         let Member { routes, room, .. } = &*member;
         let stats = Arc::new(Stats::new(table::named().len()));
-        let upkeep = Upkeep::within(world(), Arc::clone(routes.partitions()), Arc::clone(room), Arc::clone(&stats));
-        upkeep.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
-        spawn(Arc::clone(&upkeep).run());
+        let maintenance =
+            Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(room), Arc::clone(&stats));
+        maintenance.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
+        spawn(Arc::clone(&maintenance).run());
         let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));
-        if settings.tells_changes {
+        if settings.sends_invalidations {
             spawn(member.messages.serve(&port));
-            spawn(vigil::run(Arc::downgrade(&port)));
-            spawn(sharing::learn(Arc::downgrade(&port)));
+            spawn(watchdog::run(Arc::downgrade(&port)));
+            spawn(propagation::learn(Arc::downgrade(&port)));
         }
-        let gate = upkeep as Arc<dyn MemoryGate>;
-        let dispatcher = Dispatcher::within(world(), Arc::clone(routes), Arc::clone(&port), gate, stats);
+        let gate = maintenance as Arc<dyn MemoryGate>;
+        let dispatcher = Dispatcher::within(env(), Arc::clone(routes), Arc::clone(&port), gate, stats);
         Self { pid, member, dispatcher, port }
     }
 
     /// Number of resyncs of this node's replicas.
-    pub fn copies_refilled(&self) -> u64 {
-        self.port.stats().copies_refilled.load(Ordering::Relaxed)
+    pub fn replicas_resynced(&self) -> u64 {
+        self.port.stats().replicas_resynced.load(Ordering::Relaxed)
     }
 
     /// Serves a request of another node; runs in this node's process.
@@ -194,7 +196,7 @@ impl Node {
             service::FORWARD | service::WAIT => {
                 let outcome = match forwarding::decode_request(body) {
                     Ok(request) => self.dispatcher.serve_forward(request, from).await,
-                    Err(_) => ShareOutcome::Refused(Refusal::NoCopy),
+                    Err(_) => SubBatchOutcome::Refused(Refusal::NoReplica),
                 };
                 forwarding::encode_outcome(&outcome)
             }
@@ -202,12 +204,12 @@ impl Node {
                 let requests = forwarding::decode_requests(body).expect("messages come whole");
                 forwarding::encode_outcomes(&self.dispatcher.serve_reads(requests, from).await)
             }
-            service::MESSAGES if hearing::is_batch(&body) || body[..] == [vigil::ASK] => {
+            service::MESSAGES if receiver::is_batch(&body) || body[..] == [watchdog::ASK] => {
                 self.member.messages.answer(from, body).await
             }
             service::MESSAGES => exchange::answer(&*self.port, body),
             service::LEADERS => {
-                self.member.hear(from, number, body);
+                self.member.on_message(from, number, body);
                 Bytes::new()
             }
             _ => self.member.answer(number, body).await,
@@ -223,9 +225,9 @@ impl Node {
         spawn_on(self.pid, async move {
             let address = ([127, 0, 0, 1], 1).into();
             let client = node.port.clients().register(address, address, boot_ns() / 1_000_000);
-            let _registered = Registered(&*node.port, client.id);
+            let _registered = ClientGuard(&*node.port, client.id);
             let session = Session::new(Arc::clone(&client), port, true);
-            let mut conversation = Conversation::new(Arc::clone(&node.dispatcher), session);
+            let mut executor = ClientExecutor::new(Arc::clone(&node.dispatcher), session);
             let (mut decoder, mut batch) = (RequestDecoder::default(), CommandBatch::default());
             let mut out = ReplyBuffer::default();
             decoder.set_authenticated(true);
@@ -236,11 +238,11 @@ impl Node {
                         decoder.decode(&input[from..], &mut batch, BATCH_COMMANDS_MAX).expect("it is well-formed");
                     let mut at = 0;
                     while at < batch.len() {
-                        at = conversation.execute(&input[from..], &batch, at, &mut out).await;
-                        if conversation.is_parked() {
+                        at = executor.execute(&input[from..], &batch, at, &mut out).await;
+                        if executor.is_parked() {
                             tokio::select! {
                                 biased;
-                                () = conversation.finish_wait(&mut out) => {}
+                                () = executor.finish_wait(&mut out) => {}
                                 more = incoming.recv() => {
                                     assert!(more.is_none(), "nothing is sent behind a command that waits");
                                     return;
@@ -250,7 +252,7 @@ impl Node {
                     }
                     from += used;
                 }
-                conversation.until_logged().await;
+                executor.until_logged().await;
                 if outgoing.send(out.take()).is_err() {
                     return;
                 }
@@ -261,9 +263,9 @@ impl Node {
 }
 
 /// Unregisters a client when its connection ends.
-struct Registered<'a>(&'a dyn NodePort, u64);
+struct ClientGuard<'a>(&'a dyn NodePort, u64);
 
-impl Drop for Registered<'_> {
+impl Drop for ClientGuard<'_> {
     fn drop(&mut self) {
         self.0.clients().unregister(self.1);
     }

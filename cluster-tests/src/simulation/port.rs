@@ -1,20 +1,20 @@
 //! A simulated node as commands see it. Only what data commands and CLIENT TRACKING need is implemented.
 
-use super::runtime::{Sim, world};
+use super::runtime::{Sim, env};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use larder_base::env::Env;
 use larder_base::ids::DatabaseNo;
-use larder_base::layout::{KeyOrder, KeyPlan, Layout};
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, Topology};
-use larder_base::world::World;
-use larder_cluster::directory::{Applied, DirectoryCommand, DirectoryError};
 use larder_cluster::member::Member;
+use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError};
 use larder_config::Settings;
 use larder_engine::client::session::Clients;
 use larder_engine::exec::observers::Observers;
 use larder_engine::node::{
-    ClusterStatus, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder,
-    ShutdownMode, SlotKeys,
+    CheckpointRequest, ClusterStatus, KeyspaceStats, Link, MemoryStats, MergeError, NodeFacts, NodePort,
+    PersistenceStats, ShutdownMode, SlotKeys,
 };
 use larder_telemetry::Stats;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Port {
 }
 
 /// The reply to requests that no simulated client makes.
-fn not_here<T: Send + 'static>() -> BoxFuture<'static, Result<T, String>> {
+fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, String>> {
     Box::pin(async { Err("ERR not in a simulation".into()) })
 }
 
@@ -71,16 +71,16 @@ impl NodePort for Port {
         self.member.routes.partitions().iter().for_each(|partition| partition.observe(observers.clone()));
     }
 
-    fn world(&self) -> World {
-        world()
+    fn env(&self) -> Env {
+        env()
     }
 
     fn ask_other_nodes(&self, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.member.messages.ask_others(request)
     }
 
-    fn leadership(&self) -> u64 {
-        self.member.routes.leadership()
+    fn leader_fingerprint(&self) -> u64 {
+        self.member.routes.leader_fingerprint()
     }
 
     fn link_changes(&self) -> u64 {
@@ -88,18 +88,18 @@ impl NodePort for Port {
     }
 
     fn key_plan(&self) -> KeyPlan {
-        self.member.directory.state().keys
+        self.member.metadata.state().keys
     }
 
-    fn order_keys(&self, order: KeyOrder) -> BoxFuture<'static, Result<Layout, KeysUnmoved>> {
-        let directory = Arc::clone(&self.member.directory);
+    fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
+        let metadata = Arc::clone(&self.member.metadata);
         Box::pin(async move {
-            match directory.propose(DirectoryCommand::Keys(order)).await {
+            match metadata.propose(MetadataCommand::Keys(order)).await {
                 Ok(Applied::Arranging(layout)) => Ok(layout),
-                Ok(_) => Ok(directory.state().keys.layout),
+                Ok(_) => Ok(metadata.state().keys.layout),
                 Err(error) => {
-                    let refused = matches!(error, DirectoryError::Refused(_));
-                    Err(KeysUnmoved { refused, reason: error.to_string() })
+                    let refused = matches!(error, MetadataError::Refused(_));
+                    Err(MergeError { refused, reason: error.to_string() })
                 }
             }
         })
@@ -113,12 +113,12 @@ impl NodePort for Port {
         &self.facts
     }
 
-    fn keyspace(&self) -> KeyspaceFigures {
-        KeyspaceFigures::default()
+    fn keyspace(&self) -> KeyspaceStats {
+        KeyspaceStats::default()
     }
 
-    fn memory(&self) -> MemoryFigures {
-        MemoryFigures::default()
+    fn memory(&self) -> MemoryStats {
+        MemoryStats::default()
     }
 
     fn readiness(&self) -> Result<(), String> {
@@ -126,15 +126,15 @@ impl NodePort for Port {
     }
 
     fn shutdown(&self, _mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
-        not_here()
+        unsupported()
     }
 
-    fn save(&self, _order: SaveOrder, _everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
-        not_here()
+    fn save(&self, _order: CheckpointRequest, _everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
+        unsupported()
     }
 
-    fn saves(&self) -> SaveFigures {
-        SaveFigures::default()
+    fn saves(&self) -> PersistenceStats {
+        PersistenceStats::default()
     }
 
     fn abort_shutdown(&self) -> bool {
@@ -158,14 +158,14 @@ impl NodePort for Port {
     }
 
     fn drain(&self, _node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {
-        not_here()
+        unsupported()
     }
 
     fn remove(&self, _node: String, _force_quorum: bool) -> BoxFuture<'static, Result<(), String>> {
-        not_here()
+        unsupported()
     }
 
     fn meet(&self, _other: HostPort, _peer_port: Option<u16>) -> BoxFuture<'static, Result<(), String>> {
-        not_here()
+        unsupported()
     }
 }

@@ -2,11 +2,11 @@
 //! write.
 
 use super::cluster::Cluster;
-use super::disk::Harm;
-use super::faults::{crash, tell};
+use super::disk::DiskDamage;
+use super::faults::{crash, record_fault};
 use super::judge::Event;
 use super::network::{below, chance};
-use super::runtime::{WORLD, ms, sleep, spawn_on};
+use super::runtime::{ENV, ms, sleep, spawn_on};
 use larder_base::ids::NodeNo;
 use std::sync::Arc;
 
@@ -49,11 +49,11 @@ pub(super) async fn spoil_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo)
         return;
     }
     cut(cluster, None);
-    let harm = Harm::draw();
+    let harm = DiskDamage::draw();
     cluster.network.counters.disk_spoiled.add(1);
-    tell(cluster, format!("the disk of node {no}: {harm:?}"));
+    record_fault(cluster, format!("the disk of node {no}: {harm:?}"));
     disk.suffer(harm, &backup);
-    cluster.network.judge.hear(&Event::StateLost(no));
+    cluster.network.judge.on_event(&Event::StateLost(no));
     cluster.until_logged().await;
 }
 
@@ -61,9 +61,9 @@ pub(super) fn fill_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     let Some(disk) = cluster.disk(index).filter(|disk| !disk.is_full()) else { return };
     let time = ms(100 + below(3000));
     cluster.network.counters.disk_full.add(1);
-    tell(cluster, format!("the disk of node {no} is full for {time:?}"));
+    record_fault(cluster, format!("the disk of node {no} is full for {time:?}"));
     disk.set_full(true);
-    spawn_on(WORLD, async move {
+    spawn_on(ENV, async move {
         sleep(time).await;
         disk.set_full(false);
     });

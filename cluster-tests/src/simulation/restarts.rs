@@ -3,13 +3,13 @@
 
 use super::cluster::Cluster;
 use super::disk::Persistence;
-use super::faults::{crash, tell};
+use super::faults::{crash, record_fault};
 use super::judge::Event;
 use super::network::{below, chance};
 use super::node::Node;
-use super::runtime::{Sim, WORLD, current, ms, sleep, spawn_on};
+use super::runtime::{ENV, Sim, current, ms, sleep, spawn_on};
 use larder_base::ids::NodeNo;
-use larder_replication::partition::EarlyEntry;
+use larder_replication::partition::SpeculativeEntry;
 use openraft::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +40,8 @@ pub(super) async fn shut_down(cluster: &Cluster, index: usize) {
 pub(super) fn restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo, after: Duration) {
     let (cluster, off) = (Arc::clone(cluster), downtime());
     cluster.network.counters.shutdown.add(1);
-    tell(&cluster, format!("node {no} shuts down in {after:?}, and comes back after {off:?}"));
-    spawn_on(WORLD, async move {
+    record_fault(&cluster, format!("node {no} shuts down in {after:?}, and comes back after {off:?}"));
+    spawn_on(ENV, async move {
         sleep(after).await;
         if !cluster.load_is_over() {
             shut_down(&cluster, index).await;
@@ -69,10 +69,10 @@ pub(super) fn reboot(cluster: &Arc<Cluster>, one: usize) {
     for (index, no) in cluster.running().into_iter().filter(|(index, _)| all || *index == one) {
         let Some(disk) = cluster.disk(index) else { continue };
         cluster.network.counters.reboot.add(1);
-        tell(cluster, format!("the machine of node {no} loses power"));
+        record_fault(cluster, format!("the machine of node {no} loses power"));
         crash(cluster, index, no, downtime());
         if disk.lose_power() {
-            cluster.network.judge.hear(&Event::StateLost(no));
+            cluster.network.judge.on_event(&Event::StateLost(no));
         }
     }
 }
@@ -86,10 +86,10 @@ pub(super) async fn roll_back(cluster: &Arc<Cluster>, index: usize, no: NodeNo) 
     let image = disk.image();
     sleep(ms(below(1000))).await;
     cluster.network.counters.rollback.add(1);
-    tell(cluster, format!("the disk of node {no} is rolled back"));
+    record_fault(cluster, format!("the disk of node {no} is rolled back"));
     crash(cluster, index, no, ms(1 + below(300)));
     disk.restore(&image);
-    cluster.network.judge.hear(&Event::StateLost(no));
+    cluster.network.judge.on_event(&Event::StateLost(no));
     sleep(ms(300)).await;
     cluster.until_logged().await;
 }
@@ -97,9 +97,13 @@ pub(super) async fn roll_back(cluster: &Arc<Cluster>, index: usize, no: NodeNo) 
 /// Pauses a leader that has executed a script speculatively. If the entry is lost, the other nodes are killed before it
 /// has resynced.
 pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
-    let find = async |is_meant: fn(EarlyEntry) -> bool| {
+    let find = async |is_meant: fn(SpeculativeEntry) -> bool| {
         let has = |node: &Arc<Node>| {
-            node.member.routes.partitions().iter().any(|partition| partition.lock().early_entry().is_some_and(is_meant))
+            node.member
+                .routes
+                .partitions()
+                .iter()
+                .any(|partition| partition.lock().speculative_entry().is_some_and(is_meant))
         };
         for _ in 0..4000 {
             if let Some(node) = cluster.network.nodes().into_iter().find(has) {
@@ -110,7 +114,7 @@ pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
         None
     };
     let Some((no, pid)) = find(|_| true).await else { return };
-    tell(cluster, format!("node {no} is paused and cut off during a script"));
+    record_fault(cluster, format!("node {no} is paused and cut off during a script"));
     let others: Vec<_> = cluster.running().into_iter().filter(|(_, other)| *other != no).collect();
     others.iter().for_each(|(_, other)| cluster.network.cut(no, *other));
     current().pause(pid);

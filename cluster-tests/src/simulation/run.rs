@@ -7,14 +7,14 @@ use super::disk::Persistence;
 use super::extras::{Extras, Stream};
 use super::faults::{self, DISK_FAULTS, FAULTS, Fault, Plan, RESTART_FAULTS};
 use super::judge::{Evidence, Judge, Violation};
-use super::network::{Network, Weather, below, chance};
+use super::network::{Network, NetworkConditions, below, chance};
 use super::node::NodeSettings;
 use super::runtime::{Handle, MachineClock, Sim, current, executor, ms, sleep};
 use super::statistics::Counters;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
-use larder_base::layout::Layout;
-use larder_base::level::Level;
-use larder_cluster::directory::{DirectoryCommand, Settings};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_cluster::metadata::{MetadataCommand, Settings};
 use larder_keyspace::EvictionPolicy;
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
@@ -60,7 +60,7 @@ pub struct Shape {
     pub load: Load,
     /// For how long the clients go on after the last fault, in milliseconds.
     pub load_ms: u64,
-    /// The faults. A long history uses only the plan's `weather`.
+    /// The faults. A long history uses only the plan's `conditions`.
     pub plan: Plan,
     /// Whether it is a long history.
     pub long: bool,
@@ -76,10 +76,10 @@ impl Shape {
         if kinds.is_empty() {
             kinds.push(FAULTS[below(FAULTS.len() as u64) as usize]);
         }
-        let weather = match below(3) {
-            0 => Weather::FAIR,
-            1 => Weather { delay_us_max: 3_000, late_permille: 5, lost_permille: 5, doubled_permille: 5 },
-            _ => Weather { delay_us_max: 1_000, late_permille: 20, lost_permille: 0, doubled_permille: 30 },
+        let conditions = match below(3) {
+            0 => NetworkConditions::FAIR,
+            1 => NetworkConditions { delay_us_max: 3_000, late_permille: 5, lost_permille: 5, doubled_permille: 5 },
+            _ => NetworkConditions { delay_us_max: 1_000, late_permille: 20, lost_permille: 0, doubled_permille: 30 },
         };
         // A single node writes its WAL without a Raft group.
         let is_alone = focus == [Fault::PowerCut] && chance(300);
@@ -104,7 +104,7 @@ impl Shape {
         // A restart takes a second or two, and clients have to get writes in between.
         let pause_ms_max =
             if focus.iter().any(|kind| RESTART_FAULTS.contains(kind)) && chance(600) { 3000 } else { 900 };
-        let plan = Plan { kinds, count, pause_ms_max, machines_max: machines + 2, weather };
+        let plan = Plan { kinds, count, pause_ms_max, machines_max: machines + 2, conditions };
         let skewed = plan.kinds.iter().any(|kind| matches!(kind, Fault::ClockJump | Fault::ClockDrift)) || chance(200);
         Self { machines, partitions: 1 + below(3) as u16, limited, skewed, load, load_ms: 1_500, plan, long: false }
     }
@@ -112,9 +112,9 @@ impl Shape {
     /// The parameters of a long history. It has fewer clients, correct clocks and a more reliable network: short runs
     /// cover those.
     fn draw_long() -> Self {
-        let weather = match below(3) {
-            0 => Weather { delay_us_max: 3_000, late_permille: 5, lost_permille: 5, doubled_permille: 5 },
-            _ => Weather::FAIR,
+        let conditions = match below(3) {
+            0 => NetworkConditions { delay_us_max: 3_000, late_permille: 5, lost_permille: 5, doubled_permille: 5 },
+            _ => NetworkConditions::FAIR,
         };
         let load = Load {
             clients: 3,
@@ -124,7 +124,7 @@ impl Shape {
             kinds: KINDS.map(|kind| matches!(kind, KeyKind::Register | KeyKind::Log | KeyKind::Counter)),
         };
         let machines = if chance(700) { 3 } else { 4 };
-        let plan = Plan { kinds: Vec::new(), count: 0, pause_ms_max: 0, machines_max: machines, weather };
+        let plan = Plan { kinds: Vec::new(), count: 0, pause_ms_max: 0, machines_max: machines, conditions };
         let partitions = 3 + below(2) as u16;
         Self { machines, partitions, limited: false, skewed: false, load, load_ms: 300, plan, long: true }
     }
@@ -148,7 +148,7 @@ impl Shape {
 
 /// Runs one seed; with `trace`, events are recorded.
 pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
-    panics::hear();
+    panics::install_hook();
     let judge = Judge::new(trace);
     let counters: Arc<Counters> = Arc::default();
     let (told, counted) = (Arc::clone(&judge), Arc::clone(&counters));
@@ -177,7 +177,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
 async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: Option<Vec<Fault>>) {
     let is_upgrading =
         focus.as_mut().is_some_and(|kinds| kinds.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0);
-    let level = if is_upgrading { Level::SECOND } else { Level::NEWEST };
+    let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
     let shape = focus.map_or_else(Shape::draw_long, |focus| Shape::draw(&focus));
     let mut extras = if shape.long { Extras::none(seed) } else { Extras::draw(seed, shape.limited, shape.jumps()) };
     if shape
@@ -190,11 +190,12 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         extras.queues = 0;
     }
     judge.note(|| format!("{shape:?} {extras:?}"));
-    let network = Network::new(Weather::FAIR, Arc::clone(&counters), Arc::clone(&judge));
+    let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
     let policy = if shape.limited { EvictionPolicy::VolatileLru } else { EvictionPolicy::NoEviction };
-    let node_settings = NodeSettings { memory_bytes: shape.memory_bytes(), policy, tells_changes: extras.has_caches() };
-    let create = DirectoryCommand::CreateCluster { id: [9; 20], settings };
+    let node_settings =
+        NodeSettings { memory_bytes: shape.memory_bytes(), policy, sends_invalidations: extras.has_caches() };
+    let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = repair_after(seed, shape.long);
     judge.note(|| format!("repair-after is {repair_after}"));
     let has = |kinds: &[Fault]| shape.plan.kinds.iter().any(|kind| kinds.contains(kind));
@@ -214,7 +215,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(&cluster), shape.load))).collect();
     clients.extend(extras.start(&cluster));
     let formed = cluster.until_up(shape.machines).await;
-    network.set_weather(shape.plan.weather);
+    network.set_conditions(shape.plan.conditions);
     if shape.long {
         absences::run(Arc::clone(&cluster)).await;
     } else {
@@ -245,7 +246,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
     let commands = cluster.take_commands();
     let (pairs, queues) = cluster.take_histories();
     let transactions = cluster.take_transactions();
-    let directory = cluster.directory.truth();
+    let metadata = cluster.metadata.latest_state();
     let nodes = network.nodes();
     judge.finish(&Evidence {
         commands: &commands,
@@ -254,7 +255,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         queues: &queues,
         uses: &cluster.take_uses(),
         line: line.as_ref().err().map(String::as_str),
-        directory: &directory,
+        metadata: &metadata,
         nodes: &nodes,
         unsettled: settled.as_ref().err().or(read.as_ref().err()).map(String::as_str),
         skew_ms: match (shape.skewed, shape.jumps()) {
@@ -264,17 +265,17 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
             (true, true) => 2 * SKEW_MS + 1300,
         },
         evicts: shape.limited,
-        keeps_all: !has(&[Fault::LoseDisk])
+        has_wal: !has(&[Fault::LoseDisk])
             && (persistence == Some(Persistence::SyncedLog)
                 || persistence == Some(Persistence::Log) && !has(&[Fault::Reboot])),
         counters: &counters,
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,
     });
-    counters.joined.add(u64::from(cluster.layout() >= Layout(1)));
-    counters.spread.add(u64::from(cluster.layout() >= Layout(2)));
-    counters.loss.add(directory.partitions.iter().map(|record| u64::from(record.losses)).sum());
-    counters.copy_refilled.add(cluster.copies_refilled());
+    counters.joined.add(u64::from(cluster.layout() >= PartitionMapEpoch(1)));
+    counters.spread.add(u64::from(cluster.layout() >= PartitionMapEpoch(2)));
+    counters.loss.add(metadata.partitions.iter().map(|record| u64::from(record.losses)).sum());
+    counters.replica_resynced.add(cluster.replicas_resynced());
     counters.virtual_ms.add(current().now_ns() / 1_000_000);
 }
 
@@ -296,7 +297,7 @@ fn leaders(cluster: &Cluster) -> BTreeMap<PartitionId, (NodeNo, u64)> {
     for node in cluster.network.nodes() {
         for partition in node.member.routes.partitions().iter() {
             if matches!(partition.lock().role, Role::Leader | Role::Solo) {
-                let term = node.member.copies.group(partition.id()).map_or(0, |group| group.term());
+                let term = node.member.replicas.group(partition.id()).map_or(0, |group| group.term());
                 leaders.insert(partition.id(), (node.member.me.node, term));
             }
         }
@@ -315,7 +316,7 @@ mod panics {
     }
 
     /// From now on, panics of runs are recorded.
-    pub fn hear() {
+    pub fn install_hook() {
         static ONCE: Once = Once::new();
         ONCE.call_once(|| {
             let otherwise = std::panic::take_hook();

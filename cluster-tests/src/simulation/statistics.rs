@@ -79,9 +79,9 @@ counters! {
     absence: "long absences",
     removal: "nodes removed",
     /// Replicas whose Raft core ended.
-    copy_fault: "replicas stopped by a fault",
+    replica_fault: "replicas stopped by a fault",
     /// Replica resyncs, on nodes that lived to the end.
-    copy_refilled: "replica resyncs",
+    replica_resynced: "replica resyncs",
     /// Wall clocks that jumped.
     clock_jump: "wall clocks that jumped",
     /// Clocks that began to run wrong.
@@ -93,9 +93,9 @@ counters! {
     /// Clean shutdowns with permission.
     stop: "shutdowns with permission",
     /// Metadata leaders deposed.
-    directory_election: "metadata leader elections",
+    metadata_election: "metadata leader elections",
     /// Lost replies of the metadata group.
-    directory_lost: "metadata replies lost",
+    metadata_lost: "metadata replies lost",
     /// Periods in which messages were late, lost and doubled.
     storm: "storms of loss and delay",
     /// Nodes that came back with an empty disk.

@@ -2,12 +2,12 @@
 //! they were sent, or the link is lost with them, which both of its ends notice.
 
 use super::network::{Network, chance};
-use super::runtime::{Sim, WORLD, ms, sleep, spawn_on};
+use super::runtime::{ENV, Sim, ms, sleep, spawn_on};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use larder_base::ids::NodeNo;
-use larder_cluster::service;
+use larder_cluster::rpc::service;
 use larder_peer::CallError;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
@@ -57,7 +57,7 @@ impl Network {
     ) -> Result<Bytes, CallError> {
         let turn = self.streams.queue(from, to);
         let (done, answer) = oneshot::channel();
-        spawn_on(WORLD, async move {
+        spawn_on(ENV, async move {
             let _ = done.send(self.carry(from, to, body, turn).await);
         });
         match Sim::timeout(timeout, answer).await {
@@ -102,11 +102,11 @@ impl Network {
     /// Drops a link and reconnects it.
     pub(super) fn lose_link(&self, one: NodeNo, other: NodeNo) {
         self.judge.note(|| format!("the link between {one} and {other} has changed"));
-        self.tell_of_link(one, other);
-        self.tell_of_link(other, one);
+        self.notify_link_change(one, other);
+        self.notify_link_change(other, one);
     }
 
-    fn tell_of_link(&self, to: NodeNo, other: NodeNo) {
+    fn notify_link_change(&self, to: NodeNo, other: NodeNo) {
         if let Some(node) = self.node(to) {
             node.member.messages.link_changed(other);
         }

@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 /// What happens to the cluster in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trouble {
+enum Fault {
     Nothing,
     /// A node is killed and started again.
     Kill,
@@ -32,7 +32,7 @@ enum Trouble {
     Replace,
 }
 
-impl Trouble {
+impl Fault {
     /// The number of kinds.
     const KINDS: u64 = 4;
 
@@ -53,10 +53,10 @@ pub fn run(operations: u64, mut say: impl FnMut(&Round)) -> Findings {
     let mut findings = Findings::default();
     let mut done = 0;
     for number in 0.. {
-        let trouble = Trouble::of(number);
+        let trouble = Fault::of(number);
         let load = Load::start(cluster.addresses(), CLIENTS);
         load.progress(ROUND_OPERATIONS / 3);
-        let turn = (number / Trouble::KINDS) as usize % others.len();
+        let turn = (number / Fault::KINDS) as usize % others.len();
         apply(trouble, &mut cluster, &load, &mut others, turn);
         load.progress(ROUND_OPERATIONS / 3);
         cluster.wait_ready();
@@ -70,7 +70,7 @@ pub fn run(operations: u64, mut say: impl FnMut(&Round)) -> Findings {
         let round = Round { number, trouble, operations: done, sample };
         say(&round);
         findings.add(round.sample);
-        if done >= operations && number + 1 >= Trouble::KINDS {
+        if done >= operations && number + 1 >= Fault::KINDS {
             break;
         }
     }
@@ -85,27 +85,27 @@ fn forget(node: &Node) {
     });
 }
 
-fn apply(trouble: Trouble, cluster: &mut Cluster, load: &Load, others: &mut [usize], turn: usize) {
+fn apply(trouble: Fault, cluster: &mut Cluster, load: &Load, others: &mut [usize], turn: usize) {
     let node = others[turn];
     let without = |cluster: &Cluster| {
         let gone = cluster[node].address();
         cluster.addresses().into_iter().filter(|address| *address != gone).collect::<Vec<_>>()
     };
     match trouble {
-        Trouble::Nothing => {}
-        Trouble::Kill => {
+        Fault::Nothing => {}
+        Fault::Kill => {
             cluster[node].kill();
             load.set_addresses(cluster.addresses());
             load.progress(ROUND_OPERATIONS / 10);
             cluster[node].start_again();
         }
-        Trouble::Restart => {
+        Fault::Restart => {
             load.set_addresses(without(cluster));
             cluster[node].stop(LIMIT);
             load.progress(ROUND_OPERATIONS / 10);
             cluster[node].start_again();
         }
-        Trouble::Replace => {
+        Fault::Replace => {
             let added = cluster.add();
             cluster[added].wait_ready(LIMIT);
             load.set_addresses(without(cluster));
@@ -121,7 +121,7 @@ fn apply(trouble: Trouble, cluster: &mut Cluster, load: &Load, others: &mut [usi
 /// The result of a round.
 pub struct Round {
     number: u64,
-    trouble: Trouble,
+    trouble: Fault,
     /// Acknowledged operations of all rounds so far.
     operations: u64,
     sample: Sample,

@@ -88,7 +88,7 @@ fn a_new_cluster_begins_with_an_acl_file() {
 /// A client that blocks, watches or subscribes is cut off when it loses the permission, whichever nodes hold the key
 /// and receive the change.
 #[test]
-fn rights_that_are_taken_end_what_goes_on_at_every_node() {
+fn revoked_permissions_apply_to_active_clients_at_every_node() {
     let cluster = Cluster::start(3, &[]);
     let mut admin = cluster[0].connect().unwrap();
     assert_eq!(admin.words("ACL SETUSER app reset on >pw ~* &* +@all").unwrap().text(), "OK");
@@ -122,7 +122,10 @@ fn rights_that_are_taken_end_what_goes_on_at_every_node() {
     admin.words("PUBLISH secret value").unwrap();
     for (node, client) in &mut waiting {
         let refused = client.read().unwrap();
-        assert!(error(&refused).starts_with("NOPERM the rights of this user have changed"), "node {node}: {refused:?}");
+        assert!(
+            error(&refused).starts_with("NOPERM the permissions of this user have changed"),
+            "node {node}: {refused:?}"
+        );
         assert_eq!(admin.words(&format!("LLEN secret:{node}")).unwrap().integer(), 1, "nobody has taken it");
     }
     for (node, client) in queueing.iter_mut().enumerate() {
@@ -148,7 +151,7 @@ fn an_operator_who_is_locked_out_unlocks_the_cluster() {
     let unlock = |more: &[&str]| run_larder(&[&["unlock", "--data-dir", &directory], more].concat()).unwrap();
     let mut last = cluster[0].connect().unwrap();
     assert_eq!(last.words("ACL SETUSER default off").unwrap().text(), "OK");
-    assert!(cluster[0].log().contains("nobody can log in any more"), "the log says it at once");
+    assert!(cluster[0].log().contains("no administrator can log in any more"), "the log says it at once");
     let refused = cluster[1].connect().unwrap().words("GET a").unwrap();
     assert!(error(&refused).starts_with("NOAUTH"), "{refused:?}");
     let status = run_larder(&["status", "--node", &cluster[2].address().to_string()]).unwrap();

@@ -199,7 +199,7 @@ fn consume(address: SocketAddr, stop: Arc<AtomicBool>, uncertain: Arc<AtomicU64>
 }
 
 #[test]
-fn no_element_is_lost_where_a_leader_dies_but_those_of_uncertain_fate() {
+fn failover_loses_only_elements_of_uncertain_pops() {
     let mut cluster = Cluster::start(3, &[]);
     let (stop, uncertain) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let addresses = cluster.addresses();
@@ -250,7 +250,7 @@ fn ids(entries: &Value) -> Vec<String> {
 }
 
 #[test]
-fn who_reads_a_stream_from_its_end_misses_nothing_where_a_leader_goes() {
+fn xread_from_the_end_misses_nothing_across_failover() {
     let mut cluster = Cluster::start(3, &[]);
     let addresses = cluster.addresses();
     let slot = connect(addresses[0]).words("CLUSTER KEYSLOT events").unwrap().integer() as u16;

@@ -7,7 +7,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const KEYS: usize = 40;
 
 #[test]
-fn what_happens_to_a_key_is_told_once_on_every_node() {
+fn keyspace_notifications_arrive_once_on_every_node() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();
     // The setting is changed at one node, and a node that joins later learns it.
@@ -47,9 +47,9 @@ fn what_happens_to_a_key_is_told_once_on_every_node() {
 
 /// A single node expires and evicts keys without log entries.
 #[test]
-fn what_a_single_node_removes_is_told() {
+fn a_single_node_notifies_of_expiry_and_eviction() {
     let cluster = Cluster::start(1, &["--notify-keyspace-events", "Exe"]);
-    let mut keeper = Keeper::connect(&cluster, 0);
+    let mut keeper = CachingClient::connect(&cluster, 0);
     let (mut client, mut subscriber) = (cluster[0].connect().unwrap(), cluster[0].connect().unwrap());
     subscriber.words("PSUBSCRIBE __keyevent@0__:*").unwrap();
     client.words("SET key 1 PX 100").unwrap();
@@ -67,13 +67,13 @@ fn what_a_single_node_removes_is_told() {
 }
 
 /// A client with a client-side cache.
-struct Keeper {
+struct CachingClient {
     reads: Client,
     hears: Client,
     kept: Option<String>,
 }
 
-impl Keeper {
+impl CachingClient {
     fn connect(cluster: &Cluster, node: usize) -> Self {
         let mut hears = Client::connect(cluster[node].address(), LIMIT).unwrap();
         let id = hears.words("CLIENT ID").unwrap().integer();
@@ -109,7 +109,7 @@ impl Keeper {
 }
 
 #[test]
-fn no_client_keeps_a_value_after_another_ones_write_whoever_leads() {
+fn cached_values_are_invalidated_under_any_leader() {
     let mut cluster = Cluster::start(3, &[]);
     let write = |cluster: &Cluster, node: usize, value: &str| {
         wait_until("a write is answered", LIMIT, || {
@@ -120,7 +120,8 @@ fn no_client_keeps_a_value_after_another_ones_write_whoever_leads() {
         });
     };
     write(&cluster, 0, "first");
-    let mut keepers: Vec<Keeper> = [0, 1, 2, 1, 2].into_iter().map(|node| Keeper::connect(&cluster, node)).collect();
+    let mut keepers: Vec<CachingClient> =
+        [0, 1, 2, 1, 2].into_iter().map(|node| CachingClient::connect(&cluster, node)).collect();
     for round in 0..60 {
         if round == 30 {
             // Every partition that it led gets another leader.

@@ -1,7 +1,7 @@
 //! With a write-ahead log, acknowledged writes survive a simultaneous crash of all nodes.
 
 use crate::counting::{KEYS, check, count_up, start_all};
-use crate::process::copies_held;
+use crate::process::replicas_held;
 use cluster_tests::process::{Cluster, Value, wait_until};
 use rustix::process::Signal;
 use std::fs;
@@ -22,7 +22,7 @@ fn until_logged(cluster: &Cluster) {
 
 /// Partitions are separate in the first round, merge under load in the second, and are merged in the third.
 #[test]
-fn what_was_answered_survives_a_crash_of_all_nodes() {
+fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(3, FLAGS);
     for (round, order) in [[2, 0, 1], [1, 2, 0], [0, 1, 2]].into_iter().enumerate() {
         let (progress, counting) = count_up(cluster.addresses());
@@ -53,7 +53,7 @@ fn what_was_answered_survives_a_crash_of_all_nodes() {
 /// The disks as a power cut would leave them: each is copied at another moment while clients write, and the last record
 /// is torn.
 #[test]
-fn copies_of_the_disks_have_all_that_was_answered_before() {
+fn disk_images_have_all_acknowledged_writes() {
     let mut cluster = Cluster::start(3, &[FLAGS, &["--appendfsync", "always"]].concat());
     let (progress, counting) = count_up(cluster.addresses());
     wait_until("keys are written", LIMIT, || {
@@ -73,12 +73,12 @@ fn copies_of_the_disks_have_all_that_was_answered_before() {
         let files = [cluster[node].data_dir().join("changes.bounds")].into_iter().chain(files);
         files.map(|path| (fs::read(&path).unwrap(), path)).map(|(bytes, path)| (path, bytes)).collect::<Vec<_>>()
     };
-    let copies: Vec<_> = (0..3).map(read).collect();
+    let replicas: Vec<_> = (0..3).map(read).collect();
     progress.end();
     counting.join().unwrap();
     assert_eq!(client.words("SET answered later").unwrap().text(), "OK");
     (0..3).for_each(|node| cluster[node].kill());
-    for (path, mut bytes) in copies.into_iter().flatten() {
+    for (path, mut bytes) in replicas.into_iter().flatten() {
         if path.file_name().unwrap().to_string_lossy().starts_with("changes.log") {
             bytes.extend_from_slice(&[90, 0, 0, 0, 1, 2, 3]);
         }
@@ -94,7 +94,7 @@ fn copies_of_the_disks_have_all_that_was_answered_before() {
 
 /// The node that survives was frozen, so the two that crash have more on their disks than it has in its memory.
 #[test]
-fn what_two_nodes_alone_have_answered_survives_their_crash() {
+fn writes_acknowledged_by_two_nodes_survive_their_crash() {
     let mut cluster = Cluster::start(3, FLAGS);
     until_logged(&cluster);
     cluster[2].signal(Signal::STOP);
@@ -156,7 +156,7 @@ fn a_node_that_is_killed_while_others_join_loses_nothing() {
     cluster.add();
     cluster.add();
     wait_until("the others get replicas", LIMIT, || {
-        let held: u64 = copies_held(&cluster, 0).into_iter().skip(1).sum();
+        let held: u64 = replicas_held(&cluster, 0).into_iter().skip(1).sum();
         if held > 2 { Ok(()) } else { Err(held) }
     });
     cluster[0].kill();
@@ -168,7 +168,7 @@ fn a_node_that_is_killed_while_others_join_loses_nothing() {
 
 /// After a crash the node has no replicas any more, but its disk may be one of two with the items.
 #[test]
-fn a_drain_that_a_crash_interrupts_ends_when_all_copies_are_there() {
+fn a_drain_that_a_crash_interrupts_ends_when_all_replicas_are_there() {
     let mut cluster = Cluster::start(4, FLAGS);
     let (keys, value) = (600, vec![b'x'; 20_000]);
     let mut client = cluster[0].connect().unwrap();
@@ -189,8 +189,8 @@ fn a_drain_that_a_crash_interrupts_ends_when_all_copies_are_there() {
         let has_left = status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3 && nodes.iter().all(is_up));
         if has_left { Ok(status) } else { Err(text) }
     });
-    let copies = |partition: &serde_json::Value| partition["copies"].as_array().unwrap().len();
-    assert!(status["partitions"].as_array().unwrap().iter().all(|partition| copies(partition) == 3), "{status}");
+    let replicas = |partition: &serde_json::Value| partition["copies"].as_array().unwrap().len();
+    assert!(status["partitions"].as_array().unwrap().iter().all(|partition| replicas(partition) == 3), "{status}");
     cluster[3].kill();
     assert_eq!(cluster[1].connect().unwrap().words("DBSIZE").unwrap().integer(), keys);
 }

@@ -48,7 +48,7 @@ fn a_browser_shows_the_cluster_and_nothing_that_users_store() {
     for node in 0..3 {
         assert!(shown.contains(&format!("<b>{}</b>", cluster[node].address())), "node {node}: {shown}");
     }
-    assert!(document.contains("<body class=\"live\"") && shown.contains("3 nodes, 12 partitions: all take writes"));
+    assert!(document.contains("<body class=\"live\"") && shown.contains("3 nodes, 12 partitions: all accept writes"));
     assert!(shown.contains("&lt;img src=x onerror=document.title=1&gt;") && !shown.contains("<img"), "{shown}");
     for secret in ["somebody", "precious", "jewel"] {
         assert!(!shown.contains(secret), "{secret}: {shown}");

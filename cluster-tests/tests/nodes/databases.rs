@@ -30,7 +30,7 @@ fn verify(client: &mut Client, database: usize, stored_in: Option<usize>) {
 }
 
 #[test]
-fn databases_are_the_same_from_every_node_and_go_where_the_copies_go() {
+fn databases_are_the_same_from_every_node_and_go_where_the_replicas_go() {
     let mut cluster = Cluster::start(3, &[]);
     let mut clients: Vec<Client> =
         cluster.addresses().iter().map(|at| Client::connect(*at, TIMEOUT).unwrap()).collect();

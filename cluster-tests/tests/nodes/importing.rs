@@ -78,12 +78,12 @@ fn follow(source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Child {
 }
 
 /// A `larder import --follow` that is in step.
-struct Following {
+struct ImportProcess {
     child: Child,
     told: Lines<BufReader<ChildStderr>>,
 }
 
-impl Following {
+impl ImportProcess {
     fn start(source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Self {
         let mut child = follow(source, node, flags);
         let told = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -110,7 +110,7 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for ImportProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -229,9 +229,9 @@ fn a_switch_over_fails_if_functions_differ() {
     if redis.connect().unwrap().command(&[b"FUNCTION", b"LOAD", library]).unwrap().text() != "one" {
         return miss("redis-server 7");
     }
-    let following = Following::start(redis.address(), cluster[0].address(), &[]);
+    let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
     assert_eq!(cluster[0].connect().unwrap().words("FUNCTION DELETE one").unwrap().text(), "OK");
-    assert_ends(following.switch_over(), 1, "libraries of functions that are missing here or differ: 1");
+    assert_ends(following.switch_over(), 1, "function libraries that are missing here or differ: 1");
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
 /// A newer server has commands that the cluster lacks. No other write may be lost with them, and the failure must be
 /// reported.
 #[test]
-fn what_cannot_be_repeated_is_told_and_takes_nothing_with_it() {
+fn unsupported_commands_are_reported_and_lose_nothing_else() {
     let cluster = Cluster::start(1, &[]);
     let array = b"\x1c\x05array\x01\0\0\x03\x01x";
     let source = source_with(array, &["SELECT 0", "MULTI", "SET a 1", "ARSET array 0 x", "SET b 2", "EXEC", "SET c 3"]);
@@ -315,11 +315,8 @@ fn what_cannot_be_repeated_is_told_and_takes_nothing_with_it() {
     });
     let (info, _) = wait_until("the write is counted", TIMEOUT, || {
         let info = client.words("INFO replication").unwrap().text();
-        if info.contains("could not be repeated") { Ok(info) } else { Err(info) }
+        if info.contains("could not be applied") { Ok(info) } else { Err(info) }
     });
-    assert!(
-        info.contains("master_last_error:writes that could not be repeated: 1, the last one ARSET array"),
-        "{info}"
-    );
+    assert!(info.contains("master_last_error:writes that could not be applied: 1, the last one ARSET array"), "{info}");
     assert!(info.contains("functions that could not be copied: 1") && info.contains("master_link_status:up"), "{info}");
 }

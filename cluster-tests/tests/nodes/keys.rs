@@ -36,10 +36,10 @@ fn any_node_shows_the_keys_that_matter_in_all() {
         assert_eq!((&top["hot"][0]["key"], &top["big"][0]["key"]), (&"user:0".into(), &"big:\\x1b\\xff".into()));
         assert!(top["big"][0]["bytes"].as_u64().unwrap() >= 100_000);
         let row = |name: &str| top["prefixes"].as_array().unwrap().iter().find(|row| row["prefix"] == name).unwrap();
-        let figures = |name: &str| ["keys", "hits", "misses"].map(|figure| row(name)[figure].as_u64().unwrap());
+        let stats = |name: &str| ["keys", "hits", "misses"].map(|stat| row(name)[stat].as_u64().unwrap());
         // Lookups are estimates.
-        let ([users, hits, no_misses], [gone, no_hits, misses]) = (figures("user"), figures("gone"));
-        assert_eq!((users, no_misses, gone, no_hits, figures("")), (300, 0, 0, 0, [1, 0, 0]));
+        let ([users, hits, no_misses], [gone, no_hits, misses]) = (stats("user"), stats("gone"));
+        assert_eq!((users, no_misses, gone, no_hits, stats("")), (300, 0, 0, 0, [1, 0, 0]));
         assert!((200..400).contains(&hits) && (200..400).contains(&misses), "{top}");
     }
     clients[0].words("ACL SETUSER app on >pw ~user:* +@all").unwrap();
@@ -63,9 +63,9 @@ fn slots_have_what_is_in_them() {
         let reply = client.words("CLUSTER SLOT-STATS ORDERBY key-count LIMIT 100").unwrap();
         let mut before = i64::MAX;
         for entry in reply.elements() {
-            let [slot, figures] = entry.elements() else { panic!("{entry:?}") };
-            let (slot, figures) = (slot.integer(), figures.elements());
-            let [keys, bytes] = [figures[1].integer(), figures[3].integer()];
+            let [slot, stats] = entry.elements() else { panic!("{entry:?}") };
+            let (slot, stats) = (slot.integer(), stats.elements());
+            let [keys, bytes] = [stats[1].integer(), stats[3].integer()];
             assert!(keys <= before && (bytes > 10 * keys || keys == 0), "{reply:?}");
             assert_eq!(client.words(&format!("CLUSTER COUNTKEYSINSLOT {slot}")).unwrap().integer(), keys);
             (all, before) = (all + keys, keys);

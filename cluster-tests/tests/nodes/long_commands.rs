@@ -33,7 +33,7 @@ impl Drop for StopAtEnd<'_> {
 }
 
 #[test]
-fn long_commands_hold_up_nobody_and_cost_no_node_its_partitions() {
+fn offloaded_commands_block_neither_clients_nor_heartbeats() {
     let cluster = Cluster::start(3, &[]);
     cluster.wait_even();
     let mut client = Client::connect(cluster[0].address(), TIMEOUT).unwrap();

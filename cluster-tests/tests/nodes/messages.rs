@@ -175,7 +175,7 @@ fn scripts_count_the_subscribers_of_all_nodes() {
 }
 
 #[test]
-fn a_node_that_starts_again_learns_who_has_subscribed() {
+fn a_restarted_node_learns_remote_subscriptions() {
     let mut cluster = Cluster::start(3, &[]);
     let (mut stays, _goes) = (subscribe(&cluster, 0), subscribe(&cluster, 1));
     cluster[1].kill();

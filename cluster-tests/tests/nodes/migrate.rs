@@ -135,7 +135,7 @@ fn write_beside(mut client: Client, name: String, stop: Arc<AtomicBool>) -> Join
 
 /// A key that is to be moved, with the command that reads it, the expected reply, and the deadline (-1 if there is
 /// none).
-struct Moving {
+struct KeyToMigrate {
     name: String,
     look: String,
     shown: Value,
@@ -143,7 +143,7 @@ struct Moving {
 }
 
 /// Creates keys of several types, a third of them with a deadline.
-fn fill_with_deadlines(client: &mut Client, part: usize, count: usize) -> Vec<Moving> {
+fn fill_with_deadlines(client: &mut Client, part: usize, count: usize) -> Vec<KeyToMigrate> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
     let make = |number: usize| {
         let name = format!("moving:{part}:{number}");
@@ -160,14 +160,14 @@ fn fill_with_deadlines(client: &mut Client, part: usize, count: usize) -> Vec<Mo
             ask(client, &format!("PEXPIREAT {name} {deadline}"));
         }
         let shown = ask(client, &look);
-        Moving { name, look, shown, deadline }
+        KeyToMigrate { name, look, shown, deadline }
     };
     (0..count).map(make).collect()
 }
 
 /// Checks a key on the target. Its deadline may be later than on the source, but by no more than the time that the
 /// transfer took.
-fn assert_arrived(there: &mut Client, key: &Moving, way: Duration) {
+fn assert_arrived(there: &mut Client, key: &KeyToMigrate, way: Duration) {
     assert_eq!(ask(there, &key.look), key.shown, "{}", key.look);
     let deadline = ask(there, &format!("PEXPIRETIME {}", key.name)).integer();
     let late = deadline - key.deadline;

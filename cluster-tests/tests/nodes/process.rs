@@ -43,7 +43,7 @@ pub fn members(cluster: &Cluster, asked: usize) -> Vec<serde_json::Value> {
 }
 
 /// The number of replicas on each node.
-pub fn copies_held(cluster: &Cluster, asked: usize) -> Vec<u64> {
+pub fn replicas_held(cluster: &Cluster, asked: usize) -> Vec<u64> {
     members(cluster, asked).iter().map(|node| node["copies"].as_u64().unwrap_or(0)).collect()
 }
 
@@ -65,7 +65,7 @@ fn three_nodes_serve_any_key_at_any_node() {
         if leaders.len() == 3 { Ok(ranges) } else { Err(format!("{ranges:?}")) }
     });
     assert_eq!(ranges.iter().map(|range| u32::from(range.end - range.start) + 1).sum::<u32>(), 16_384);
-    assert_eq!(copies_held(&cluster, 0), [12, 12, 12], "three replicas each");
+    assert_eq!(replicas_held(&cluster, 0), [12, 12, 12], "three replicas each");
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn a_fourth_node_takes_its_share_and_no_more() {
         let ranges = cluster.slots(fourth).map_err(|error| error.to_string())?;
         let leads = ranges.iter().any(|range| range.ports.first() == Some(&port));
         // Twelve partitions with three replicas each make exactly nine replicas per node.
-        let copies = copies_held(&cluster, fourth);
-        if leads && copies == [9, 9, 9, 9] { Ok(ranges) } else { Err(format!("{copies:?} {ranges:?}")) }
+        let replicas = replicas_held(&cluster, fourth);
+        if leads && replicas == [9, 9, 9, 9] { Ok(ranges) } else { Err(format!("{replicas:?} {ranges:?}")) }
     });
     eprintln!("the fourth node held and led partitions after {took:?}");
     load.progress(PHASE);
@@ -214,7 +214,7 @@ fn a_drained_node_may_be_stopped() {
     let port = cluster[1].ports().cluster;
     let ranges = cluster.slots(0).unwrap();
     assert_eq!(slots_held(&ranges, port), 0, "nothing is left on it: {ranges:?}");
-    assert_eq!(copies_held(&cluster, 0).iter().sum::<u64>(), 36, "all replicas are elsewhere");
+    assert_eq!(replicas_held(&cluster, 0).iter().sum::<u64>(), 36, "all replicas are elsewhere");
     load.progress(PHASE);
 
     let stopped = cluster[1].address();
@@ -263,8 +263,8 @@ fn solo_grows_to_three_nodes_while_clients_work() {
         load.progress(PHASE);
     }
     let (_, took) = wait_until("every partition has three replicas", MOVE_LIMIT, || {
-        let copies = copies_held(&cluster, 0);
-        if copies == [12, 12, 12] { Ok(()) } else { Err(format!("{copies:?}")) }
+        let replicas = replicas_held(&cluster, 0);
+        if replicas == [12, 12, 12] { Ok(()) } else { Err(format!("{replicas:?}")) }
     });
     eprintln!("replicated three times, {took:?} after the third node was ready");
     let killed = Instant::now();
@@ -345,7 +345,7 @@ fn wrong_words_are_refused_and_named() {
 }
 
 #[test]
-fn logs_of_orderly_ends_have_no_errors() {
+fn clean_shutdowns_log_no_errors() {
     let mut cluster = Cluster::start(3, &["--loglevel", "notice"]);
     let asked = cluster[0].address().to_string();
     let drain = |name: &str| refusal(&["drain", name, "--node", &asked]);
@@ -379,6 +379,6 @@ fn a_lone_node_that_comes_back_is_no_alarm() {
     cluster[0].start_again();
     cluster.wait_ready();
     let log = &cluster[0].log()[before..];
-    assert_eq!(log.matches("was started anew").count(), 1, "{log}");
+    assert_eq!(log.matches("single-node cluster has restarted").count(), 1, "{log}");
     assert!(!log.contains(" WARN "), "{log}");
 }

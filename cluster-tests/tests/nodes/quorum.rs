@@ -1,7 +1,7 @@
 //! The majority of a cluster is lost for good, and the survivor goes on once an operator says so. And nodes with
 //! another secret or from another cluster are refused.
 
-use crate::process::copies_held;
+use crate::process::replicas_held;
 use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Value, every_slot_writable, run_larder, wait_until};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -140,9 +140,9 @@ fn the_survivor_of_two_goes_on_complete() {
 
     let added = cluster.add();
     cluster[added].wait_ready(LIMIT);
-    wait_until("two replicas of every partition", LIMIT, || match copies_held(&cluster, survivor) {
-        copies if copies == [12, 12] => Ok(()),
-        copies => Err(format!("{copies:?}")),
+    wait_until("two replicas of every partition", LIMIT, || match replicas_held(&cluster, survivor) {
+        replicas if replicas == [12, 12] => Ok(()),
+        replicas => Err(format!("{replicas:?}")),
     });
     all_are_there(cluster[added].address(), &answered);
 
@@ -189,7 +189,7 @@ fn secret_file(directory: &std::path::Path, name: &str, secret: &str) -> String 
 }
 
 #[test]
-fn strangers_are_told_why_and_stop() {
+fn foreign_nodes_are_refused_with_a_reason() {
     let directory = tempfile::tempdir().unwrap();
     let right = secret_file(directory.path(), "right", "correct horse");
     let wrong = secret_file(directory.path(), "wrong", "battery staple");

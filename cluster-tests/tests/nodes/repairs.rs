@@ -1,6 +1,6 @@
 //! Rebalancing after a node stays away, and during drains that complete or are cancelled.
 
-use super::process::{copies_held, members};
+use super::process::{members, replicas_held};
 use cluster_tests::process::{Cluster, Load, every_slot_writable, run_larder, wait_until};
 use std::time::{Duration, Instant};
 
@@ -14,17 +14,17 @@ fn json(cluster: &Cluster, node: usize, arguments: &[&str]) -> serde_json::Value
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
-fn until_copies(cluster: &Cluster, node: usize, expected: [u64; 4]) {
-    wait_until("replicas are where they should be", LIMIT, || match copies_held(cluster, node) {
-        copies if copies == expected => Ok(()),
-        copies => Err(format!("{copies:?}")),
+fn until_replicas(cluster: &Cluster, node: usize, expected: [u64; 4]) {
+    wait_until("replicas are where they should be", LIMIT, || match replicas_held(cluster, node) {
+        replicas if replicas == expected => Ok(()),
+        replicas => Err(format!("{replicas:?}")),
     });
 }
 
 #[test]
-fn copies_of_a_node_that_stays_away_are_rebuilt_on_others() {
+fn replicas_of_a_node_that_stays_away_are_rebuilt_on_others() {
     let mut cluster = Cluster::start(4, &["--repair-after", "600"]);
-    until_copies(&cluster, 0, [9; 4]);
+    until_replicas(&cluster, 0, [9; 4]);
     let load = Load::start(cluster.addresses(), CLIENTS);
     load.progress(PHASE);
     let last = cluster[3].address().to_string();
@@ -39,7 +39,7 @@ fn copies_of_a_node_that_stays_away_are_rebuilt_on_others() {
     });
     // The setting is changed at one node and applies to all.
     assert_eq!(cluster[2].connect().unwrap().words("CONFIG SET repair-after 1").unwrap().text(), "OK");
-    until_copies(&cluster, 0, [12, 12, 12, 0]);
+    until_replicas(&cluster, 0, [12, 12, 12, 0]);
     load.progress(PHASE);
     // The cluster now tolerates the loss of another node.
     let killed = Instant::now();
@@ -51,14 +51,14 @@ fn copies_of_a_node_that_stays_away_are_rebuilt_on_others() {
         cluster[node].start_again();
         cluster[node].wait_ready(LIMIT);
     }
-    until_copies(&cluster, 3, [9; 4]);
+    until_replicas(&cluster, 3, [9; 4]);
     load.set_addresses(cluster.addresses());
     load.progress(PHASE);
     load.stop().verify(cluster[3].address());
 }
 
 #[test]
-fn nobody_is_drained_whom_the_others_need() {
+fn a_required_node_is_not_drained() {
     let mut cluster = Cluster::start(3, &[]);
     cluster[2].kill();
     wait_until("the dead node is missed", LIMIT, || match &members(&cluster, 0)[2]["connected"] {
@@ -75,7 +75,7 @@ fn nobody_is_drained_whom_the_others_need() {
 #[test]
 fn a_drain_can_be_called_off() {
     let cluster = Cluster::start(4, &["--move-rate", "50kb"]);
-    until_copies(&cluster, 0, [9; 4]);
+    until_replicas(&cluster, 0, [9; 4]);
     let load = Load::start(cluster.addresses(), CLIENTS);
     let mut client = cluster[0].connect().unwrap();
     for key in 0..200 {
@@ -93,9 +93,9 @@ fn a_drain_can_be_called_off() {
     load.progress(PHASE);
     assert_eq!(json(&cluster, 1, &["drain", "--cancel", &kept])["result"], "kept");
     let drain = drain.join().unwrap();
-    assert!(String::from_utf8_lossy(&drain.stderr).contains("its drain was called off"), "{drain:?}");
+    assert!(String::from_utf8_lossy(&drain.stderr).contains("its drain was cancelled"), "{drain:?}");
     assert_eq!(client.words("CONFIG SET move-rate 0").unwrap().text(), "OK");
-    until_copies(&cluster, 0, [9; 4]);
+    until_replicas(&cluster, 0, [9; 4]);
     load.progress(PHASE);
     load.stop().verify(cluster[2].address());
     let again = run_larder(&["drain", "--cancel", &kept, "--node", &kept]).unwrap();

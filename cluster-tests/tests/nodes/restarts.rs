@@ -71,7 +71,7 @@ fn a_replica_with_a_new_id_begins_with_the_checkpoint() {
     cluster[2].start_again();
     cluster.wait_ready();
     let log = cluster[2].log();
-    assert!(log.contains("the copy goes on from the saved items") && !log.contains(GOES_ON), "{log}");
+    assert!(log.contains("the replica continues from the checkpoint") && !log.contains(GOES_ON), "{log}");
     assert_eq!(cluster[2].connect().unwrap().words("GET key").unwrap().text(), "later");
 }
 

@@ -2,7 +2,7 @@
 //! one.
 
 use crate::counting::{check, count_up, start_all};
-use cluster_tests::process::{Cluster, Node, NodeOptions, Place, Value, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, Value, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
@@ -116,7 +116,7 @@ fn a_partition_without_replicas_acknowledges_no_forwarded_write_after_its_last_c
 }
 
 #[test]
-fn a_lone_node_tells_a_torn_log_from_a_damaged_one_and_from_one_that_was_cut() {
+fn a_lone_node_distinguishes_torn_corrupt_and_truncated_wals() {
     let mut cluster = Cluster::start(1, &["--persist", "log", "--appendfsync", "always"]);
     set_all(&cluster[0], "value");
     cluster[0].kill();
@@ -143,7 +143,7 @@ fn a_lone_node_tells_a_torn_log_from_a_damaged_one_and_from_one_that_was_cut() {
 /// Starts a node in a directory with these files.
 fn start_with(directory: &Path, files: impl Iterator<Item = std::path::PathBuf>, options: NodeOptions) -> Node {
     files.for_each(|file| _ = fs::copy(&file, directory.join(file.file_name().unwrap())).unwrap());
-    let place = Place { data: Some(directory.to_owned()), ..Place::default() };
+    let place = NodeSite { data: Some(directory.to_owned()), ..NodeSite::default() };
     let mut node = Node::start("node", directory, NodeOptions { place, ..options });
     node.wait_ready(LIMIT);
     node

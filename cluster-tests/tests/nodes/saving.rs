@@ -1,7 +1,7 @@
 //! Checkpoints: items survive a shutdown of all nodes.
 
 use crate::counting::{KEYS, check, count_up, start_all};
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
@@ -137,7 +137,7 @@ fn all_nodes_are_stopped_at_once_under_load() {
 }
 
 #[test]
-fn a_periodic_save_gives_way_to_who_waits() {
+fn a_periodic_checkpoint_yields_to_a_requested_one() {
     let mut cluster = Cluster::start(1, FLAGS);
     let (mut client, value) = (cluster[0].connect().unwrap(), vec![b'x'; 10_000]);
     for key in 0..5000 {
@@ -172,7 +172,7 @@ fn not_all_nodes_end_if_none_can_save() {
     in_the_way.iter().for_each(|path| fs::create_dir(path).unwrap());
     (0..3).for_each(|node| cluster[node].signal(Signal::TERM));
     let (stays, _) = wait_until("a node goes on", LIMIT, || {
-        (0..3).find(|node| cluster[*node].log().contains("the shutdown was called off")).ok_or("none has said so")
+        (0..3).find(|node| cluster[*node].log().contains("the shutdown was cancelled")).ok_or("none has said so")
     });
     let others: Vec<usize> = (0..3).filter(|node| *node != stays).collect();
     others.iter().for_each(|node| cluster[*node].kill());
@@ -218,7 +218,7 @@ fn a_lone_node_does_not_go_on_without_its_items() {
 fn begin_with_a_backup(backup: &[u8], log: &str) {
     let other = tempfile::tempdir().unwrap();
     fs::write(other.path().join("items.saved"), backup).unwrap();
-    let place = Place { data: Some(other.path().to_owned()), ..Place::default() };
+    let place = NodeSite { data: Some(other.path().to_owned()), ..NodeSite::default() };
     let flags = ["--partitions", "5", "--save", "", "--appendonly", log].map(str::to_owned).to_vec();
     let mut restored = Node::start("restored", other.path(), NodeOptions { flags, place, ..NodeOptions::default() });
     for round in 0..3 {

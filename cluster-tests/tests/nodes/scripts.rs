@@ -92,7 +92,7 @@ fn a_script_takes_effect_wholly_or_not_at_all() {
 }
 
 #[test]
-fn every_node_knows_what_one_was_told() {
+fn scripts_loaded_at_one_node_reach_all() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();
     let load: [&[u8]; 3] = [b"SCRIPT", b"LOAD", b"return redis.call('INCR', KEYS[1])"];
@@ -262,8 +262,8 @@ fn what_scripts_call_is_counted_with_its_time() {
     let mut client = cluster[0].connect().unwrap();
     eval(&mut client, "for number = 1, 1000 do redis.call('RPUSH', 'list', number) end", &["0"]).unwrap();
     eval(&mut client, "return redis.pcall('RPUSH', 'list')", &["0"]).unwrap();
-    let figures = client.words("INFO commandstats").unwrap().text();
-    let line = figures.lines().find_map(|line| line.strip_prefix("cmdstat_rpush:calls=1000,usec=")).expect(&figures);
+    let stats = client.words("INFO commandstats").unwrap().text();
+    let line = stats.lines().find_map(|line| line.strip_prefix("cmdstat_rpush:calls=1000,usec=")).expect(&stats);
     let (us, rest) = line.split_once(',').unwrap();
     assert!(us.parse::<u64>().unwrap() > 0 && rest.ends_with("failed_calls=0"), "{line}");
 }

@@ -1,7 +1,7 @@
 //! A shutdown that is cancelled or replaced while it waits.
 
 use crate::backups::ask;
-use cluster_tests::process::{Cluster, Node, Place, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeSite, wait_until};
 use rustix::process::Signal;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
@@ -28,7 +28,8 @@ fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
         told
     };
     let launcher = vec!["env".to_owned(), format!("NOTIFY_SOCKET={}", path.display())];
-    let mut cluster = Cluster::start_at(vec![Place { launcher, ..Place::default() }], &["--shutdown-delay", "60"]);
+    let mut cluster =
+        Cluster::start_at(vec![NodeSite { launcher, ..NodeSite::default() }], &["--shutdown-delay", "60"]);
     until("STATUS=serving");
     assert_eq!(ask(&cluster[0], "SET key value").text(), "OK");
 
@@ -55,7 +56,7 @@ fn a_node_that_stays_gives_its_permit_back() {
         cluster[node].signal(Signal::TERM);
         wait_for_log(&cluster[node], "handing leaderships over");
         assert_eq!(ask(&cluster[node], "SHUTDOWN ABORT").text(), "OK");
-        wait_for_log(&cluster[node], "the shutdown was called off");
+        wait_for_log(&cluster[node], "the shutdown was cancelled");
     }
     cluster.wait_even();
 }

@@ -14,13 +14,13 @@ const LIMIT: Duration = Duration::from_secs(60);
 const KEYS: [&str; 3] = ["one", "two", "three"];
 
 /// A client that increments three keys atomically, and checks that they never differ.
-struct Counting {
+struct CounterClient {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
     thread: JoinHandle<(i64, i64)>,
 }
 
-impl Counting {
+impl CounterClient {
     fn start(addresses: Vec<SocketAddr>) -> Self {
         let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (ended, done) = (Arc::clone(&stop), Arc::clone(&rounds));
@@ -98,7 +98,7 @@ fn values(reply: &Value) -> i64 {
 #[test]
 fn one_node_becomes_three_and_nothing_changes() {
     let mut cluster = Cluster::start(1, &[]);
-    let counting = Counting::start(cluster.addresses());
+    let counting = CounterClient::start(cluster.addresses());
     let load = Load::start(cluster.addresses(), 3);
     counting.progress(100);
     for _ in 0..2 {
@@ -122,7 +122,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.wait_even();
     let load = Load::start(cluster.addresses(), 4);
-    let counting = Counting::start(cluster.addresses());
+    let counting = CounterClient::start(cluster.addresses());
     counting.progress(100);
     load.progress(500);
     cluster.add();
@@ -159,7 +159,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
         if text.contains("keys together") && text.contains("holds no keys") { Ok(()) } else { Err(text) }
     });
     client.words(&format!("DEL {}", KEYS.join(" "))).unwrap();
-    let counting = Counting::start(cluster.addresses());
+    let counting = CounterClient::start(cluster.addresses());
     counting.progress(100);
     load.progress(500);
     counting.finish(cluster[3].address());
@@ -198,7 +198,7 @@ fn three_nodes_join_their_keys_when_a_command_needs_it() {
         let load = Load::start(cluster.addresses(), 4);
         load.progress(1000);
         let begun = Instant::now();
-        let counting = Counting::start(cluster.addresses());
+        let counting = CounterClient::start(cluster.addresses());
         if let Some(node) = killed {
             // In the middle of it, or a little before or after.
             thread::sleep(Duration::from_millis(3 * node as u64 + 1));

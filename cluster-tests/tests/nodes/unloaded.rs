@@ -1,7 +1,7 @@
 //! Data that a node has and does not load is named in its log and in the status of every node.
 
 use crate::backups::ask;
-use cluster_tests::process::{Cluster, Node, NodeOptions, Place, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, wait_until};
 use std::fs;
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ fn a_new_default_directory_names_that_of_another_port_and_the_dump_beside_it() {
     fs::write(working.join("larder-data-1/items.saved"), "data").unwrap();
     fs::write(working.join("dump.rdb"), "data").unwrap();
     // An empty `--data-dir` stands for the default.
-    let place = Place { data: Some("".into()), ..Place::default() };
+    let place = NodeSite { data: Some("".into()), ..NodeSite::default() };
     let mut node = Node::start("node", directory.path(), NodeOptions { place, ..NodeOptions::default() });
     node.wait_ready(LIMIT);
     expect_named(&node, &node, &["larder-data-1, the data directory of another port", "node/dump.rdb is not loaded"]);

@@ -31,7 +31,7 @@ fn connect(address: SocketAddr) -> Client {
 }
 
 #[test]
-fn a_node_that_nobody_takes_in_answers_what_needs_no_data() {
+fn an_unadmitted_node_answers_commands_without_data() {
     let directory = tempfile::tempdir().unwrap();
     let flags = vec!["--requirepass".to_owned(), "sesame".to_owned()];
     let mut node =
@@ -58,14 +58,14 @@ fn a_node_that_nobody_takes_in_answers_what_needs_no_data() {
     }
     let (code, shown) = status(&node);
     assert_eq!(code, Some(4), "{shown}");
-    assert!(shown.contains(&format!("waits to be taken in by {NOBODY}")), "{shown}");
+    assert!(shown.contains(&format!("waits to be admitted by {NOBODY}")), "{shown}");
     wait_until(
         "the log says so",
         LIMIT,
-        || if node.log().contains("waits to be taken in") { Ok(()) } else { Err("no") },
+        || if node.log().contains("waits to be admitted") { Ok(()) } else { Err("no") },
     );
-    assert_eq!(node.log().matches("waits to be taken in").count(), 1, "{}", node.log());
-    assert!(node.http("/readyz").unwrap().1.contains("waits to be taken in"));
+    assert_eq!(node.log().matches("waits to be admitted").count(), 1, "{}", node.log());
+    assert!(node.http("/readyz").unwrap().1.contains("waits to be admitted"));
 
     // Now there is a cluster: the node is stopped, which ends its connections, and joins the cluster when it starts
     // again.
@@ -83,7 +83,7 @@ fn a_node_that_nobody_takes_in_answers_what_needs_no_data() {
 }
 
 #[test]
-fn a_node_that_joins_late_serves_those_who_wait() {
+fn a_node_that_joins_late_serves_waiting_clients() {
     let directory = tempfile::tempdir().unwrap();
     let mut first = Node::start("first", directory.path(), NodeOptions::default());
     first.wait_ready(LIMIT);
@@ -113,11 +113,11 @@ fn the_only_survivor_was_restarted_and_is_helped() {
     assert_eq!(say(&mut client, "SET k v"), "CLUSTERDOWN The cluster is down");
     let (code, shown) = status(&cluster[2]);
     assert_eq!(code, Some(4), "{shown}");
-    assert!(shown.contains("a majority of the directory"), "{shown}");
+    assert!(shown.contains("a majority of the metadata group"), "{shown}");
     // This node has not seen whether the others live, so it must not advise what would take a healthy cluster apart.
     assert!(shown.contains("larder remove --help") && !shown.contains("--force-quorum"), "{shown}");
     wait_until("the log says so", LIMIT, || {
-        if cluster[2].log().contains("a majority of the directory") { Ok(()) } else { Err("no") }
+        if cluster[2].log().contains("a majority of the metadata group") { Ok(()) } else { Err("no") }
     });
 
     let asked = cluster[2].address().to_string();
@@ -157,7 +157,7 @@ fn the_others_come_back_by_themselves() {
 }
 
 #[test]
-fn a_wrong_peer_address_is_told_of_on_both_sides() {
+fn a_wrong_peer_address_is_reported_on_both_sides() {
     let mut cluster = Cluster::start(1, &[]);
     let directory = tempfile::tempdir().unwrap();
     let flags = vec!["--advertise-peer".to_owned(), NOBODY.to_string()];

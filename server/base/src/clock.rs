@@ -24,14 +24,14 @@ const UNJUDGED_MS: u64 = 10;
 
 /// The result of the last comparison of the system's wall clock with those of the other nodes (`cluster::skew`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Judgement {
+pub struct SkewCorrection {
     /// How far the clock is held back, because it is ahead of theirs.
     pub held_back_ms: u64,
     /// By how much it was ahead of boot time at that moment; `None` before the first comparison.
     pub ahead_of_boot_ms: Option<u64>,
 }
 
-impl Judgement {
+impl SkewCorrection {
     /// The corrected wall time for these readings of the system clock and boot time. It is held back if the system
     /// clock is ahead of the other nodes'. A forward jump is not followed before the next comparison; until then the
     /// time advances with boot time.
@@ -39,7 +39,7 @@ impl Judgement {
         ms_of(self.wall(tick_of(system_ms), boot_ns))
     }
 
-    /// [`Judgement::wall_ms`] in ticks.
+    /// [`SkewCorrection::wall_ms`] in ticks.
     fn wall(self, system: Tick, boot_ns: u64) -> Tick {
         let limit =
             |ahead_ms: u64| (boot_ns / NS_PER_TICK).saturating_add(tick_of(ahead_ms.saturating_add(UNJUDGED_MS)));
@@ -48,12 +48,12 @@ impl Judgement {
     }
 }
 
-/// The last [`Judgement`] of this process's clock.
+/// The last [`SkewCorrection`] of this process's clock.
 static HELD_BACK_MS: AtomicU64 = AtomicU64::new(0);
 /// `u64::MAX`: none.
 static AHEAD_OF_BOOT_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 
-/// The wall clock, corrected for skew: see [`Judgement::wall_ms`].
+/// The wall clock, corrected for skew: see [`SkewCorrection::wall_ms`].
 pub fn unix_ms() -> UnixMs {
     ms_of(tick())
 }
@@ -68,7 +68,7 @@ pub fn tick_at(boot_ns: u64) -> Tick {
     // In this order, the reverse of how `judge` writes them: a new `ahead_ms` is never used with an old `held_back_ms`.
     let ahead_ms = AHEAD_OF_BOOT_MS.load(Ordering::Acquire);
     let held_back_ms = HELD_BACK_MS.load(Ordering::Acquire);
-    let judged = Judgement { held_back_ms, ahead_of_boot_ms: (ahead_ms != u64::MAX).then_some(ahead_ms) };
+    let judged = SkewCorrection { held_back_ms, ahead_of_boot_ms: (ahead_ms != u64::MAX).then_some(ahead_ms) };
     judged.wall(system_tick(), boot_ns)
 }
 
@@ -88,7 +88,7 @@ pub fn held_back_ms() -> u64 {
 }
 
 /// Sets the skew correction of the wall clock.
-pub fn judge(judgement: Judgement) {
+pub fn judge(judgement: SkewCorrection) {
     HELD_BACK_MS.store(judgement.held_back_ms, Ordering::Release);
     AHEAD_OF_BOOT_MS.store(judgement.ahead_of_boot_ms.unwrap_or(u64::MAX), Ordering::Release);
 }
@@ -120,26 +120,26 @@ pub fn boot_ms() -> u64 {
 }
 
 /// The moment that the process's timer ticks are counted from.
-static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
+static TIMER_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The first timer tick of `period` at least `wait` from now. Timer ticks are whole periods since a process-wide
 /// origin, so all tasks that wait for them wake up together.
-pub fn beat_after(wait: Duration, period: Duration) -> Instant {
+pub fn timer_tick_after(wait: Duration, period: Duration) -> Instant {
     let due = Instant::now() + wait;
-    let since = due.saturating_duration_since(*FIRST_BEAT).as_nanos() as u64;
+    let since = due.saturating_duration_since(*TIMER_ORIGIN).as_nanos() as u64;
     let period = (period.as_nanos() as u64).max(1);
     due + Duration::from_nanos(since.next_multiple_of(period) - since)
 }
 
 /// The time until the next timer tick of `period`. Loops that check something periodically wait for this long, so that
 /// an idle core wakes up once for all of them.
-pub fn until_beat(period: Duration) -> Duration {
-    beat_after(Duration::from_nanos(1), period).saturating_duration_since(Instant::now())
+pub fn until_timer_tick(period: Duration) -> Duration {
+    timer_tick_after(Duration::from_nanos(1), period).saturating_duration_since(Instant::now())
 }
 
 /// Waits for the next timer tick of `period`.
 pub async fn beat(period: Duration) {
-    tokio::time::sleep_until(beat_after(Duration::from_nanos(1), period)).await;
+    tokio::time::sleep_until(timer_tick_after(Duration::from_nanos(1), period)).await;
 }
 
 #[cfg(test)]
@@ -150,13 +150,17 @@ mod tests {
     const AHEAD_MS: u64 = 1_700_000_000_000;
     const THEN: UnixMs = AHEAD_MS + BOOT_NS / 1_000_000;
 
-    fn judged(held_back_ms: u64) -> Judgement {
-        Judgement { held_back_ms, ahead_of_boot_ms: Some(AHEAD_MS) }
+    fn judged(held_back_ms: u64) -> SkewCorrection {
+        SkewCorrection { held_back_ms, ahead_of_boot_ms: Some(AHEAD_MS) }
     }
 
     #[test]
     fn a_jump_ahead_is_not_followed_before_it_was_judged() {
-        assert_eq!(Judgement::default().wall_ms(THEN + 60_000, BOOT_NS), THEN + 60_000, "before the first comparison");
+        assert_eq!(
+            SkewCorrection::default().wall_ms(THEN + 60_000, BOOT_NS),
+            THEN + 60_000,
+            "before the first comparison"
+        );
         assert_eq!(judged(0).wall_ms(THEN, BOOT_NS), THEN);
         assert_eq!(judged(0).wall_ms(THEN + 60_000, BOOT_NS), THEN + UNJUDGED_MS);
         // It goes on by boot time meanwhile.
@@ -164,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_judged_is_held_back_and_a_step_back_is_followed_at_once() {
-        let held = Judgement { held_back_ms: 60_000, ahead_of_boot_ms: Some(AHEAD_MS + 60_000) };
+    fn skew_is_corrected_and_a_step_back_is_followed_at_once() {
+        let held = SkewCorrection { held_back_ms: 60_000, ahead_of_boot_ms: Some(AHEAD_MS + 60_000) };
         assert_eq!(held.wall_ms(THEN + 60_000, BOOT_NS), THEN);
         assert_eq!(held.wall_ms(THEN, BOOT_NS), THEN - 60_000);
         assert_eq!(judged(0).wall_ms(THEN - 5_000, BOOT_NS), THEN - 5_000);

@@ -82,20 +82,20 @@ impl fmt::Debug for NodeName {
 /// The Raft id of one replica of a partition: a node and a number from its sequence. A replica whose log is gone gets a
 /// new id, since it must not vote as its old self.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
-pub struct CopyId {
+pub struct ReplicaId {
     /// The node that holds the replica.
     pub node: NodeNo,
     /// The incarnation of that node, or a later number of its sequence.
     pub incarnation: Incarnation,
 }
 
-impl CopyId {
+impl ReplicaId {
     /// Both numbers in one, as openraft wants its node ids.
     pub fn pack(self) -> u64 {
         u64::from(self.node.0) << 32 | u64::from(self.incarnation.0)
     }
 
-    /// The inverse of [`CopyId::pack`].
+    /// The inverse of [`ReplicaId::pack`].
     pub fn unpack(raft_id: u64) -> Self {
         Self { node: NodeNo((raft_id >> 32) as u32), incarnation: Incarnation(raft_id as u32) }
     }

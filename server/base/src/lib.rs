@@ -2,14 +2,14 @@
 
 pub mod clock;
 pub mod decimal;
+pub mod env;
+pub mod feature_level;
 pub mod ids;
-pub mod layout;
-pub mod level;
 pub mod libraries;
 pub mod limits;
+pub mod map_epoch;
 pub mod planted;
 pub mod shared_map;
 pub mod text;
 pub mod topology;
 pub mod users;
-pub mod world;

@@ -48,7 +48,7 @@ bugs! {
     /// A write with an unknown outcome is sent again.
     UncertainIsSentAgain: "uncertain-is-sent-again",
     /// A write whose response was lost is assumed not to have been applied.
-    FateIsGuessed: "fate-is-guessed",
+    OutcomeIsGuessed: "fate-is-guessed",
     /// A leader accepts sub-batches that it has fenced.
     FenceIsForgotten: "fence-is-forgotten",
     /// If a sub-batch is routed again, its last command goes first.
@@ -66,19 +66,19 @@ bugs! {
     /// Blocked commands are served newest first.
     LastWaiterFirst: "last-waiter-first",
     /// A blocked command that was answered because of its timeout keeps its place in the queues.
-    WhoGaveUpIsServed: "who-gave-up-is-served",
+    TimedOutWaiterIsServed: "who-gave-up-is-served",
     /// A blocked command gets null at its timeout while an attempt for it is in progress.
     NullOvertakesAttempt: "null-overtakes-attempt",
     /// Some replicas get the sub-batches of an entry in another order.
-    EntryDiffersByCopy: "entry-differs-by-copy",
+    EntryDiffersByReplica: "entry-differs-by-copy",
     /// A vote that was refused is counted.
     RefusedVoteCounts: "refused-vote-counts",
     /// A node that has lost its memory comes back under the id that it had.
     RestartReusesId: "restart-reuses-id",
     /// A node that gave up its replica of a partition, and is to hold one again, reuses the old id.
-    CopyBeginsUnderItsOldId: "copy-begins-under-its-old-id",
+    ReplicaBeginsUnderItsOldId: "copy-begins-under-its-old-id",
     /// A replica that an error has ended starts again, empty, under the same id.
-    EndedCopyBeginsAgain: "ended-copy-begins-again",
+    EndedReplicaBeginsAgain: "ended-copy-begins-again",
     /// Items that change while a snapshot is sent go into it as they are then.
     SnapshotMissesPreImage: "snapshot-misses-pre-image",
     /// A snapshot's content is from another moment than the log entry that it names.
@@ -90,11 +90,11 @@ bugs! {
     /// Deadlines count from each replica's own clock.
     DeadlineByOwnClock: "deadline-by-own-clock",
     /// Expired items are visible until they are removed.
-    DueIsShown: "due-is-shown",
+    ExpiredIsVisible: "due-is-shown",
     /// A wall clock that is far ahead is followed.
     FastClockIsFollowed: "fast-clock-is-followed",
     /// Memory that was reserved for an entry is not given back.
-    RoomIsNotGivenBack: "room-is-not-given-back",
+    ReservedMemoryLeaks: "room-is-not-given-back",
     /// Maintenance that was refused tries again at once, over and over.
     RefusedIsRetriedAtOnce: "refused-is-retried-at-once",
     /// A read does not count as a use of the item.
@@ -120,7 +120,7 @@ bugs! {
     /// Changes count as logged before they are written.
     LogCountsTooEarly: "log-counts-too-early",
     /// Replicas whose items are not on their disks yet may be most of the voters.
-    UnsavedCopiesVote: "unsaved-copies-vote",
+    UnsavedReplicasVote: "unsaved-copies-vote",
     /// A new generation starts from a live replica, although the disks of the dead ones are further ahead.
     DisksAreNotAsked: "disks-are-not-asked",
     /// After a crash of all nodes, the others continue without a late one whose disk alone has acknowledged writes.
@@ -156,7 +156,7 @@ bugs! {
     /// A write that follows another client's write of its key is not reported, although that client has chosen NOLOOP.
     OwnChangeHidesTheNext: "own-change-hides-the-next",
     /// A node does not send its subscriptions when a link is established.
-    SubscribersAreNotTold: "subscribers-are-not-told",
+    SubscriptionsAreNotSent: "subscribers-are-not-told",
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -66,7 +66,7 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     /// Whether the node seems to work, as seen from this one.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.connected && self.state != NodeState::Down
     }
 }
@@ -77,7 +77,7 @@ pub struct Owners {
     /// The last known leader.
     pub leader: Option<NodeNo>,
     /// The nodes that hold voting replicas, the leader among them.
-    pub copies: Vec<NodeNo>,
+    pub replicas: Vec<NodeNo>,
 }
 
 /// The cluster at one moment.
@@ -106,9 +106,9 @@ impl Topology {
     /// than half of its replicas. These are counted because a leader that has lost its majority still reports itself as
     /// the leader.
     pub fn is_served(&self, owners: &Owners) -> bool {
-        let works = |no: NodeNo| self.node(no).is_some_and(NodeInfo::is_well);
-        let working = owners.copies.iter().filter(|no| works(**no)).count();
-        owners.leader.is_some_and(works) && working * 2 > owners.copies.len()
+        let works = |no: NodeNo| self.node(no).is_some_and(NodeInfo::is_healthy);
+        let working = owners.replicas.iter().filter(|no| works(**no)).count();
+        owners.leader.is_some_and(works) && working * 2 > owners.replicas.len()
     }
 
     pub fn node(&self, no: NodeNo) -> Option<&NodeInfo> {

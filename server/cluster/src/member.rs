@@ -2,38 +2,42 @@
 //! that it answers itself.
 //!
 //! ```text
-//! other members --GROUP, ORDER--> `Copies` --> groups
+//! other members --GROUP, ORDER--> `ReplicaManager` --> groups
 //!               --LEADERS-------> Routes
-//!               --CLOCK---------> Skew, Reach
+//!               --CLOCK---------> clock skew, connectivity
 //! metadata state --> follow: links; run_replicas: replicas
 //!                    topology, rebalancing throttle, replica renewal
 //! metadata leader -> reconciler
 //! ```
 //!
-//! External dependencies are injected through [`Surroundings`].
+//! External dependencies are injected through [`MemberDependencies`].
 
-use super::assignment::Assignment;
-use super::copies::{Copies, Spawn};
-use super::directory::DirectoryPort;
-use super::figures::AllFigures;
-use super::member_addresses::PeerLinks;
-use super::messages::Messages;
-use super::orders::{Order, OrderReply};
-use super::picture::{label, topology};
-use super::reach::Reach;
-use super::reconciler::Away;
-use super::routes::{Forwarder, Routes};
-use super::skew::Skew;
-use super::{moves, reconciler, renewal, service, skew};
+use super::reconciler;
+use super::reconciler::AbsenceTracker;
+use crate::admin::rebalancing;
+use crate::health::clock_skew;
+use crate::health::clock_skew::Skew;
+use crate::health::connectivity::Connectivity;
+use crate::health::stats::AllStats;
+use crate::membership::addresses::PeerLinks;
+use crate::metadata::MetadataPort;
+use crate::replicas::assignment::Assignment;
+use crate::replicas::manager::{ReplicaManager, Spawn};
+use crate::replicas::orders::{Order, OrderReply};
+use crate::replicas::renewal;
+use crate::routing::client_topology::{label, topology};
+use crate::routing::routes::{Forwarder, Routes};
+use crate::rpc::bus::Messages;
+use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder_base::ids::{CopyId, Incarnation, NodeNo, PartitionId};
+use larder_base::env::Env;
+use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_base::world::World;
-use larder_engine::node::News;
+use larder_engine::node::NodeReport;
 use larder_keyspace::HashSeed;
-use larder_replication::partition::{Partition, Role, Room};
-use larder_replication::raft::{BeatRuntime, GroupHost, GroupRpc, Pace, Timing};
+use larder_replication::partition::{MemoryBudget, Partition, Role};
+use larder_replication::raft::{AlignedTickRuntime, GroupHost, GroupRpc, SnapshotThrottle, Timing};
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -48,9 +52,9 @@ const TOPOLOGY_PERIOD: Duration = Duration::from_millis(25);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// The external dependencies of a member.
-pub struct Surroundings {
-    pub world: World,
-    pub directory: Arc<dyn DirectoryPort>,
+pub struct MemberDependencies {
+    pub env: Env,
+    pub metadata: Arc<dyn MetadataPort>,
     pub links: Arc<dyn PeerLinks>,
     /// Forwards commands to replicas on other nodes.
     pub forwarder: Arc<dyn Forwarder>,
@@ -62,70 +66,70 @@ pub struct Surroundings {
     pub machine_bytes: u64,
 }
 
-pub struct Member<RT: AsyncRuntime = BeatRuntime> {
-    pub me: CopyId,
-    pub copies: Arc<Copies<RT>>,
+pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
+    pub me: ReplicaId,
+    pub replicas: Arc<ReplicaManager<RT>>,
     pub routes: Arc<Routes>,
-    pub room: Arc<Room>,
-    pub directory: Arc<dyn DirectoryPort>,
+    pub room: Arc<MemoryBudget>,
+    pub metadata: Arc<dyn MetadataPort>,
     pub links: Arc<dyn PeerLinks>,
     pub messages: Arc<Messages>,
-    pub(super) world: World,
+    pub(super) env: Env,
     /// Partitions whose voters are being changed on this node's orders.
     pub(super) work: Mutex<BTreeSet<PartitionId>>,
     /// Tracks how long nodes have been unreachable.
-    pub(super) away: Away,
+    pub(super) away: AbsenceTracker,
     /// What is known of the peers' clocks.
     pub(super) skew: Mutex<Skew>,
     /// Which nodes reach each other, as far as known.
-    pub(super) reach: Mutex<Reach>,
+    pub(super) reach: Mutex<Connectivity>,
     /// Memory of the machine; 0 if that is not known.
     pub(super) machine_bytes: u64,
     /// Moving average of CPU utilization, in hundredths of a percent.
     pub(super) busy_average: AtomicU64,
-    pub(super) news: Mutex<News>,
+    pub(super) news: Mutex<NodeReport>,
     /// The latest stats of the other nodes.
-    pub(super) others: Mutex<AllFigures>,
+    pub(super) others: Mutex<AllStats>,
 }
 
 impl<RT: AsyncRuntime> Member<RT> {
     /// Creates the member for the incarnation `me`, with no replicas. `None` if the cluster has no settings yet.
-    pub fn new(me: CopyId, surroundings: Surroundings) -> Option<Arc<Self>> {
-        let Surroundings { world, directory, links, forwarder, rpc, cores, machine_bytes } = surroundings;
-        let state = directory.state();
+    pub fn new(me: ReplicaId, surroundings: MemberDependencies) -> Option<Arc<Self>> {
+        let MemberDependencies { env, metadata, links, forwarder, rpc, cores, machine_bytes } = surroundings;
+        let state = metadata.state();
         let settings = &state.cluster.as_ref()?.settings;
         let seed = HashSeed(settings.hash_seed);
-        let partition = |index| Arc::new(Partition::within(world, PartitionId(index), seed, Role::Absent));
+        let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Absent));
         let partitions: Arc<[_]> = (0..settings.partitions).map(partition).collect();
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
         let routes = Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder));
         // Otherwise the node would split commands on merged keys until a leader has announced itself.
-        routes.hear_layout(state.keys.settled(), (world.boot_ns)());
-        let room = Room::new(routes.partitions());
+        routes.observe_layout(state.keys.settled(), (env.boot_ns)());
+        let room = MemoryBudget::new(routes.partitions());
         let host = Arc::new(GroupHost {
-            world,
+            env,
             rpc,
             timing: Timing::default(),
             snapshot_permits: Arc::new(Semaphore::new(1)),
             roles_changed: Notify::new(),
-            journal: OnceLock::new(),
+            wal: OnceLock::new(),
             saves_at_stop: false.into(),
             full_disks: Default::default(),
             diverged: Default::default(),
             room: Arc::clone(&room),
-            pace: Pace::default(),
+            pace: SnapshotThrottle::default(),
         });
         Some(Arc::new(Self {
             me,
-            copies: Copies::new(me, host, Arc::clone(&routes), cores),
+            replicas: ReplicaManager::new(me, host, Arc::clone(&routes), cores),
             routes,
             room,
-            directory,
-            world,
-            messages: Messages::new(Arc::clone(&links), world),
+            metadata,
+            env,
+            messages: Messages::new(Arc::clone(&links), env),
             links,
             work: Mutex::default(),
-            away: Away::default(),
+            away: AbsenceTracker::default(),
             skew: Mutex::default(),
             reach: Mutex::default(),
             machine_bytes,
@@ -139,15 +143,16 @@ impl<RT: AsyncRuntime> Member<RT> {
     /// replicas that need a new id.
     pub fn run(self: &Arc<Self>, take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static) {
         let links = Arc::clone(&self.links);
-        self.copies.run(Arc::new(move |hints: &Bytes| links.tell_all(service::LEADERS, hints)));
-        let spawn = self.world.spawn;
+        self.replicas
+            .run(Arc::new(move |leader_announcement: &Bytes| links.broadcast(service::LEADERS, leader_announcement)));
+        let spawn = self.env.spawn;
         spawn(Box::pin(Arc::clone(self).follow()));
         spawn(Box::pin(Arc::clone(self).run_replicas()));
         spawn(Box::pin(Arc::clone(self).report_resumed()));
         spawn(Box::pin(Arc::clone(self).refresh_topology()));
         spawn(Box::pin(reconciler::run(Arc::clone(self))));
-        spawn(Box::pin(skew::run(Arc::clone(self))));
-        spawn(Box::pin(moves::keep_pace(Arc::clone(self))));
+        spawn(Box::pin(clock_skew::run(Arc::clone(self))));
+        spawn(Box::pin(rebalancing::update_throttle(Arc::clone(self))));
         spawn(Box::pin(renewal::run(Arc::clone(self), take_number)));
     }
 
@@ -155,7 +160,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     async fn follow(self: Arc<Self>) {
         let mut was = None;
         loop {
-            let state = self.directory.state();
+            let state = self.metadata.state();
             self.links.link();
             let now = state.nodes.get(&self.me.node).map(|node| node.state);
             if now != was {
@@ -173,31 +178,31 @@ impl<RT: AsyncRuntime> Member<RT> {
                 }
                 was = now;
             }
-            self.directory.changed(&state).await;
+            self.metadata.changed(&state).await;
         }
     }
 
     /// Resumes the replicas of the previous run, then keeps all replicas in sync with the metadata state.
     async fn run_replicas(self: Arc<Self>) {
-        self.copies.resume_all(&self.directory.state()).await;
+        self.replicas.resume_all(&self.metadata.state()).await;
         loop {
-            let state = self.directory.state();
+            let state = self.metadata.state();
             for (id, assignment) in Assignment::all(&state, self.me) {
-                self.copies.follow(id, &assignment).await;
+                self.replicas.follow(id, &assignment).await;
             }
-            self.directory.changed(&state).await;
+            self.metadata.changed(&state).await;
         }
     }
 
     async fn refresh_topology(self: Arc<Self>) {
         loop {
-            let state = self.directory.state();
-            let (leader, together) = (|id| self.routes.leader(id), self.routes.is_together());
-            let next = topology(&state, self.me.node, &leader, &|no| self.is_heard(no), together);
+            let state = self.metadata.state();
+            let (leader, together) = (|id| self.routes.leader(id), self.routes.is_merged());
+            let next = topology(&state, self.me.node, &leader, &|no| self.is_responsive(no), together);
             if *self.routes.topology() != next {
                 self.routes.set_topology(next);
             }
-            self.world.beat(TOPOLOGY_PERIOD).await;
+            self.env.beat(TOPOLOGY_PERIOD).await;
         }
     }
 
@@ -205,10 +210,10 @@ impl<RT: AsyncRuntime> Member<RT> {
     pub fn answer(self: &Arc<Self>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let member = Arc::clone(self);
         match number {
-            service::GROUP => Box::pin(async move { member.copies.handle(body).await }),
+            service::GROUP => Box::pin(async move { member.replicas.handle(body).await }),
             service::ORDER => Box::pin(async move {
                 let reply = match serde_json::from_slice::<Order>(&body) {
-                    Ok(order) => Arc::clone(&member.copies).order(order).await,
+                    Ok(order) => Arc::clone(&member.replicas).order(order).await,
                     Err(error) => OrderReply::Refused(error.to_string()),
                 };
                 serde_json::to_vec(&reply).unwrap_or_default().into()
@@ -219,16 +224,16 @@ impl<RT: AsyncRuntime> Member<RT> {
     }
 
     /// Handles a one-way message of another member: LEADERS.
-    pub fn hear(&self, from: NodeNo, number: u8, body: Bytes) {
+    pub fn on_message(&self, from: NodeNo, number: u8, body: Bytes) {
         if number == service::LEADERS {
-            self.copies.hear(from, body);
+            self.replicas.on_message(from, body);
         }
     }
 
     /// Sends an order to a node and waits for the outcome.
-    pub(super) async fn give(&self, to: NodeNo, order: Order) -> OrderReply {
+    pub(super) async fn send_order(&self, to: NodeNo, order: Order) -> OrderReply {
         if to == self.me.node {
-            return Arc::clone(&self.copies).order(order).await;
+            return Arc::clone(&self.replicas).order(order).await;
         }
         let body = serde_json::to_vec(&order).expect("orders are numbers, which JSON can write");
         match self.links.call(to, service::ORDER, body.into(), ORDER_TIMEOUT).await {
@@ -238,12 +243,12 @@ impl<RT: AsyncRuntime> Member<RT> {
     }
 
     /// Whether a peer is connected and responsive.
-    pub(super) fn is_heard(&self, no: NodeNo) -> bool {
-        self.links.is_connected(no) && !self.skew.lock().is_silent(no, (self.world.boot_ns)())
+    pub(super) fn is_responsive(&self, no: NodeNo) -> bool {
+        self.links.is_connected(no) && !self.skew.lock().is_silent(no, (self.env.boot_ns)())
     }
 
     /// How log and error messages name a node.
     pub(super) fn label(&self, no: NodeNo) -> String {
-        label(&self.directory.state(), no)
+        label(&self.metadata.state(), no)
     }
 }

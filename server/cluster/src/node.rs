@@ -2,34 +2,34 @@
 //! clients request.
 //!
 //! ```text
-//! peers --frames--> Gate --GROUP, ORDER, CLOCK, LEADERS--> Member
+//! peers --frames--> dispatcher --GROUP, ORDER, CLOCK, LEADERS--> Member
 //!                     |----DIRECTORY---------------------> metadata group
 //!                     |----FORWARD, READS, WAIT----------> dispatch (ForwardServer)
 //!                     |----MESSAGES----------------------> commands::pubsub (ForwardServer)
 //!                     \----CONTROL-----------------------> ClusterNode
 //! ```
 
-use super::control::{ControlReply, ControlRequest};
-use super::copies::Copies;
-use super::directory::{
-    ClusterId, Directory, DirectoryError, DirectoryState, PeerRpc, PeerUnreachable as DirectoryPeerUnreachable,
-};
-use super::figures::AllFigures;
-use super::identity::{DataDir, DataDirError};
-use super::keeping::Pace;
 use super::member::Member;
-use super::member_addresses::MemberAddresses;
-use super::routes::{Forward, Routes};
-use super::service;
-use super::waiting::Waiting;
+use crate::health::stats::AllStats;
+use crate::membership::addresses::MemberAddresses;
+use crate::membership::identity::{DataDir, DataDirError};
+use crate::membership::startup_status::Waiting;
+use crate::metadata::{
+    ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc, PeerUnreachable as MetadataPeerUnreachable,
+};
+use crate::recovery::checkpoint::Pace;
+use crate::replicas::manager::ReplicaManager;
+use crate::routing::routes::{Forward, Routes};
+use crate::rpc::control::{ControlReply, ControlRequest};
+use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::NodeNo;
 use larder_base::topology::{HostPort, NodeState};
 use larder_peer::{ClusterSecret, PeerCertificates, Peers};
-use larder_persist::checkpoint::{FILE_NAME, SaveError, SaveWriter};
+use larder_persist::checkpoint::{CheckpointError, CheckpointWriter, FILE_NAME};
 use larder_persist::wal::SyncMode;
-use larder_replication::partition::{Room, ShareOutcome};
+use larder_replication::partition::{MemoryBudget, SubBatchOutcome};
 use larder_replication::raft::{GroupRpc, Lane, PeerUnreachable};
 use std::fs;
 use std::path::PathBuf;
@@ -73,13 +73,16 @@ pub struct ClusterConfig {
 }
 
 /// Advice for an operator whose checkpoint cannot be read.
-fn advice(error: &SaveError) -> &'static str {
+fn advice(error: &CheckpointError) -> &'static str {
     match error {
-        SaveError::Damaged { .. } | SaveError::Later { .. } => {
+        CheckpointError::Damaged { .. } | CheckpointError::Later { .. } => {
             ". Put an intact copy in its place, or move the file away to start without its contents; `larder \
              restore` then loads a file of `larder backup`"
         }
-        SaveError::Io { .. } | SaveError::NoRoom { .. } | SaveError::Missing { .. } | SaveError::GaveWay => "",
+        CheckpointError::Io { .. }
+        | CheckpointError::NoSpace { .. }
+        | CheckpointError::Missing { .. }
+        | CheckpointError::Superseded => "",
     }
 }
 
@@ -89,7 +92,7 @@ pub enum ClusterError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
-    Directory(#[from] DirectoryError),
+    MetadataGroup(#[from] MetadataError),
     #[error("the cluster refuses this node: {0}")]
     Refused(String),
     /// The node at an address that this one was given belongs to another cluster, or is no Larder node.
@@ -100,13 +103,13 @@ pub enum ClusterError {
         "this data directory is a copy: {at} is the peer address of a running node with the same identity. Empty the data \
          directory to join as a new node; to move the node here, stop the other one first"
     )]
-    Copied {
+    ClonedDataDir {
         /// The peer address of that process.
         at: HostPort,
     },
     /// The checkpoint or WAL cannot be read. A node that holds the only replicas does not start without them.
     #[error("{0}{advice}", advice = advice(.0))]
-    Saved(#[from] SaveError),
+    Saved(#[from] CheckpointError),
     /// The system gives no random numbers.
     #[error("no random numbers: {0}")]
     Random(std::io::Error),
@@ -115,10 +118,10 @@ pub enum ClusterError {
 /// Runs the commands that other nodes forward.
 pub trait ForwardServer: Send + Sync + 'static {
     /// Executes a sub-batch on this node's replica.
-    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, ShareOutcome>;
+    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome>;
 
     /// Executes several read-only sub-batches of one message. Returns their outcomes in the same order.
-    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<ShareOutcome>>;
+    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>>;
 
     /// Writes a checkpoint. Resolves when it is on disk if `wait` is set, otherwise when it has started.
     fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>>;
@@ -131,7 +134,7 @@ pub struct ClusterNode {
     /// The part that is shared with simulated nodes.
     pub(super) member: Arc<Member>,
     pub(super) peers: Arc<Peers>,
-    pub(super) directory: Directory,
+    pub(super) metadata: MetadataGroup,
     pub(super) cluster: ClusterId,
     pub(super) forward: OnceLock<Arc<dyn ForwardServer>>,
     /// Called when the node is asked to join another cluster. The application decides how: it restarts the node.
@@ -149,19 +152,19 @@ pub struct ClusterNode {
 }
 
 /// Carries the messages of the metadata group.
-pub(super) struct DirectoryLink(pub Arc<Peers>);
+pub(super) struct MetadataLink(pub Arc<Peers>);
 
-impl PeerRpc for DirectoryLink {
+impl PeerRpc for MetadataLink {
     fn call(
         &self,
         to: NodeNo,
         body: Bytes,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, DirectoryPeerUnreachable>> {
+    ) -> BoxFuture<'static, Result<Bytes, MetadataPeerUnreachable>> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            let answer = peers.call(to, service::DIRECTORY, body, timeout).await;
-            answer.map_err(|error| DirectoryPeerUnreachable { to, reason: error.to_string() })
+            let answer = peers.call(to, service::METADATA, body, timeout).await;
+            answer.map_err(|error| MetadataPeerUnreachable { to, reason: error.to_string() })
         })
     }
 }
@@ -216,11 +219,11 @@ impl ClusterNode {
         &self.member.routes
     }
 
-    pub fn copies(&self) -> &Arc<Copies> {
-        &self.member.copies
+    pub fn replicas(&self) -> &Arc<ReplicaManager> {
+        &self.member.replicas
     }
 
-    pub fn room(&self) -> &Arc<Room> {
+    pub fn room(&self) -> &Arc<MemoryBudget> {
         &self.member.room
     }
 
@@ -229,12 +232,12 @@ impl ClusterNode {
     }
 
     /// The local metadata state.
-    pub fn state(&self) -> Arc<DirectoryState> {
-        self.directory.state()
+    pub fn state(&self) -> Arc<MetadataState> {
+        self.metadata.state()
     }
 
-    pub fn directory_leader(&self) -> Option<NodeNo> {
-        self.directory.leader()
+    pub fn metadata_leader(&self) -> Option<NodeNo> {
+        self.metadata.leader()
     }
 
     pub fn no(&self) -> NodeNo {
@@ -252,18 +255,18 @@ impl ClusterNode {
     }
 
     /// Whether a peer is connected and responsive.
-    pub fn is_heard(&self, no: NodeNo) -> bool {
-        self.member.is_heard(no)
+    pub fn is_responsive(&self, no: NodeNo) -> bool {
+        self.member.is_responsive(no)
     }
 
     /// The latest stats of all nodes that answer.
-    pub fn all_figures(&self) -> AllFigures {
-        self.member.all_figures()
+    pub fn all_stats(&self) -> AllStats {
+        self.member.all_stats()
     }
 
     /// Writes a checkpoint. Blocks, so it must not run on a core.
-    pub fn save(&self, pace: Pace) -> Result<u64, SaveError> {
-        self.member.copies.save(&self.data_dir, &self.directory.state(), pace)
+    pub fn save(&self, pace: Pace) -> Result<u64, CheckpointError> {
+        self.member.replicas.save(&self.data_dir, &self.metadata.state(), pace)
     }
 
     /// The size of the checkpoint file.
@@ -272,7 +275,7 @@ impl ClusterNode {
     }
 
     /// Updates whether this node has the only WAL of the cluster. If so, it refuses writes while its disk is full.
-    pub fn mind_the_disk(&self) {
+    pub fn update_sole_wal(&self) {
         self.member.room.set_logs_alone(self.is_alone());
     }
 
@@ -283,12 +286,12 @@ impl ClusterNode {
     }
 
     /// Checks in advance whether a checkpoint of `bytes` bytes of items could be written.
-    pub fn can_save(&self, bytes: u64) -> Result<(), SaveError> {
-        SaveWriter::create(&self.data_dir.join(FILE_NAME), self.cluster)?.look_for_room(bytes)
+    pub fn can_save(&self, bytes: u64) -> Result<(), CheckpointError> {
+        CheckpointWriter::create(&self.data_dir.join(FILE_NAME), self.cluster)?.check_space(bytes)
     }
 
     /// Asks all other nodes to write a checkpoint.
-    pub async fn save_elsewhere(&self, wait: bool) -> Result<(), String> {
+    pub async fn checkpoint_peers(&self, wait: bool) -> Result<(), String> {
         let asked = self.peers.connected().into_iter().map(|no| async move {
             let timeout = if wait { SAVE_TIMEOUT } else { SAVE_BEGINS_TIMEOUT };
             match self.ask(no, &ControlRequest::Save { wait }, timeout).await {
@@ -311,8 +314,8 @@ impl ClusterNode {
 
     /// Stops the groups and the metadata group. The process ends after this.
     pub async fn stop(&self) {
-        self.member.copies.stop_all().await;
-        if let Err(error) = self.directory.shutdown().await {
+        self.member.replicas.stop_all().await;
+        if let Err(error) = self.metadata.shutdown().await {
             tracing::warn!(%error, "the metadata group did not shut down cleanly");
         }
     }

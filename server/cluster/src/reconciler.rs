@@ -4,20 +4,20 @@
 //! It keeps no essential state: a new leader starts from the metadata state and the groups' replies. So every step is
 //! idempotent, and is recorded before it is ordered (`PlanVoters`) and after it is done (`SettlePartition`).
 
-use super::directory::{
-    Applied, DirectoryCommand, DirectoryError, DirectoryPort, DirectoryState, MembershipId, PartitionRecord,
-};
 use super::member::Member;
-use super::orders::{Order, OrderKind, OrderReply};
 use super::placement::{PlacementNode, place};
-use super::planning;
+use crate::admin::planning;
+use crate::metadata::{
+    Applied, MembershipId, MetadataCommand, MetadataError, MetadataPort, MetadataState, PartitionRecord,
+};
+use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, Either, select};
-use larder_base::ids::{CopyId, NodeNo, PartitionId};
-use larder_base::level::Level;
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
-use larder_base::world::World;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -25,19 +25,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-mod away;
+mod absences;
+mod disk_survey;
 mod generations;
-mod homes;
 mod leaderships;
 mod nodes;
 mod repair;
 #[cfg(test)]
 mod tests;
 
-pub use away::Away;
-use homes::Homes;
+pub use absences::AbsenceTracker;
+use disk_survey::DiskSurvey;
 use leaderships::Leaderships;
-pub use repair::outlook;
+pub use repair::repair_status;
 
 /// Interval between reconciliation passes if the metadata state does not change.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -50,33 +50,33 @@ const FIRST_MEMBERSHIP: MembershipId = MembershipId { term: 1, index: 1 };
 pub trait ReconcilerNode: Send + Sync + 'static {
     fn no(&self) -> NodeNo;
 
-    fn directory(&self) -> &dyn DirectoryPort;
+    fn metadata(&self) -> &dyn MetadataPort;
 
-    fn state(&self) -> Arc<DirectoryState> {
-        self.directory().state()
+    fn state(&self) -> Arc<MetadataState> {
+        self.metadata().state()
     }
 
     /// Resolves when the state is no longer `known`, or after `at_most`.
-    fn changed(&self, known: &Arc<DirectoryState>, at_most: Duration) -> impl Future<Output = ()> + Send {
+    fn changed(&self, known: &Arc<MetadataState>, at_most: Duration) -> impl Future<Output = ()> + Send {
         async move {
-            self.world().timeout(at_most, self.directory().changed(known)).await;
+            self.env().timeout(at_most, self.metadata().changed(known)).await;
         }
     }
 
     fn leads(&self) -> bool {
-        self.directory().leads()
+        self.metadata().leads()
     }
 
-    fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, DirectoryError>> {
-        self.directory().confirm_leadership()
+    fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, MetadataError>> {
+        self.metadata().confirm_leadership()
     }
 
-    fn propose(&self, command: DirectoryCommand) -> BoxFuture<'_, Result<Applied, DirectoryError>> {
-        self.directory().propose(command)
+    fn propose(&self, command: MetadataCommand) -> BoxFuture<'_, Result<Applied, MetadataError>> {
+        self.metadata().propose(command)
     }
 
     /// Sends an order to a node and waits for the outcome.
-    fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply>;
+    fn send_order(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply>;
 
     /// Whether there is a link to another node.
     fn is_connected(&self, no: NodeNo) -> bool;
@@ -91,24 +91,24 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     fn must_not_lead(&self, no: NodeNo) -> bool;
 
     /// Whether this node has a write-ahead log, so that acknowledged writes must survive a crash of all nodes.
-    fn logs_changes(&self) -> bool;
+    fn has_wal(&self) -> bool;
 
     /// Whether a node does not reach another node which a third one reaches.
     fn is_cut_off(&self, no: NodeNo) -> bool;
 
     /// Whether the others can take the replicas of a node without refusing writes.
-    fn can_spare(&self, state: &DirectoryState, no: NodeNo) -> bool;
+    fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool;
 
     /// Partitions whose voters are being changed on this node's orders.
     fn work(&self) -> &Mutex<BTreeSet<PartitionId>>;
 
     /// Tracks how long nodes have been unreachable.
-    fn away(&self) -> &Away;
+    fn away(&self) -> &AbsenceTracker;
 
-    fn world(&self) -> World;
+    fn env(&self) -> Env;
 
     fn boot_ns(&self) -> u64 {
-        (self.world().boot_ns)()
+        (self.env().boot_ns)()
     }
 }
 
@@ -117,16 +117,16 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
         self.me.node
     }
 
-    fn directory(&self) -> &dyn DirectoryPort {
-        &*self.directory
+    fn metadata(&self) -> &dyn MetadataPort {
+        &*self.metadata
     }
 
-    fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
-        Box::pin(self.give(to, order))
+    fn send_order(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
+        Box::pin(self.send_order(to, order))
     }
 
-    fn logs_changes(&self) -> bool {
-        self.copies.journal().is_some()
+    fn has_wal(&self) -> bool {
+        self.replicas.wal().is_some()
     }
 
     fn is_connected(&self, no: NodeNo) -> bool {
@@ -142,27 +142,27 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
     }
 
     fn must_not_lead(&self, no: NodeNo) -> bool {
-        if no == self.me.node { (self.world.held_back_ms)() > 0 } else { self.skew.lock().must_not_lead(no) }
+        if no == self.me.node { (self.env.held_back_ms)() > 0 } else { self.skew.lock().must_not_lead(no) }
     }
 
     fn is_cut_off(&self, no: NodeNo) -> bool {
         self.reach.lock().cut_off().contains(&no)
     }
 
-    fn can_spare(&self, state: &DirectoryState, no: NodeNo) -> bool {
-        planning::can_spare(state, &self.all_figures(), no)
+    fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool {
+        planning::can_spare(state, &self.all_stats(), no)
     }
 
     fn work(&self) -> &Mutex<BTreeSet<PartitionId>> {
         &self.work
     }
 
-    fn away(&self) -> &Away {
+    fn away(&self) -> &AbsenceTracker {
         &self.away
     }
 
-    fn world(&self) -> World {
-        self.world
+    fn env(&self) -> Env {
+        self.env
     }
 }
 
@@ -175,17 +175,17 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
     let (mut upgraded_ns, mut leaderships) = (None, Leaderships::default());
     loop {
         let known = node.state();
-        node.away().look(&*node, &known);
-        leaderships.look(&*node, &known);
+        node.away().observe(&*node, &known);
+        leaderships.observe(&*node, &known);
         if node.leads() {
             match raise_level(&node, &known, &mut upgraded_ns).and_then(|()| step(&node, &mut leaderships)).await {
-                Ok(()) | Err(DirectoryError::NotLeader(_) | DirectoryError::Refused(_)) => {}
+                Ok(()) | Err(MetadataError::NotLeader(_) | MetadataError::Refused(_)) => {}
                 Err(error) => tracing::warn!(%error, "reconciliation failed; retrying"),
             }
         }
         node.changed(&known, PERIOD).await;
         // Changes come in bursts.
-        (node.world().sleep)(Duration::from_millis(5)).await;
+        (node.env().sleep)(Duration::from_millis(5)).await;
     }
 }
 
@@ -193,41 +193,44 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
 /// time at which this leader first saw that.
 async fn raise_level<N: ReconcilerNode>(
     node: &Arc<N>,
-    state: &DirectoryState,
+    state: &MetadataState,
     upgraded_ns: &mut Option<u64>,
-) -> Result<(), DirectoryError> {
-    if state.cluster.is_none() || state.level == Level::NEWEST || !state.all_know(Level::NEWEST) {
+) -> Result<(), MetadataError> {
+    if state.cluster.is_none() || state.level == FeatureLevel::NEWEST || !state.all_know(FeatureLevel::NEWEST) {
         *upgraded_ns = None;
         return Ok(());
     }
     let since_ns = *upgraded_ns.get_or_insert(node.boot_ns());
     if node.boot_ns().saturating_sub(since_ns) >= UPGRADE_ENDS_AFTER.as_nanos() as u64 {
-        node.propose(DirectoryCommand::RaiseLevel { to: Level::NEWEST }).await?;
-        tracing::info!(level = Level::NEWEST.0, "the cluster's upgrade is finished: older programs cannot come back");
+        node.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await?;
+        tracing::info!(
+            level = FeatureLevel::NEWEST.0,
+            "the cluster's upgrade is finished: older programs cannot come back"
+        );
     }
     Ok(())
 }
 
-async fn step<N: ReconcilerNode>(node: &Arc<N>, leaderships: &mut Leaderships) -> Result<(), DirectoryError> {
+async fn step<N: ReconcilerNode>(node: &Arc<N>, leaderships: &mut Leaderships) -> Result<(), MetadataError> {
     let state = node.state();
     if state.cluster.is_none() {
         return Ok(());
     }
-    nodes::settle_nodes(node, &state).await?;
+    nodes::advance_lifecycles(node, &state).await?;
     nodes::replace_nodes(node, &node.state()).await?;
-    repair::look_after(node, &node.state()).await?;
+    repair::record_absences(node, &node.state()).await?;
     set_targets(node, &node.state()).await?;
     let state = node.state();
     begin_partitions(node, &state).await?;
     let state = node.state();
     start_moves(node, &state).await?;
-    leaderships.spread(node, &state).await?;
+    leaderships.balance(node, &state).await?;
     release_stop(node, &state).await
 }
 
 /// For each partition the nodes that should hold it, as placement computes them from the current state. `None` if no
 /// node may hold any.
-pub(super) fn wanted_targets(state: &DirectoryState) -> Option<Vec<Vec<NodeNo>>> {
+pub(super) fn wanted_targets(state: &MetadataState) -> Option<Vec<Vec<NodeNo>>> {
     let cluster = state.cluster.as_ref()?;
     let up: Vec<PlacementNode> = state
         .hosts()
@@ -253,10 +256,10 @@ pub(super) fn wanted_targets(state: &DirectoryState) -> Option<Vec<Vec<NodeNo>>>
 }
 
 /// Records which nodes should hold which partitions, if that has changed.
-async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
+async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<(), MetadataError> {
     let Some(targets) = wanted_targets(state) else { return Ok(()) };
     if !state.partitions.iter().map(|record| &record.target).eq(&targets) {
-        node.propose(DirectoryCommand::SetTarget { expected: state.target_epoch, targets }).await?;
+        node.propose(MetadataCommand::SetTarget { expected: state.target_epoch, targets }).await?;
         tracing::info!("placement changed");
     }
     Ok(())
@@ -264,29 +267,29 @@ async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -
 
 /// Assigns a first replica to partitions that have none, and starts a new generation of those that have permanently
 /// lost their quorum.
-async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
-    let homes = Homes::look(node, state).await?;
+async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<(), MetadataError> {
+    let homes = DiskSurvey::query(node, state).await?;
     let (mut first, mut anew) = (Vec::new(), Vec::new());
     for (index, record) in state.partitions.iter().enumerate() {
         let partition = index as u16;
         if record.voters.is_empty() {
-            if let Some(copy) = homes.of(node, state, partition, record) {
-                first.push(node.propose(DirectoryCommand::SettlePartition {
+            if let Some(replica) = homes.of(node, state, partition, record) {
+                first.push(node.propose(MetadataCommand::SettlePartition {
                     partition,
                     generation: record.generation,
                     membership: FIRST_MEMBERSHIP,
-                    voters: vec![copy],
+                    voters: vec![replica],
                 }));
             }
         } else if record.membership == MembershipId::default() {
-            first.push(node.propose(DirectoryCommand::SettlePartition {
+            first.push(node.propose(MetadataCommand::SettlePartition {
                 partition,
                 generation: record.generation,
                 membership: FIRST_MEMBERSHIP,
                 voters: record.voters.clone(),
             }));
         } else if state.may_be_stuck(record) || generations::seems_lost(node, record) {
-            anew.push(generations::begin_anew(node, state, partition, &homes));
+            anew.push(generations::start_new_generation(node, state, partition, &homes));
         }
     }
     // All at once, since one may wait for a node that does not answer.
@@ -302,21 +305,23 @@ fn is_here<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
     no == node.no() || node.is_connected(no)
 }
 
-fn current_copy(state: &DirectoryState, record: &PartitionRecord, no: NodeNo) -> Option<CopyId> {
+fn current_replica(state: &MetadataState, record: &PartitionRecord, no: NodeNo) -> Option<ReplicaId> {
     let node = state.nodes.get(&no)?;
     let alive = !matches!(node.state, NodeState::Down | NodeState::Left);
-    state.copy_on(record, no).filter(|_| alive)
+    state.replica_on(record, no).filter(|_| alive)
 }
 
 /// The replicas that should vote: the current ones of the target nodes. A replica on a node that has been away for long
 /// is not added until the node is back, but it remains if it votes already.
-fn desired<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord) -> BTreeSet<CopyId> {
-    let copies = record.target.iter().filter_map(|no| current_copy(state, record, *no));
-    copies.filter(|copy| record.voters.contains(copy) || !node.away().is_long(node, copy.node)).collect()
+fn desired<N: ReconcilerNode>(node: &N, state: &MetadataState, record: &PartitionRecord) -> BTreeSet<ReplicaId> {
+    let replicas = record.target.iter().filter_map(|no| current_replica(state, record, *no));
+    replicas
+        .filter(|replica| record.voters.contains(replica) || !node.away().is_long_absent(node, replica.node))
+        .collect()
 }
 
 /// Starts a task for each partition whose voters differ from the wanted ones, up to `MOVES_MAX` at once.
-async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<DirectoryState>) -> Result<(), DirectoryError> {
+async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<MetadataState>) -> Result<(), MetadataError> {
     let differs = |record: &PartitionRecord| {
         let wanted = desired(&**node, state, record);
         let forgotten = planted(Bug::PlanIsForgotten) && record.planned.is_some();
@@ -344,11 +349,11 @@ async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<DirectoryStat
             }
             work.insert(id);
         }
-        let (node, world) = (Arc::clone(node), node.world());
-        (world.spawn)(Box::pin(async move {
+        let (node, env) = (Arc::clone(node), node.env());
+        (env.spawn)(Box::pin(async move {
             if let Err(error) = change_voters(&node, id, term).await {
                 tracing::debug!(partition = id.0, error, "voters not changed yet");
-                (world.sleep)(PERIOD).await;
+                (env.sleep)(PERIOD).await;
             }
             node.work().lock().remove(&id);
         }));
@@ -361,22 +366,26 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
     let state = node.state();
     let Some(record) = state.partition(id) else { return Ok(()) };
     let wanted = desired(&**node, &state, record);
-    let voters: BTreeSet<CopyId> = record.voters.iter().copied().collect();
+    let voters: BTreeSet<ReplicaId> = record.voters.iter().copied().collect();
     let leader_node = match node.leader_of(id) {
         Some(no) => no,
         None if record.voters.len() == 1 => record.voters[0].node,
         None => return Err("the partition has no leader".into()),
     };
     // The replica that leads next, if the leader has to be replaced: preferably one that can be reached.
-    let heir = |copies: &BTreeSet<CopyId>| {
-        copies.iter().copied().filter(|copy| voters.contains(copy)).min_by_key(|copy| !is_here(&**node, copy.node))
+    let heir = |replicas: &BTreeSet<ReplicaId>| {
+        replicas
+            .iter()
+            .copied()
+            .filter(|replica| voters.contains(replica))
+            .min_by_key(|replica| !is_here(&**node, replica.node))
     };
-    let leader = record.copies().find(|copy| copy.node == leader_node && !state.is_dead(record, *copy));
+    let leader = record.replicas().find(|replica| replica.node == leader_node && !state.is_dead(record, *replica));
     let Some(leader) = leader else { return Err("the leader is not among the voters on record".into()) };
     // Finish an earlier planned change first. It is completed, or cancelled if one of its replicas has died since or is
     // a new one on a node that has long been unreachable.
     if let Some(planned) = &record.planned
-        && planned.iter().any(|copy| is_lost(&**node, &state, record, *copy))
+        && planned.iter().any(|replica| is_lost(&**node, &state, record, *replica))
     {
         let target = if voters.contains(&leader) {
             tracing::info!(partition = id.0, planned = nodes(planned), "cancelling a change of voters");
@@ -388,7 +397,7 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         };
         return order_change(node, id, term, record, leader_node, target, true).await;
     }
-    let target: BTreeSet<CopyId> = match &record.planned {
+    let target: BTreeSet<ReplicaId> = match &record.planned {
         Some(planned) => planned.iter().copied().collect(),
         None if wanted.contains(&leader) => wanted,
         // The leader has to go. First the new replicas are added beside it, then it hands leadership over, then it is
@@ -405,8 +414,8 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
         // The change completed after `start_moves` had checked.
         return Ok(());
     }
-    let target: Vec<CopyId> = target.into_iter().collect();
-    let plan = DirectoryCommand::PlanVoters {
+    let target: Vec<ReplicaId> = target.into_iter().collect();
+    let plan = MetadataCommand::PlanVoters {
         partition: id.0,
         generation: record.generation,
         expected: record.membership,
@@ -423,14 +432,14 @@ async fn change_voters<N: ReconcilerNode>(node: &Arc<N>, id: PartitionId, term: 
 async fn hand_over<N: ReconcilerNode>(
     node: &Arc<N>,
     id: PartitionId,
-    directory_term: u64,
+    metadata_term: u64,
     record: &PartitionRecord,
     leader: NodeNo,
-    heir: Option<CopyId>,
+    heir: Option<ReplicaId>,
 ) -> String {
     let Some(to) = heir else { return "no other replica can lead".into() };
     let kind = OrderKind::Transfer { to };
-    node.give(leader, Order { partition: id, generation: record.generation, directory_term, kind }).await;
+    node.send_order(leader, Order { partition: id, generation: record.generation, metadata_term, kind }).await;
     "leadership is moving".into()
 }
 
@@ -446,14 +455,14 @@ async fn order_change<N: ReconcilerNode>(
     term: u64,
     record: &PartitionRecord,
     leader: NodeNo,
-    target: Vec<CopyId>,
+    target: Vec<ReplicaId>,
     anew: bool,
 ) -> Result<(), String> {
-    let text = |error: DirectoryError| error.to_string();
+    let text = |error: MetadataError| error.to_string();
     let lost = until_one_is_lost(node, id, target.clone(), anew);
     let kind = OrderKind::Reshape { expected: record.membership, target, anew };
-    let order = Order { partition: id, generation: record.generation, directory_term: term, kind };
-    let reply = match select(pin!(node.give(leader, order)), pin!(lost)).await {
+    let order = Order { partition: id, generation: record.generation, metadata_term: term, kind };
+    let reply = match select(pin!(node.send_order(leader, order)), pin!(lost)).await {
         Either::Left((reply, _)) => reply,
         Either::Right(_) => return Err("a planned replica is lost".into()),
     };
@@ -462,12 +471,8 @@ async fn order_change<N: ReconcilerNode>(
             if membership == record.membership {
                 return Err("nothing changed".into());
             }
-            let settle = DirectoryCommand::SettlePartition {
-                partition: id.0,
-                generation: record.generation,
-                membership,
-                voters,
-            };
+            let settle =
+                MetadataCommand::SettlePartition { partition: id.0, generation: record.generation, membership, voters };
             node.propose(settle).await.map_err(text)?;
             Ok(())
         }
@@ -477,22 +482,23 @@ async fn order_change<N: ReconcilerNode>(
 
 /// Whether to stop waiting for a planned replica: it is dead, or it never voted and its node has long been unreachable
 /// or is no longer a target.
-fn is_lost<N: ReconcilerNode>(node: &N, state: &DirectoryState, record: &PartitionRecord, copy: CopyId) -> bool {
-    let is_needless = || node.away().is_long(node, copy.node) || !record.target.contains(&copy.node);
-    state.is_dead(record, copy) || !record.voters.contains(&copy) && is_needless()
+fn is_lost<N: ReconcilerNode>(node: &N, state: &MetadataState, record: &PartitionRecord, replica: ReplicaId) -> bool {
+    let is_needless = || node.away().is_long_absent(node, replica.node) || !record.target.contains(&replica.node);
+    state.is_dead(record, replica) || !record.voters.contains(&replica) && is_needless()
 }
 
 /// Resolves when one of these replicas is lost; never if `does_not_matter`.
 async fn until_one_is_lost<N: ReconcilerNode>(
     node: &Arc<N>,
     id: PartitionId,
-    copies: Vec<CopyId>,
+    replicas: Vec<ReplicaId>,
     does_not_matter: bool,
 ) {
     loop {
         let state = node.state();
-        let is_lost = |copy: &CopyId| state.partition(id).is_some_and(|record| is_lost(&**node, &state, record, *copy));
-        if !does_not_matter && copies.iter().any(is_lost) {
+        let is_lost =
+            |replica: &ReplicaId| state.partition(id).is_some_and(|record| is_lost(&**node, &state, record, *replica));
+        if !does_not_matter && replicas.iter().any(is_lost) {
             return;
         }
         node.changed(&state, Duration::from_secs(1)).await;
@@ -500,17 +506,17 @@ async fn until_one_is_lost<N: ReconcilerNode>(
 }
 
 /// The nodes of some replicas, as the log shows them: `1,2,3`.
-fn nodes(copies: &[CopyId]) -> String {
-    copies.iter().map(|copy| copy.node.to_string()).collect::<Vec<_>>().join(",")
+fn nodes(replicas: &[ReplicaId]) -> String {
+    replicas.iter().map(|replica| replica.node.to_string()).collect::<Vec<_>>().join(",")
 }
 
 /// Takes the stop permit back once its holder has restarted and is a full member again.
-async fn release_stop<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
+async fn release_stop<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<(), MetadataError> {
     let Some(holder) = state.stop_permit else { return Ok(()) };
     let no = holder.node;
     let back = state.nodes.get(&no).is_some_and(|record| record.incarnation > holder.incarnation);
     if back && state.is_settled(no) && (no == node.no() || node.is_connected(no)) {
-        node.propose(DirectoryCommand::ReleaseStop { no, incarnation: Some(holder.incarnation) }).await?;
+        node.propose(MetadataCommand::ReleaseStop { no, incarnation: Some(holder.incarnation) }).await?;
         tracing::info!(node = no.0, "stop permit is free again");
     }
     Ok(())

@@ -4,22 +4,24 @@
 //! or two of each kind and size; `directory.redb` and `identity` of a member that was stopped. From 0.2.0 on it has a
 //! checkpoint and a write-ahead log as well, on which a test in `cluster-tests/tests/nodes/resuming.rs` starts a node.
 
-use crate::control::{ControlReply, ControlRequest};
-use crate::directory::{Directory, DirectoryTiming, PeerRpc, PeerUnreachable, Refused};
-use crate::identity::DataDir;
-use crate::joining::until_state;
-use crate::member_addresses::Place;
-use crate::orders::{Order, OrderReply};
-use crate::{forwarding, service, skew};
+use crate::health::clock_skew;
+use crate::membership::addresses::MemberAddress;
+use crate::membership::identity::DataDir;
+use crate::membership::join::until_state;
+use crate::metadata::{MetadataGroup, MetadataTiming, PeerRpc, PeerUnreachable, Refused};
+use crate::replicas::orders::{Order, OrderReply};
+use crate::routing::forwarding;
+use crate::rpc::control::{ControlReply, ControlRequest};
+use crate::rpc::service;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::future::BoxFuture;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo};
-use larder_base::level::Level;
 use larder_base::topology::HostPort;
-use larder_engine::exec::block::BlockReader;
-use larder_replication::partition::ShareOutcome;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::entry::{Entry, Payload};
-use larder_replication::raft::BeatRuntime;
+use larder_replication::raft::AlignedTickRuntime;
 use larder_replication::raft::codec::{Reader, WriteMessage};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +67,7 @@ fn commands(entries: &[Entry]) -> usize {
     for entry in entries {
         let Payload::Normal(mutations) = &entry.payload else { continue };
         for block in &mutations.blocks {
-            let mut reader = BlockReader::new(block);
+            let mut reader = BatchReader::new(block);
             while reader.next_command().unwrap().is_some() {
                 commands += 1;
             }
@@ -86,11 +88,11 @@ fn messages_of_groups() {
         let mut again = BytesMut::new();
         match kind {
             1 => {
-                let request = reader.append_request::<BeatRuntime>().unwrap();
+                let request = reader.append_request::<AlignedTickRuntime>().unwrap();
                 found += commands(&request.entries);
                 again.put_append_request(&request);
             }
-            2 | 3 => again.put_vote_request(&reader.vote_request::<BeatRuntime>().unwrap()),
+            2 | 3 => again.put_vote_request(&reader.vote_request::<AlignedTickRuntime>().unwrap()),
             // The other kinds are read by the replicas that receive them; for parts of snapshots, see the next test.
             _ => continue,
         }
@@ -113,7 +115,7 @@ fn pieces_of_snapshots() {
         let (.., kind) = larder_replication::raft::read_address(&mut reader).unwrap();
         if kind == 6 {
             let (_transfer, _number, piece) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());
-            let mut arriving = larder_keyspace::Arriving::new(larder_keyspace::HashSeed([1; 16]));
+            let mut arriving = larder_keyspace::SnapshotLoader::new(larder_keyspace::HashSeed([1; 16]));
             arriving.load(&piece, 1000).unwrap();
             let mut keyspace = arriving.finish().unwrap();
             keyspace.check_invariants();
@@ -140,7 +142,7 @@ fn forwarded_commands_and_their_outcomes() {
             }
             (service::FORWARD | service::WAIT, false) => {
                 let outcome = forwarding::decode_outcome(frame.body.clone());
-                assert!(!matches!(outcome, ShareOutcome::Uncertain));
+                assert!(!matches!(outcome, SubBatchOutcome::Uncertain));
                 assert_eq!(forwarding::encode_outcome(&outcome), frame.body);
                 answered += 1;
             }
@@ -173,7 +175,7 @@ fn orders_and_questions() {
             (service::CONTROL, true) => same::<ControlRequest>(&frame.body),
             (service::CONTROL, false) => same::<ControlReply>(&frame.body),
             (service::CLOCK, false) => {
-                assert_eq!(skew::Reading::decode(frame.body.clone()).unwrap().encode(), frame.body)
+                assert_eq!(clock_skew::ClockReading::decode(frame.body.clone()).unwrap().encode(), frame.body)
             }
             _ => {}
         }
@@ -190,7 +192,8 @@ fn messages_that_were_renamed() {
             name => name.as_str().unwrap().to_owned(),
         }
     }
-    let place = Place { no: NodeNo(1), incarnation: Incarnation(1), peer: HostPort { host: "a".into(), port: 1 } };
+    let place =
+        MemberAddress { no: NodeNo(1), incarnation: Incarnation(1), peer: HostPort { host: "a".into(), port: 1 } };
     let names = [
         name(ControlRequest::Returned(place)),
         name(ControlRequest::IsStopping),
@@ -222,10 +225,10 @@ async fn a_data_directory() {
     let membership = data.identity().membership.unwrap();
     assert_eq!(membership.no, NodeNo(2));
     let directory =
-        Directory::open(dir.path(), membership.no, Arc::new(Nobody), DirectoryTiming::default()).await.unwrap();
+        MetadataGroup::open(dir.path(), membership.no, Arc::new(Nobody), MetadataTiming::default()).await.unwrap();
     let state = until_state(&directory, |state| state.cluster.is_some()).await;
     assert_eq!(state.cluster.as_ref().unwrap().id, membership.cluster);
-    assert_eq!((state.partitions.len(), state.level), (12, Level::FIRST));
+    assert_eq!((state.partitions.len(), state.level), (12, FeatureLevel::FIRST));
     assert_eq!(state.nodes.values().map(|node| node.version.as_str()).collect::<Vec<_>>(), ["0.1.0"; 3]);
     assert_eq!(state.encode()[0], 1, "nodes of that version read it");
     assert!(!String::from_utf8_lossy(&state.encode()).contains("level"));

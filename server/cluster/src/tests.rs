@@ -1,17 +1,17 @@
 //! Tests whole nodes in one process, over loopback: they join, move replicas, lose a node and take it back.
 
-use super::identity::DataDir;
 use super::node::{ClusterConfig, ClusterNode};
-use super::orders::{Order, OrderKind};
+use crate::membership::identity::DataDir;
+use crate::replicas::orders::{Order, OrderKind};
 use bytes::BytesMut;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::{HostPort, NodeState};
-use larder_engine::exec::block;
-use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::spec::table;
 use larder_peer::ClusterSecret;
 use larder_protocol::Args;
-use larder_replication::partition::{ANY_TERM, Partition, Role, Share, ShareOutcome};
+use larder_replication::partition::{ANY_TERM, Partition, Role, SubBatch, SubBatchOutcome};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,9 +99,9 @@ async fn write(node: &ClusterNode, id: PartitionId, value: &str) -> bool {
             let ranges = [(0, 0), (0, key), (key, end)];
             let spec = table::all().find(|spec| spec.name == "set").unwrap();
             let mut out = BytesMut::new();
-            block::encode(&mut out, spec, CommandOptions::default(), Args::new(text.as_bytes(), &ranges));
+            encoded_batch::encode(&mut out, spec, CommandOptions::default(), Args::new(text.as_bytes(), &ranges));
             let (done, outcome) = oneshot::channel();
-            partition.propose(Share {
+            partition.propose(SubBatch {
                 block: out.freeze(),
                 count: 1,
                 grows: true,
@@ -111,7 +111,7 @@ async fn write(node: &ClusterNode, id: PartitionId, value: &str) -> bool {
                 term_max: ANY_TERM,
                 done,
             });
-            matches!(outcome.await, Ok(ShareOutcome::Applied(_)))
+            matches!(outcome.await, Ok(SubBatchOutcome::Applied(_)))
         }
         _ => false,
     }
@@ -141,7 +141,8 @@ async fn a_solo_node_grows_to_four_and_one_is_drained() {
     until("the fourth holds its share", || {
         let state = first.state();
         state.nodes.values().filter(|n| n.state == NodeState::Up).count() == 4
-            && state.partitions.iter().filter(|p| p.voters.iter().any(|copy| copy.node == fourth.no())).count() == 3
+            && state.partitions.iter().filter(|p| p.voters.iter().any(|replica| replica.node == fourth.no())).count()
+                == 3
     })
     .await;
     until_ready(&[&first, &second, &third, &fourth]).await;
@@ -162,17 +163,16 @@ async fn a_solo_node_grows_to_four_and_one_is_drained() {
 /// The replicas whose number is later than that of their node's last start.
 fn renewed(node: &ClusterNode) -> Vec<(NodeNo, PartitionId)> {
     let state = node.state();
-    let ids =
-        state.partitions.iter().zip(0..).flat_map(|(record, id)| {
-            record.voters.iter().map(move |copy| (*copy, PartitionId(id))).collect::<Vec<_>>()
-        });
-    ids.filter(|(copy, _)| copy.incarnation > state.nodes[&copy.node].incarnation)
-        .map(|(copy, id)| (copy.node, id))
+    let ids = state.partitions.iter().zip(0..).flat_map(|(record, id)| {
+        record.voters.iter().map(move |replica| (*replica, PartitionId(id))).collect::<Vec<_>>()
+    });
+    ids.filter(|(replica, _)| replica.incarnation > state.nodes[&replica.node].incarnation)
+        .map(|(replica, id)| (replica.node, id))
         .collect()
 }
 
 #[tokio::test]
-async fn a_copy_that_a_fault_has_ended_gives_way_to_another_one() {
+async fn a_replica_that_a_fault_has_ended_gives_way_to_another_one() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = start(dirs[0].path(), &[]).await;
     let seed = [peer_address(&first)];
@@ -185,11 +185,11 @@ async fn a_copy_that_a_fault_has_ended_gives_way_to_another_one() {
     until_ready(&nodes).await;
     write_everywhere(&nodes, "1").await;
     let ended = nodes[leader().unwrap()];
-    let group = ended.copies().group(id).unwrap();
+    let group = ended.replicas().group(id).unwrap();
     // Stop openraft behind the replica's back, as happens when openraft ends by a fault.
     group.raft().shutdown().await.unwrap();
     until("another replica votes in its place", || renewed(ended) == [(ended.no(), id)]).await;
-    assert!(!Arc::ptr_eq(&group, &ended.copies().group(id).unwrap()));
+    assert!(!Arc::ptr_eq(&group, &ended.replicas().group(id).unwrap()));
     until_ready(&nodes).await;
     write_everywhere(&nodes, "2").await;
     until("the replicas are alike", || digests(&first) == digests(&second) && digests(&second) == digests(&third))
@@ -202,7 +202,7 @@ async fn a_copy_that_a_fault_has_ended_gives_way_to_another_one() {
 /// An id that was given up is never used again. Otherwise a replica whose log is gone could help to elect a candidate
 /// that lacks entries which its predecessor had acknowledged.
 #[tokio::test]
-async fn a_partition_that_comes_back_to_a_node_gets_a_copy_under_another_id() {
+async fn a_partition_that_comes_back_to_a_node_gets_a_replica_under_another_id() {
     let dirs: Vec<_> = (0..4).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = start(dirs[0].path(), &[]).await;
     let seed = [peer_address(&first)];
@@ -213,16 +213,16 @@ async fn a_partition_that_comes_back_to_a_node_gets_a_copy_under_another_id() {
     until_ready(&nodes).await;
     assert_eq!(renewed(&first), []);
     let fourth = start(dirs[3].path(), &seed).await;
-    let copies_of =
-        |no| first.state().partitions.iter().filter(|p| p.voters.iter().any(|copy| copy.node == no)).count();
-    until("the fourth holds its share", || copies_of(fourth.no()) == 3).await;
+    let replicas_of =
+        |no| first.state().partitions.iter().filter(|p| p.voters.iter().any(|replica| replica.node == no)).count();
+    until("the fourth holds its share", || replicas_of(fourth.no()) == 3).await;
     let is_absent = |partition: &&Arc<Partition>| partition.lock().role == Role::Absent;
     let given_up =
         || nodes.iter().map(|node| node.routes().partitions().iter().filter(is_absent).count()).sum::<usize>();
     until("the others have given it up", || given_up() == 3).await;
     until_ready(&[&first, &second, &third, &fourth]).await;
     first.drain(fourth.no()).await.unwrap();
-    until("the fourth is empty", || copies_of(fourth.no()) == 0).await;
+    until("the fourth is empty", || replicas_of(fourth.no()) == 0).await;
     until_ready(&nodes).await;
     assert_eq!(renewed(&first).len(), 3, "what the fourth held is held by those again that gave it up");
     write_everywhere(&nodes, "1").await;
@@ -235,18 +235,18 @@ async fn a_partition_that_comes_back_to_a_node_gets_a_copy_under_another_id() {
 
 /// The metadata leader stops waiting for an order when it learns that one of the replicas is lost.
 #[tokio::test]
-async fn an_order_is_carried_out_though_nobody_waits_for_it() {
+async fn an_abandoned_order_is_still_executed() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &[]).await;
     until_ready(&[&node]).await;
     let id = PartitionId(1);
     let record = node.state().partitions[id.index()].clone();
     let kind = OrderKind::Reshape { expected: record.membership, target: record.voters.clone(), anew: false };
-    let order = Order { partition: id, generation: record.generation, directory_term: 1000, kind };
-    let mut carried_out = Box::pin(Arc::clone(node.copies()).order(order));
+    let order = Order { partition: id, generation: record.generation, metadata_term: 1000, kind };
+    let mut carried_out = Box::pin(Arc::clone(node.replicas()).order(order));
     assert!(futures::poll!(&mut carried_out).is_pending());
     drop(carried_out);
-    until("the partition has a group", || node.copies().group(id).is_some()).await;
+    until("the partition has a group", || node.replicas().group(id).is_some()).await;
     assert_eq!(node.routes().partitions()[id.index()].role(), Role::Leader);
     write_everywhere(&[&node], "1").await;
     node.stop().await;

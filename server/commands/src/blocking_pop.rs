@@ -4,19 +4,19 @@
 use larder_engine::CommandError;
 use larder_engine::exec::number;
 use larder_engine::spec::blocking;
-use larder_engine::spec::blocking::{Blocking, WaitFor, WorthFn};
+use larder_engine::spec::blocking::{AttemptsFn, Blocking, WaitFor};
 use larder_protocol::{Args, ReplyBuffer};
 
 /// Position of the first key of BLMPOP and BZMPOP, after the number of keys.
 const MANY_KEYS: usize = 3;
 
 /// Blocking behaviour for the arguments `key [key ...] timeout`.
-pub const fn waits(worth: WorthFn) -> Blocking {
+pub const fn waits(worth: AttemptsFn) -> Blocking {
     Blocking { timeout, keys: |args| (1, args.len() - 1), worth, settle: None, ripens: None }
 }
 
 /// Blocking behaviour for the arguments `timeout numkeys key [key ...] end [COUNT count]`, which `timeout` parses.
-pub const fn waits_for_many(timeout: fn(Args<'_>) -> Result<WaitFor, CommandError>, worth: WorthFn) -> Blocking {
+pub const fn waits_for_many(timeout: fn(Args<'_>) -> Result<WaitFor, CommandError>, worth: AttemptsFn) -> Blocking {
     let keys = |args: Args<'_>| (MANY_KEYS, args.len().min(MANY_KEYS + key_count(args).unwrap_or(0)));
     Blocking { timeout, keys, worth, settle: None, ripens: None }
 }

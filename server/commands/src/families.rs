@@ -6,7 +6,7 @@ use super::{
 };
 use crate::generic::migrated;
 use larder_engine::CommandSpec;
-use larder_engine::internal::{arrange, evict, reap, receipt, settle};
+use larder_engine::internal::{evict, expire, merge, request_id, settle};
 use larder_engine::pubsub::transactional;
 
 /// All top-level commands, grouped by family.
@@ -32,11 +32,11 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
 /// The internal commands, indexed by `id - FIRST_ID`.
 pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT,
-    &reap::REAP,
+    &expire::REAP,
     &migrated::MIGRATED,
     &settle::SETTLE,
-    &arrange::ARRANGE,
-    &receipt::RECEIPT,
+    &merge::ARRANGE,
+    &request_id::REQUEST_ID,
     &transactional::MESSAGE,
     &transactional::NODE_MESSAGE,
     &transactional::SHARD_MESSAGE,

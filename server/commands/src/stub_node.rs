@@ -9,7 +9,7 @@ use larder_config::Settings;
 use larder_engine::client::session::{Clients, PortKind, Session};
 use larder_engine::node::*;
 use larder_engine::{CommandSpec, Handler};
-use larder_keyspace::DatabaseFigures;
+use larder_keyspace::DatabaseStats;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ pub fn node_info(no: u32) -> NodeInfo {
 }
 
 pub fn topology(nodes: u32, leaders: &[u32]) -> Topology {
-    let owners = leaders.iter().map(|no| Owners { leader: Some(NodeNo(*no)), copies: vec![NodeNo(*no)] });
+    let owners = leaders.iter().map(|no| Owners { leader: Some(NodeNo(*no)), replicas: vec![NodeNo(*no)] });
     Topology { epoch: 3, me: NodeNo(1), nodes: (1..=nodes).map(node_info).collect(), owners: owners.collect() }
 }
 
@@ -139,23 +139,23 @@ impl NodePort for StubNode {
     fn facts(&self) -> &NodeFacts {
         &self.facts
     }
-    fn keyspace(&self) -> KeyspaceFigures {
-        let first = DatabaseFigures { keys: 3, expires: 1, subexpiry: 0, ttl_sum_ms: 500 };
-        let fifth = DatabaseFigures { keys: 1, ..DatabaseFigures::default() };
+    fn keyspace(&self) -> KeyspaceStats {
+        let first = DatabaseStats { keys: 3, expires: 1, subexpiry: 0, ttl_sum_ms: 500 };
+        let fifth = DatabaseStats { keys: 1, ..DatabaseStats::default() };
         let databases = [(DatabaseNo(0), first), (DatabaseNo(5), fifth)].into();
-        KeyspaceFigures { databases, bytes: 300 }
+        KeyspaceStats { databases, bytes: 300 }
     }
     fn peer_messages(&self) -> (u64, u64) {
         (7, 5)
     }
-    fn memory(&self) -> MemoryFigures {
-        MemoryFigures {
+    fn memory(&self) -> MemoryStats {
+        MemoryStats {
             used: 2048,
             peak: 4096,
             dataset: 300,
             startup: 248,
             resident: Some(8192),
-            ..MemoryFigures::default()
+            ..MemoryStats::default()
         }
     }
     fn readiness(&self) -> Result<(), String> {
@@ -164,11 +164,11 @@ impl NodePort for StubNode {
     fn shutdown(&self, mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
         futures::future::ready(Err(format!("ERR {mode:?}"))).boxed()
     }
-    fn save(&self, order: SaveOrder, everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
+    fn save(&self, order: CheckpointRequest, everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
         futures::future::ready(Err(format!("ERR saves: {order:?}, everywhere {everywhere}"))).boxed()
     }
-    fn saves(&self) -> SaveFigures {
-        SaveFigures { last_ms: 7000, changes: 3, ..SaveFigures::default() }
+    fn saves(&self) -> PersistenceStats {
+        PersistenceStats { last_ms: 7000, changes: 3, ..PersistenceStats::default() }
     }
     fn abort_shutdown(&self) -> bool {
         false
@@ -199,7 +199,7 @@ impl NodePort for StubNode {
     fn users(&self) -> Users {
         self.users.lock().clone()
     }
-    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
         *self.users.lock() = users;
         futures::future::ready(Ok(())).boxed()
     }

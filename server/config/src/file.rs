@@ -37,7 +37,7 @@ pub(super) fn read(path: &Path) -> Result<Directives, ConfigFileError> {
     let text = load(path)?;
     let mut directives = pairs(path, &text)?;
     let policy = "maxmemory-policy";
-    if redis_file::is_redis_s(&text) && !directives.list.iter().any(|one| one.name.eq_ignore_ascii_case(policy)) {
+    if redis_file::is_redis_conf(&text) && !directives.list.iter().any(|one| one.name.eq_ignore_ascii_case(policy)) {
         // A `redis.conf` without a policy relies on Redis's default, which evicts nothing.
         let (text, place) = ("noeviction".to_owned(), path.display().to_string());
         directives.list.push(Directive { name: policy.to_owned(), text, place });
@@ -47,7 +47,7 @@ pub(super) fn read(path: &Path) -> Result<Directives, ConfigFileError> {
 
 /// Parses names and values from `text`. `path` appears only in errors.
 pub(super) fn pairs(path: &Path, text: &str) -> Result<Directives, ConfigFileError> {
-    if redis_file::is_redis_s(text) {
+    if redis_file::is_redis_conf(text) {
         return Directives::read(path, text);
     }
     let document = parse(path, text)?;
@@ -95,7 +95,7 @@ pub(super) fn write(path: &Path, values: &[Option<String>]) -> Result<(), Config
 
 /// The `text` of the file at `path`, brought up to date.
 pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Result<String, ConfigFileError> {
-    if redis_file::is_redis_s(text) {
+    if redis_file::is_redis_conf(text) {
         return redis_file::updated(path, text, values);
     }
     let mut document = parse(path, text)?;

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mode_of_keeping_data_stands_for_settings() {
+    fn the_persist_flag_expands_to_settings() {
         let settings = |flags: &[&str]| {
             let matches =
                 clap::Command::new("serve").args(serve_flags()).get_matches_from(["serve"].iter().chain(flags));

@@ -30,7 +30,7 @@ pub use live::{Live, OutputLimit};
 pub use networks::Networks;
 pub use save_points::SavePoints;
 pub use setting::{Change, Kind, Setting};
-pub use store::{Checked, SetError, Settings};
+pub use store::{SetError, Settings, ValidatedSettings};
 pub use table::{POLICIES, SETTINGS, SettingName, find};
 pub use text_file::{decode_text, read_text};
 pub use value::{parse_bytes, parse_host_port};

@@ -35,7 +35,7 @@ pub struct Live {
     pub(super) shutdown_delay: AtomicU64,
     pub(super) databases: AtomicU16,
     pub(super) key_events: AtomicU32,
-    pub(super) keeps_key_events: AtomicBool,
+    pub(super) stores_notifications: AtomicBool,
     pub(super) tracked_keys_max: AtomicU64,
     pub(super) has_password: AtomicBool,
 }
@@ -111,8 +111,8 @@ impl Live {
     }
 
     /// Whether keyspace notifications are stored in a stream.
-    pub fn keeps_key_events(&self) -> bool {
-        self.keeps_key_events.load(Ordering::Relaxed)
+    pub fn stores_notifications(&self) -> bool {
+        self.stores_notifications.load(Ordering::Relaxed)
     }
 
     /// Maximum number of keys tracked for client-side caching; 0: no limit.

@@ -47,7 +47,7 @@ const HARMLESS: &[&str] = &[
 ];
 
 /// Whether a file is written for Redis: its first line is `name value`, not `name = value`.
-pub(super) fn is_redis_s(text: &str) -> bool {
+pub(super) fn is_redis_conf(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.next().is_some_and(|line| {
         let name = line.split(|c: char| c.is_whitespace() || c == '=').next().unwrap_or_default();
@@ -143,7 +143,7 @@ impl Directives {
             self.left_out.push(name);
             return Ok(());
         }
-        if means_nothing(setting, &text, &mut self.left_out) {
+        if is_ignored(setting, &text, &mut self.left_out) {
             return Ok(());
         }
         let is_list = setting.is_list() && setting.kind != Kind::Words;
@@ -186,7 +186,7 @@ impl Directives {
 
 /// Whether a setting is ignored regardless of its value. Ignored and no-effect settings with non-default values are
 /// added to `left_out`.
-pub(super) fn means_nothing(setting: &Setting, text: &str, left_out: &mut Vec<String>) -> bool {
+pub(super) fn is_ignored(setting: &Setting, text: &str, left_out: &mut Vec<String>) -> bool {
     let is_harmless = HARMLESS.contains(&setting.name);
     let is_same = value::parse(setting, text).is_ok_and(|value| value == setting.default);
     if (is_harmless || setting.has_no_effect()) && !is_same && !left_out.iter().any(|name| name == setting.name) {
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_break_a_promise_is_named() {
+    fn unsupported_directives_are_refused_with_a_reason() {
         for (line, reason) in [
             ("replicaof 10.0.0.1 6379", "send the command REPLICAOF"),
             ("cluster-enabled yes", "cluster-enabled: only 'no' is possible: omit it"),
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_of_keeping_data_leaves_the_file_its_times() {
+    fn the_persist_flag_keeps_the_save_points_of_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("redis.conf");
         for (text, points) in [("save 900 1\n", "900 1"), ("save \"\"\n", "3600 1 300 100 60 10000")] {
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn included_files_count_where_they_stand_and_do_not_go_round() {
+    fn includes_apply_in_place_and_cycles_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let (outer, inner) = (directory.path().join("a.conf"), directory.path().join("b.conf"));
         std::fs::write(&inner, "maxclients 7\nhz 11\n").unwrap();
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_of_files_are_told_apart() {
+    fn toml_and_redis_conf_are_distinguished() {
         for (text, redis) in [
             ("port 1", true),
             ("port = 1", false),
@@ -487,7 +487,7 @@ mod tests {
             ("requirepass =x", false),
             ("requirepass a=b", true),
         ] {
-            assert_eq!(is_redis_s(text), redis, "{text}");
+            assert_eq!(is_redis_conf(text), redis, "{text}");
         }
     }
 }

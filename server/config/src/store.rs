@@ -5,7 +5,7 @@ use super::file::{self, ConfigFileError};
 use super::flags::PERSIST;
 use super::key_events::Classes;
 use super::live::Live;
-use super::redis_file::{Directive, means_nothing};
+use super::redis_file::{Directive, is_ignored};
 use super::setting::{Change, Setting};
 use super::table::{POLICIES, SETTINGS, SettingName, find};
 use super::value;
@@ -31,9 +31,9 @@ pub enum SetError {
 
 /// Valid values for some rows of the table, in the order in which they were given.
 #[derive(Debug, Default)]
-pub struct Checked(Vec<(usize, Option<String>)>);
+pub struct ValidatedSettings(Vec<(usize, Option<String>)>);
 
-impl Checked {
+impl ValidatedSettings {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -69,8 +69,8 @@ pub struct Settings {
     flags: Vec<(String, String)>,
     live: Live,
     file: Option<PathBuf>,
-    /// Actual values of start-time settings that were left open, see [`Settings::settle`]. REWRITE leaves them out.
-    settled: RwLock<Vec<Option<String>>>,
+    /// Actual values of start-time settings that were left open, see [`Settings::record_actual`]. REWRITE leaves them out.
+    actual: RwLock<Vec<Option<String>>>,
     rewrite: Mutex<()>,
     /// Settings in the file and flags that have no effect here.
     left_out: Vec<String>,
@@ -90,7 +90,7 @@ impl Default for Settings {
             flags: Vec::new(),
             live: Live::default(),
             file: None,
-            settled: RwLock::new(vec![None; SETTINGS.len()]),
+            actual: RwLock::new(vec![None; SETTINGS.len()]),
             rewrite: Mutex::new(()),
             left_out: Vec::new(),
             directory_in_file: None,
@@ -125,7 +125,7 @@ impl Settings {
                 _ if name == PERSIST => continue,
                 _ => (name.as_str(), text.as_str()),
             };
-            if find(name).is_some_and(|(_, setting)| means_nothing(setting, text, &mut settings.left_out)) {
+            if find(name).is_some_and(|(_, setting)| is_ignored(setting, text, &mut settings.left_out)) {
                 continue;
             }
             settings.put(name, text).map_err(|error| ConfigFileError::Value { place: None, error })?;
@@ -203,8 +203,8 @@ impl Settings {
 
     /// The value of row `index` of the table. Panics if there is no such row.
     pub fn at(&self, index: usize) -> String {
-        let settled = self.settled.read()[index].clone();
-        settled.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
+        let actual = self.actual.read()[index].clone();
+        actual.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
             "maxmemory-policy" => {
                 let limited =
                     self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed);
@@ -235,11 +235,11 @@ impl Settings {
     }
 
     /// Checks the arguments of CONFIG SET.
-    pub fn check(&self, pairs: &[(String, String)]) -> Result<Checked, SetError> {
+    pub fn check(&self, pairs: &[(String, String)]) -> Result<ValidatedSettings, SetError> {
         for (name, _) in pairs {
             find(name).ok_or_else(|| SetError::Unknown(name.clone()))?;
         }
-        let mut checked = Checked::default();
+        let mut checked = ValidatedSettings::default();
         for (at, (name, text)) in pairs.iter().enumerate() {
             let invalid = |reason: String| SetError::Invalid { name: name.clone(), reason };
             let (index, canonical) = parse(name, text, false)?;
@@ -261,14 +261,14 @@ impl Settings {
     }
 
     /// Stores values on this node. Returns the previous values, for rollback.
-    pub fn store(&self, checked: Checked) -> Checked {
+    pub fn store(&self, checked: ValidatedSettings) -> ValidatedSettings {
         let mut values = self.values.write();
         let swap = |(index, value): (usize, _)| (index, std::mem::replace(&mut values[index], value));
         let mut before: Vec<_> = checked.0.into_iter().map(swap).collect();
         before.reverse();
         drop(values);
         self.refresh();
-        Checked(before)
+        ValidatedSettings(before)
     }
 
     /// Sets the highest `maxclients` that CONFIG SET accepts.
@@ -278,8 +278,8 @@ impl Settings {
 
     /// Records the actual value of a start-time setting that was left open (a port that the system picked, the default
     /// data directory).
-    pub fn settle(&self, name: SettingName, value: &str) {
-        self.settled.write()[name.index()] = Some(value.to_string());
+    pub fn record_actual(&self, name: SettingName, value: &str) {
+        self.actual.write()[name.index()] = Some(value.to_string());
     }
 
     /// Whether the system picked this port.
@@ -351,8 +351,8 @@ impl Settings {
         live.bulk_bytes_max.store(self.number(setting!("proto-max-bulk-len")), Ordering::Relaxed);
         let key_events = Classes::parse(&self.get(setting!("notify-keyspace-events"))).unwrap_or_default();
         live.key_events.store(key_events.0, Ordering::Relaxed);
-        let keeps_key_events = key_events.has_events() && !self.get(setting!("notify-keyspace-stream")).is_empty();
-        live.keeps_key_events.store(keeps_key_events, Ordering::Relaxed);
+        let stores_notifications = key_events.has_events() && !self.get(setting!("notify-keyspace-stream")).is_empty();
+        live.stores_notifications.store(stores_notifications, Ordering::Relaxed);
         live.tracked_keys_max.store(self.number(setting!("tracking-table-max-keys")), Ordering::Relaxed);
         live.databases.store(self.number(setting!("databases")) as u16, Ordering::Relaxed);
         live.shutdown_grace.store(self.number(setting!("shutdown-grace")), Ordering::Relaxed);
@@ -528,7 +528,7 @@ mod tests {
         assert_eq!(settings.words(setting!("bind")), ["127.0.0.1", "::1"]);
         assert!(!settings.live().protected_mode());
         settings.set(&pairs(&[("timeout", "9")])).unwrap();
-        settings.settle(setting!("cluster-port"), "8001");
+        settings.record_actual(setting!("cluster-port"), "8001");
         assert_eq!(settings.get(setting!("cluster-port")), "8001");
         settings.rewrite().unwrap();
         let text = std::fs::read_to_string(&path).unwrap();

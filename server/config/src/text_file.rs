@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_no_text_and_utf_16_is_named() {
+    fn byte_order_marks_are_dropped_and_utf_16_is_refused() {
         let decode = |bytes: &[u8]| decode_text(bytes);
         assert_eq!(decode(b"\xef\xbb\xbfport = 1\r\n").as_deref(), Ok("port = 1\r\n"));
         assert_eq!(decode("schl\u{fc}ssel".as_bytes()).as_deref(), Ok("schl\u{fc}ssel"));
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_closed_to_this_process_says_whose_it_is() {
+    fn a_permission_error_names_the_owner() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
         std::fs::write(&path, "x").unwrap();

@@ -14,7 +14,7 @@ pub mod spec;
 pub mod tracking;
 
 pub use exec::context::{Context, OrCreate};
-pub use exec::effort::Work;
+pub use exec::cost::Work;
 pub use exec::error::CommandError;
 pub use spec::key_access::KeyAccess;
 pub use spec::{CommandSpec, Control, Deprecated, Family, Fanout, Handler};

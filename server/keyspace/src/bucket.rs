@@ -90,7 +90,7 @@ impl Bucket {
         u32::from_le_bytes([self.control[12], self.control[13], self.control[14], self.control[15]])
     }
 
-    pub(super) fn set_passed_by(&mut self, count: u32) {
+    pub(super) fn set_overflow_count(&mut self, count: u32) {
         self.control[12..].copy_from_slice(&count.to_le_bytes());
     }
 }
@@ -114,7 +114,7 @@ mod tests {
                     bucket.put(slot, other, slot as u32);
                 }
                 assert_eq!(bucket.vacant(), None);
-                bucket.set_passed_by(u32::from(wanted) * 0x0101_0101);
+                bucket.set_overflow_count(u32::from(wanted) * 0x0101_0101);
                 for slot in 0..SLOTS {
                     bucket.put(slot, wanted, 99);
                     assert!(bucket.candidates(wanted).any(|found| found == slot));

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 
 /// The kind of a key change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum How {
+pub enum ChangeKind {
     /// The key was created.
     Added,
     /// The value or the deadline changed. If a collection became empty, the key was removed.
@@ -31,7 +31,7 @@ pub enum How {
 pub struct Change {
     pub database: DatabaseNo,
     pub key: Vec<u8>,
-    pub how: How,
+    pub how: ChangeKind,
 }
 
 impl Change {
@@ -70,7 +70,7 @@ impl Drop for Recording {
 
 /// Records a change of a key.
 #[inline]
-pub fn note(database: DatabaseNo, key: &[u8], how: How) {
+pub fn note(database: DatabaseNo, key: &[u8], how: ChangeKind) {
     if RECORDING.get() {
         write(database, key, how);
     }
@@ -80,7 +80,7 @@ pub fn note(database: DatabaseNo, key: &[u8], how: How) {
 #[inline]
 pub fn note_edit(database: DatabaseNo, key: &[u8]) {
     if RECORDING.get() && !CHANGES.with_borrow(|all| all.last().is_some_and(|last| last.is_of(database, key))) {
-        write(database, key, How::Changed);
+        write(database, key, ChangeKind::Changed);
     }
 }
 
@@ -90,14 +90,14 @@ pub fn count() -> usize {
 }
 
 /// Like [`note`], but inserts the change at index `place`, an earlier result of [`count`].
-pub fn insert(place: usize, database: DatabaseNo, key: &[u8], how: How) {
+pub fn insert(place: usize, database: DatabaseNo, key: &[u8], how: ChangeKind) {
     if RECORDING.get() {
         CHANGES.with_borrow_mut(|changes| changes.insert(place, Change { database, key: key.to_vec(), how }));
     }
 }
 
 #[cold]
-fn write(database: DatabaseNo, key: &[u8], how: How) {
+fn write(database: DatabaseNo, key: &[u8], how: ChangeKind) {
     CHANGES.with_borrow_mut(|changes| changes.push(Change { database, key: key.to_vec(), how }));
 }
 
@@ -116,11 +116,17 @@ mod tests {
         assert!(!keyspace.remove(b"x"));
         keyspace.select(DatabaseNo(3));
         keyspace.set_string(b"k", b"v", Deadline::At(5), None);
-        keyspace.reap(b"k", 5);
+        keyspace.remove_expired(b"k", 5);
         keyspace.select(DatabaseNo::FIRST);
         keyspace.remove(b"k");
         let noted: Vec<_> = recording.end().into_iter().map(|change| (change.database.0, change.how)).collect();
-        let expected = [(0, How::Added), (0, How::Changed), (3, How::Added), (3, How::Expired), (0, How::Removed)];
+        let expected = [
+            (0, ChangeKind::Added),
+            (0, ChangeKind::Changed),
+            (3, ChangeKind::Added),
+            (3, ChangeKind::Expired),
+            (0, ChangeKind::Removed),
+        ];
         assert_eq!(noted, expected);
         keyspace.remove(b"before");
         assert_eq!(record().end(), []);

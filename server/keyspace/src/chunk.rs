@@ -10,7 +10,7 @@
 //! not stored; the value takes what remains of the chunk, less the slack. The flags give the slack: 0 to 2 bytes, or 3
 //! if the last two bytes of the chunk hold its length. A key and value of 16 and 10 bytes take 34 bytes in all. If the
 //! item does not fit into the largest chunk, the value, or key and value, are stored outside of it as an overflow value
-//! (see `outside`). A flag marks values that are collections: a small one is stored like a string, a large one is
+//! (see `overflow`). A flag marks values that are collections: a small one is stored like a string, a large one is
 //! always outside.
 
 use super::arena::CHUNK_BYTES_MAX;
@@ -28,21 +28,21 @@ const DEADLINE_MASK: u8 = 0b11;
 /// The length of a deadline, by its two bits of the flags.
 const DEADLINE_BYTES: [u8; 4] = [0, 4, 6, 8];
 const LONG_KEY: u8 = 1 << 4;
-const OUTSIDE: u8 = 1 << 5;
+const OVERFLOW: u8 = 1 << 5;
 const COLLECTION: u8 = 1 << 6;
 
 /// The lengths of an item's parts, which determine the chunk that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shape {
+pub(super) struct ChunkShape {
     /// Bytes of the key that are in the chunk.
     key: usize,
     /// Bytes of the value that are in the chunk.
     value: usize,
     /// Bytes of the deadline: 0, 4, 6 or 8.
     deadline: usize,
-    pub(super) outside: bool,
+    pub(super) overflow: bool,
     /// Whether the key is in the overflow value, too.
-    pub(super) key_outside: bool,
+    pub(super) key_overflows: bool,
     collection: bool,
 }
 
@@ -71,32 +71,32 @@ impl Window {
     }
 }
 
-impl Shape {
+impl ChunkShape {
     /// The shape of an item with a key and value of these lengths, and `deadline` bytes of a deadline.
     #[inline]
     pub(super) fn new(key: usize, value: usize, deadline: usize) -> Self {
-        let inline = Self { key, value, deadline, outside: false, key_outside: false, collection: false };
+        let inline = Self { key, value, deadline, overflow: false, key_overflows: false, collection: false };
         if inline.fits() {
             return inline;
         }
-        let value_outside = Self { value: 0, outside: true, ..inline };
-        if value_outside.fits() {
-            return value_outside;
+        let value_overflows = Self { value: 0, overflow: true, ..inline };
+        if value_overflows.fits() {
+            return value_overflows;
         }
-        Self { key: 0, key_outside: true, ..value_outside }
+        Self { key: 0, key_overflows: true, ..value_overflows }
     }
 
     pub(super) fn large(key: usize, deadline: usize) -> Self {
-        let shape = Self { outside: true, ..Self::new(0, 0, deadline) };
+        let shape = Self { overflow: true, ..Self::new(0, 0, deadline) };
         let with_key = Self { key, ..shape };
-        let shape = if with_key.fits() { with_key } else { Self { key_outside: true, ..shape } };
+        let shape = if with_key.fits() { with_key } else { Self { key_overflows: true, ..shape } };
         shape.collection(true)
     }
 
     /// The same shape for a value that is, or is not, a collection.
     pub(super) fn collection(self, collection: bool) -> Self {
-        if collection && !self.outside && self.bytes() > COLLECTION_CHUNK_BYTES_MAX {
-            return Self { value: 0, outside: true, collection, ..self };
+        if collection && !self.overflow && self.bytes() > COLLECTION_CHUNK_BYTES_MAX {
+            return Self { value: 0, overflow: true, collection, ..self };
         }
         Self { collection, ..self }
     }
@@ -116,7 +116,7 @@ impl Shape {
 
     #[inline]
     pub(super) fn bytes(&self) -> usize {
-        self.deadline_at() + self.deadline + if self.outside { 4 } else { 0 } + self.key + self.value
+        self.deadline_at() + self.deadline + if self.overflow { 4 } else { 0 } + self.key + self.value
     }
 
     /// Whether an item of this shape can replace one of the shape `old` in the same chunk, with key, deadline and
@@ -127,7 +127,7 @@ impl Shape {
 }
 
 /// Writes everything but the use, the deadline and the value.
-pub(super) fn write(chunk: &mut [u8], shape: &Shape, key: &[u8], outside: u32) {
+pub(super) fn write(chunk: &mut [u8], shape: &ChunkShape, key: &[u8], overflow: u32) {
     let at = shape.deadline_at();
     if shape.key > usize::from(u8::MAX) {
         chunk[FIXED_BYTES..at].copy_from_slice(&(shape.key as u16).to_le_bytes());
@@ -136,18 +136,18 @@ pub(super) fn write(chunk: &mut [u8], shape: &Shape, key: &[u8], outside: u32) {
     }
     write_flags(chunk, shape);
     let mut at = at + shape.deadline;
-    if shape.outside {
-        chunk[at..at + 4].copy_from_slice(&outside.to_le_bytes());
+    if shape.overflow {
+        chunk[at..at + 4].copy_from_slice(&overflow.to_le_bytes());
         at += 4;
     }
-    if !shape.key_outside {
+    if !shape.key_overflows {
         chunk[at..at + shape.key].copy_from_slice(key);
     }
 }
 
 /// Writes the flags, which also determine the length of the value.
 #[inline]
-pub(super) fn write_flags(chunk: &mut [u8], shape: &Shape) {
+pub(super) fn write_flags(chunk: &mut [u8], shape: &ChunkShape) {
     let mut flags = match shape.deadline {
         0 => 0,
         4 => 1 << DEADLINE_SHIFT,
@@ -157,8 +157,8 @@ pub(super) fn write_flags(chunk: &mut [u8], shape: &Shape) {
     if shape.key > usize::from(u8::MAX) {
         flags |= LONG_KEY;
     }
-    if shape.outside {
-        flags |= OUTSIDE;
+    if shape.overflow {
+        flags |= OVERFLOW;
     }
     if shape.collection {
         flags |= COLLECTION;
@@ -179,7 +179,7 @@ pub(super) fn write_flags(chunk: &mut [u8], shape: &Shape) {
 pub(super) struct Parts {
     flags: u8,
     deadline_at: usize,
-    outside_at: usize,
+    overflow_at: usize,
     key_at: usize,
     value_at: usize,
 }
@@ -193,9 +193,9 @@ impl Parts {
         } else {
             (usize::from(u16::from_le_bytes([chunk[FIXED_BYTES], chunk[FIXED_BYTES + 1]])), FIXED_BYTES + 2)
         };
-        let outside_at = deadline_at + deadline_bytes(flags);
-        let key_at = outside_at + 4 * usize::from(flags >> 5 & 1);
-        Self { flags, deadline_at, outside_at, key_at, value_at: key_at + key }
+        let overflow_at = deadline_at + deadline_bytes(flags);
+        let key_at = overflow_at + 4 * usize::from(flags >> 5 & 1);
+        Self { flags, deadline_at, overflow_at, key_at, value_at: key_at + key }
     }
 
     /// The key, unless it is outside.
@@ -206,8 +206,8 @@ impl Parts {
 
     /// Whether the value is outside; the key may be, too.
     #[inline]
-    pub(super) fn is_outside(&self) -> bool {
-        self.flags & OUTSIDE != 0
+    pub(super) fn has_overflow(&self) -> bool {
+        self.flags & OVERFLOW != 0
     }
 
     #[inline]
@@ -218,30 +218,30 @@ impl Parts {
     /// Whether the value is a string inside the chunk.
     #[inline]
     pub(super) fn is_plain(&self) -> bool {
-        self.flags & (OUTSIDE | COLLECTION) == 0
+        self.flags & (OVERFLOW | COLLECTION) == 0
     }
 
     /// The shape for which the chunk was written. The chunk alone does not say whether the key is outside, so the
     /// caller does.
-    pub(super) fn shape(&self, chunk: &[u8], key_outside: bool) -> Shape {
-        let outside = self.is_outside();
-        Shape {
+    pub(super) fn shape(&self, chunk: &[u8], key_overflows: bool) -> ChunkShape {
+        let overflow = self.has_overflow();
+        ChunkShape {
             key: self.value_at - self.key_at,
-            value: if outside { 0 } else { self.end(chunk) - self.value_at },
-            deadline: self.outside_at - self.deadline_at,
-            outside,
-            key_outside,
+            value: if overflow { 0 } else { self.end(chunk) - self.value_at },
+            deadline: self.overflow_at - self.deadline_at,
+            overflow,
+            key_overflows,
             collection: self.is_collection(),
         }
     }
 
     /// The index of the item's overflow value in `OverflowValues`.
-    pub(super) fn outside(&self, chunk: &[u8]) -> u32 {
-        u32_at(chunk, self.outside_at)
+    pub(super) fn overflow(&self, chunk: &[u8]) -> u32 {
+        u32_at(chunk, self.overflow_at)
     }
 
-    pub(super) fn write_outside(&self, chunk: &mut [u8], outside: u32) {
-        chunk[self.outside_at..self.outside_at + 4].copy_from_slice(&outside.to_le_bytes());
+    pub(super) fn write_overflow(&self, chunk: &mut [u8], overflow: u32) {
+        chunk[self.overflow_at..self.overflow_at + 4].copy_from_slice(&overflow.to_le_bytes());
     }
 
     fn end(&self, chunk: &[u8]) -> usize {
@@ -306,7 +306,7 @@ fn u32_at(chunk: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([chunk[at], chunk[at + 1], chunk[at + 2], chunk[at + 3]])
 }
 
-/// A chunk's access record: 48 bits whose meaning depends on [`Kept`](super::recency::Kept).
+/// A chunk's access record: 48 bits whose meaning depends on [`AccessTracking`](super::recency::AccessTracking).
 pub(super) type Use = u64;
 
 pub(super) const USE_BITS: u32 = 48;
@@ -335,7 +335,7 @@ mod tests {
                 for deadline in near.into_iter().chain(far) {
                     let bytes = window.bytes_of(deadline);
                     assert_eq!(bytes == 4, near.contains(&deadline));
-                    let shape = Shape::new(key_length, value_length, bytes);
+                    let shape = ChunkShape::new(key_length, value_length, bytes);
                     for slack in [0, 1, 2, 3, 4, 300] {
                         let key = vec![b'k'; key_length];
                         let mut chunk = vec![0xAA; shape.bytes() + slack];
@@ -344,15 +344,15 @@ mod tests {
                         parts.write_deadline(&mut chunk, deadline);
                         assert_eq!(parts.deadline(&chunk, window), deadline);
                         assert_eq!(parts.has_deadline(), deadline.is_some());
-                        assert_eq!(parts.is_outside(), shape.outside);
-                        assert!(shape.outside || parts.value(&chunk).len() == value_length);
-                        assert!(!shape.outside || parts.outside(&chunk) == 77);
-                        assert!(shape.key_outside || parts.key(&chunk) == key);
+                        assert_eq!(parts.has_overflow(), shape.overflow);
+                        assert!(shape.overflow || parts.value(&chunk).len() == value_length);
+                        assert!(!shape.overflow || parts.overflow(&chunk) == 77);
+                        assert!(shape.key_overflows || parts.key(&chunk) == key);
                     }
                 }
             }
         }
-        assert_eq!(Shape::new(16, 10, 0).bytes(), 34);
-        assert!(Shape::new(17_000, 1, 0).key_outside);
+        assert_eq!(ChunkShape::new(16, 10, 0).bytes(), 34);
+        assert!(ChunkShape::new(17_000, 1, 0).key_overflows);
     }
 }

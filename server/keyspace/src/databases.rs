@@ -6,13 +6,13 @@
 //! with no items, watches or snapshot reader takes no memory.
 
 use super::arena::{Mark, Ref};
-use super::changes::{self, How};
+use super::changes::{self, ChangeKind};
 use super::items::Items;
 use super::order::{Ranked, Walk};
 use super::store::{Region, item_digest, mark_of, mix, victim};
-use super::view::View;
 use super::watch::Watches;
-use super::{EvictionOrder, Lot, Victim};
+use super::{EvictionGroup, EvictionOrder, Victim};
+use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use smallvec::SmallVec;
@@ -21,17 +21,22 @@ use std::sync::Arc;
 struct Database {
     items: Items,
     watches: Watches,
-    view: Option<Box<View>>,
+    snapshot_reader: Option<Box<DatabaseSnapshotReader>>,
 }
 
 impl Database {
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.items.bytes() + self.view.as_ref().map_or(0, |view| size_of::<View>() + view.bytes())
+        size_of::<Self>()
+            + self.items.bytes()
+            + self
+                .snapshot_reader
+                .as_ref()
+                .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes())
     }
 
     /// Whether the database can be dropped: it has no items, watches or snapshot reader.
     fn is_idle(&self) -> bool {
-        self.items.table.len() == 0 && self.watches.is_empty() && self.view.is_none()
+        self.items.table.len() == 0 && self.watches.is_empty() && self.snapshot_reader.is_none()
     }
 }
 
@@ -85,7 +90,7 @@ impl Others {
 
 /// Statistics of a database, in one partition or in several.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DatabaseFigures {
+pub struct DatabaseStats {
     /// Items, including expired ones that have not been removed yet.
     pub keys: u64,
     /// Items with a deadline.
@@ -96,7 +101,7 @@ pub struct DatabaseFigures {
     pub ttl_sum_ms: u128,
 }
 
-impl DatabaseFigures {
+impl DatabaseStats {
     fn of(items: &Items, now: UnixMs) -> Self {
         let expires = items.deadlines.len() as u64;
         Self {
@@ -139,7 +144,7 @@ impl Region {
         let mut other = self.take_other(to);
         std::mem::swap(&mut self.items, &mut other.items);
         std::mem::swap(&mut self.watches, &mut other.watches);
-        std::mem::swap(&mut self.view, &mut other.view);
+        std::mem::swap(&mut self.snapshot_reader, &mut other.snapshot_reader);
         let from = std::mem::replace(&mut self.database, to);
         self.others.put(from, other);
     }
@@ -147,7 +152,7 @@ impl Region {
     fn take_other(&mut self, database: DatabaseNo) -> Box<Database> {
         let taken = self.others.take(database);
         taken.unwrap_or_else(|| {
-            Box::new(Database { items: self.empty_items(database), watches: Watches::default(), view: None })
+            Box::new(Database { items: self.empty_items(database), watches: Watches::default(), snapshot_reader: None })
         })
     }
 
@@ -176,23 +181,23 @@ impl Region {
     fn refine<T>(&mut self, visit: impl FnOnce(&mut dyn Iterator<Item = (DatabaseNo, &mut Items)>) -> T) -> T {
         let others = self.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
         let result = visit(&mut std::iter::once((self.database, &mut self.items)).chain(others));
-        self.account_again();
+        self.update_memory_accounting();
         result
     }
 
     /// Updates the memory accounting after orders were read.
-    pub(super) fn account_again(&mut self) {
+    pub(super) fn update_memory_accounting(&mut self) {
         self.others.bytes = self.others.list.iter().map(|(_, database)| Others::bytes_of(database)).sum();
     }
 
     /// A pseudo-random number below `end`.
-    pub(super) fn roll_below(&mut self, end: usize) -> usize {
-        self.items.dice_below(end)
+    pub(super) fn random_below(&mut self, end: usize) -> usize {
+        self.items.random_below(end)
     }
 
     /// Whether the open snapshot reader has more data.
     pub(super) fn has_unread(&self) -> bool {
-        !self.unread_views().is_empty()
+        !self.unread_snapshots().is_empty()
     }
 
     pub(super) fn items_of(&self, database: DatabaseNo) -> Option<&Items> {
@@ -208,23 +213,24 @@ impl Region {
     }
 
     /// The databases that have items, with their statistics.
-    pub fn figures(&self, now: UnixMs) -> impl Iterator<Item = (DatabaseNo, DatabaseFigures)> {
+    pub fn stats(&self, now: UnixMs) -> impl Iterator<Item = (DatabaseNo, DatabaseStats)> {
         let some = self.all_items().filter(|(_, items)| items.table.len() > 0);
-        some.map(move |(database, items)| (database, DatabaseFigures::of(items, now)))
+        some.map(move |(database, items)| (database, DatabaseStats::of(items, now)))
     }
 
     /// The number of items, and of hashes with field deadlines, whose expiry is suspended by a migration.
     pub fn held_expiries(&self) -> usize {
         let held = larder_base::limits::HELD_EXPIRY_MS;
-        let hashes =
-            |items: &Items| items.field_deadlines.due(held.end - 1) - items.field_deadlines.due(held.start - 1);
+        let hashes = |items: &Items| {
+            items.field_deadlines.expired_count(held.end - 1) - items.field_deadlines.expired_count(held.start - 1)
+        };
         self.all_items().map(|(_, items)| items.deadlines.held() + hashes(items)).sum()
     }
 
     /// Whether `key` of a database holds an item whose deadline has passed at `now`.
-    pub fn is_due_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
+    pub fn is_expired_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
         self.items_of(database).is_some_and(|items| {
-            items.find(items.heap.hash(key), key).is_some_and(|(_, at)| items.heap.is_due(at, now))
+            items.find(items.heap.hash(key), key).is_some_and(|(_, at)| items.heap.is_expired(at, now))
         })
     }
 
@@ -234,7 +240,7 @@ impl Region {
         if one == other {
             return;
         }
-        changes::note(one, b"", How::Cleared);
+        changes::note(one, b"", ChangeKind::Cleared);
         let selected = self.database;
         self.select(one);
         let mut taken = self.take_other(other);
@@ -244,13 +250,13 @@ impl Region {
         self.watches.signal_all(there);
         taken.watches.signal_all(there);
         std::mem::swap(&mut self.items, &mut taken.items);
-        std::mem::swap(&mut self.view, &mut taken.view);
+        std::mem::swap(&mut self.snapshot_reader, &mut taken.snapshot_reader);
         self.others.put(other, taken);
         // Eviction policies belong to database numbers, so they are not swapped.
         if self.policies.of(one) != self.policies.of(other) {
-            self.keep_uses();
+            self.update_access_tracking();
             self.select(other);
-            self.keep_uses();
+            self.update_access_tracking();
         }
         self.select(selected);
     }
@@ -262,15 +268,15 @@ impl Region {
         held
     }
 
-    /// Returns up to `limit` keys, from all databases, that [`Region::reap`] has work for at `now`: first expired
+    /// Returns up to `limit` keys, from all databases, that [`Region::remove_expired`] has work for at `now`: first expired
     /// items, earliest deadline first, then hashes with expired fields.
-    pub fn due(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
+    pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let several = !self.others.is_empty();
         let mut found: Vec<(UnixMs, DatabaseNo, Vec<u8>)> = Vec::new();
         self.refine(|all| {
             for (database, items) in all {
                 let before = found.len();
-                items.walk_due(now, |heap, (deadline, at)| {
+                items.walk_expired(now, |heap, (deadline, at)| {
                     let more = found.len() - before < limit;
                     if more {
                         found.push((deadline, database, heap.key(at).to_vec()));
@@ -305,31 +311,31 @@ impl Region {
     /// [`Region::victims_of`] for several databases.
     pub(super) fn victims_of_several(
         &mut self,
-        lot: Lot,
+        group: EvictionGroup,
         order: EvictionOrder,
         volatile: bool,
         take: &mut dyn FnMut(Victim<'_>) -> bool,
     ) {
         match order {
             EvictionOrder::Recency | EvictionOrder::Deadline => {
-                victims_in_order(std::iter::once(&mut *self), lot, order, take);
-                self.account_again();
+                victims_in_order(std::iter::once(&mut *self), group, order, take);
+                self.update_memory_accounting();
             }
-            _ => self.victims_of_samples(lot, order, volatile, take),
+            _ => self.victims_of_samples(group, order, volatile, take),
         }
     }
 
     /// Takes each victim from a randomly chosen database, weighted by the number of candidates there.
     fn victims_of_samples(
         &mut self,
-        lot: Lot,
+        group: EvictionGroup,
         order: EvictionOrder,
         volatile: bool,
         take: &mut dyn FnMut(Victim<'_>) -> bool,
     ) {
         let selected = self.database;
         let population = |items: &Items| if volatile { items.deadlines.len() } else { items.table.len() };
-        let wanted = self.all_items().filter(|(database, _)| self.policies.has(lot, *database));
+        let wanted = self.all_items().filter(|(database, _)| self.policies.has(group, *database));
         let mut databases: Vec<(DatabaseNo, usize, SmallVec<[Ref; 16]>)> =
             wanted.map(|(database, items)| (database, population(items), SmallVec::new())).collect();
         loop {
@@ -337,7 +343,7 @@ impl Region {
             if total == 0 {
                 break;
             }
-            let mut chosen = self.items.dice_below(total);
+            let mut chosen = self.items.random_below(total);
             let found = databases.iter_mut().find(|(_, left, _)| {
                 let here = chosen < *left;
                 chosen = chosen.saturating_sub(*left);
@@ -374,17 +380,20 @@ impl Region {
         touched
     }
 
-    pub(super) fn views(&self) -> impl Iterator<Item = &View> {
-        let others = self.others.list.iter().map(|(_, database)| &database.view);
-        std::iter::once(&self.view).chain(others).filter_map(|view| view.as_deref())
+    pub(super) fn views(&self) -> impl Iterator<Item = &DatabaseSnapshotReader> {
+        let others = self.others.list.iter().map(|(_, database)| &database.snapshot_reader);
+        std::iter::once(&self.snapshot_reader).chain(others).filter_map(|snapshot_reader| snapshot_reader.as_deref())
     }
 
     /// The databases whose snapshot readers have more data, each with the size of its backlog.
-    pub(super) fn unread_views(&self) -> SmallVec<[(DatabaseNo, usize); 16]> {
-        let others = self.others.list.iter().map(|(number, database)| (*number, &database.view));
-        let all = std::iter::once((self.database, &self.view)).chain(others);
-        let views = all.filter_map(|(number, view)| Some((number, view.as_deref()?)));
-        views.filter(|(_, view)| view.has_more()).map(|(number, view)| (number, view.backlog_bytes())).collect()
+    pub(super) fn unread_snapshots(&self) -> SmallVec<[(DatabaseNo, usize); 16]> {
+        let others = self.others.list.iter().map(|(number, database)| (*number, &database.snapshot_reader));
+        let all = std::iter::once((self.database, &self.snapshot_reader)).chain(others);
+        let views = all.filter_map(|(number, snapshot_reader)| Some((number, snapshot_reader.as_deref()?)));
+        views
+            .filter(|(_, snapshot_reader)| snapshot_reader.has_more())
+            .map(|(number, snapshot_reader)| (number, snapshot_reader.backlog_bytes()))
+            .collect()
     }
 
     /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
@@ -401,10 +410,10 @@ impl Region {
 }
 
 /// Offers the items of several regions, from all databases of an eviction group, in eviction order until `take` returns
-/// false. The caller must call [`Region::account_again`] afterwards.
+/// false. The caller must call [`Region::update_memory_accounting`] afterwards.
 pub(super) fn victims_in_order<'a>(
     regions: impl Iterator<Item = &'a mut Region>,
-    lot: Lot,
+    group: EvictionGroup,
     order: EvictionOrder,
     take: &mut dyn FnMut(Victim<'_>) -> bool,
 ) {
@@ -413,7 +422,7 @@ pub(super) fn victims_in_order<'a>(
     for region in regions {
         let others = region.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
         let all = std::iter::once((region.database, &mut region.items)).chain(others);
-        let wanted = all.filter(|(database, _)| region.policies.has(lot, *database));
+        let wanted = all.filter(|(database, _)| region.policies.has(group, *database));
         lines.extend(wanted.map(|(database, items)| Line::new(database, items, mark)));
     }
     loop {

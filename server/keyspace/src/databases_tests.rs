@@ -1,7 +1,9 @@
 //! A keyspace with several databases behaves like several keyspaces with one database each.
 
 use crate::store::Region;
-use crate::{Arriving, Deadline, EvictionPolicy, HashSeed, ItemRef, Lot, Policies, ValueRef, WatchToken};
+use crate::{
+    Deadline, EvictionGroup, EvictionPolicy, HashSeed, ItemRef, Policies, SnapshotLoader, ValueRef, WatchToken,
+};
 use bytes::BytesMut;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -76,7 +78,7 @@ fn key_of(number: u8) -> Vec<u8> {
 type Contents = BTreeMap<(u16, Vec<u8>), (Vec<u8>, Option<UnixMs>)>;
 
 /// The keyspace under test, and a separate keyspace for each database.
-struct World {
+struct Harness {
     real: Region,
     apart: Vec<Region>,
     selected: u16,
@@ -93,7 +95,7 @@ fn contents(database: u16, keyspace: &Region, all: &mut Contents) {
     });
 }
 
-impl World {
+impl Harness {
     fn new() -> Self {
         let apart = (0..DATABASES).map(|_| Region::new(SEED)).collect();
         Self { real: Region::new(SEED), apart, selected: 0, now: 1000, tick: 0, tokens: Vec::new(), view: None }
@@ -125,17 +127,20 @@ impl World {
             }
             Op::Get { key } => {
                 let key = key_of(key);
-                assert_eq!(real.is_due_in(DatabaseNo(self.selected), &key, now), one.is_due(&key, now));
+                assert_eq!(real.is_expired_in(DatabaseNo(self.selected), &key, now), one.is_expired(&key, now));
                 assert_eq!(real.get(&key, now, Some(tick)).is_some(), one.get(&key, now, Some(tick)).is_some());
             }
             Op::Remove { key } => assert_eq!(real.remove(&key_of(key)), one.remove(&key_of(key))),
             Op::Pass { ms } => self.now += u64::from(ms),
             Op::Reap => {
-                let due = real.due(now, usize::MAX);
+                let due = real.expired_keys(now, usize::MAX);
                 let each = self.apart.iter_mut().enumerate();
                 let expected: BTreeSet<_> = each
                     .flat_map(|(number, keyspace)| {
-                        keyspace.due(now, usize::MAX).into_iter().map(move |(_, key)| (DatabaseNo(number as u16), key))
+                        keyspace
+                            .expired_keys(now, usize::MAX)
+                            .into_iter()
+                            .map(move |(_, key)| (DatabaseNo(number as u16), key))
                     })
                     .collect();
                 assert_eq!(due.iter().cloned().collect::<BTreeSet<_>>(), expected);
@@ -149,7 +154,8 @@ impl World {
             Op::Evict { count, alone } => {
                 let mut victims = Vec::new();
                 let (policy, order) = (real.policy(), real.policy().order());
-                let lot = if alone { Lot::One(DatabaseNo(self.selected)) } else { Lot::Under(policy) };
+                let lot =
+                    if alone { EvictionGroup::One(DatabaseNo(self.selected)) } else { EvictionGroup::Under(policy) };
                 if count > 0 {
                     real.victims_of(lot, &mut |victim| {
                         victims.push((victim.database, victim.key.to_vec()));
@@ -230,11 +236,11 @@ impl World {
                 assert_eq!(touched, expected);
             }
             Op::OpenView if self.view.is_none() => {
-                real.open_view();
+                real.open_snapshot();
                 self.view = Some((self.contents(), Vec::new()));
             }
             Op::OpenView => {}
-            Op::ReadView { bytes } => self.read_view(bytes),
+            Op::ReadView { bytes } => self.read_snapshot_part(bytes),
         }
     }
 
@@ -259,19 +265,19 @@ impl World {
         low.watches.signal_all(|key| changed.contains(key));
         high.watches.signal_all(|key| changed.contains(key));
         std::mem::swap(&mut low.items, &mut high.items);
-        [low, high].into_iter().for_each(Region::keep_uses);
+        [low, high].into_iter().for_each(Region::update_access_tracking);
     }
 
-    fn read_view(&mut self, bytes: usize) {
+    fn read_snapshot_part(&mut self, bytes: usize) {
         let Some((expected, pieces)) = &mut self.view else { return };
-        let mut piece = BytesMut::new();
-        let more = self.real.read_view(bytes, &mut piece);
-        pieces.push(piece);
+        let mut snapshot_part = BytesMut::new();
+        let more = self.real.read_snapshot_part(bytes, &mut snapshot_part);
+        pieces.push(snapshot_part);
         if more {
             return;
         }
-        let mut copy = Arriving::new(SEED);
-        pieces.iter().for_each(|piece| copy.load(piece, self.tick).unwrap());
+        let mut copy = SnapshotLoader::new(SEED);
+        pieces.iter().for_each(|snapshot_part| copy.load(snapshot_part, self.tick).unwrap());
         let mut copy = copy.finish().unwrap();
         copy.check_invariants();
         let mut found = Contents::new();
@@ -280,18 +286,18 @@ impl World {
             contents(number, &copy.own, &mut found);
         }
         assert_eq!(found, *expected);
-        assert_eq!(self.real.view_backlog_bytes(), 0);
-        drop(self.real.close_view());
+        assert_eq!(self.real.snapshot_backlog_bytes(), 0);
+        drop(self.real.close_snapshot());
         self.view = None;
     }
 
     fn check(&mut self) {
         assert_eq!(self.real.total_len(), self.apart.iter().map(Region::len).sum::<usize>());
-        let figures: BTreeMap<_, _> = self.real.figures(self.now).collect();
+        let stats: BTreeMap<_, _> = self.real.stats(self.now).collect();
         for (number, keyspace) in self.apart.iter().enumerate() {
             let database = DatabaseNo(number as u16);
             assert_eq!(self.real.len_of(database), keyspace.len());
-            assert_eq!(figures.get(&database).copied(), keyspace.figures(self.now).next().map(|(_, figures)| figures));
+            assert_eq!(stats.get(&database).copied(), keyspace.stats(self.now).next().map(|(_, stats)| stats));
         }
         for (real, apart) in &self.tokens {
             assert_eq!(real.load(Ordering::Relaxed), apart.load(Ordering::Relaxed));
@@ -305,19 +311,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
     fn databases_are_keyspaces_apart(ops in prop::collection::vec(op(), 1..200)) {
-        let mut world = World::new();
+        let mut harness = Harness::new();
         for (number, op) in ops.into_iter().enumerate() {
-            world.step(op);
+            harness.step(op);
             if number % 9 == 0 {
-                world.check();
+                harness.check();
             }
         }
-        world.check();
+        harness.check();
     }
 }
 
 #[test]
-fn digests_tell_databases_apart_and_idle_ones_take_no_memory() {
+fn digests_distinguish_databases_and_idle_ones_take_no_memory() {
     let with = |database| {
         let mut keyspace = Region::new(SEED);
         keyspace.select(DatabaseNo(database));

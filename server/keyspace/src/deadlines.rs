@@ -11,9 +11,9 @@ const RUN: usize = 256;
 
 /// A deadline, upper half first, and a reference to its owner: 12 bytes that sort by deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Entry([u32; 3]);
+struct DeadlineEntry([u32; 3]);
 
-impl Entry {
+impl DeadlineEntry {
     fn new(deadline: UnixMs, at: Ref) -> Self {
         Self([(deadline >> 32) as u32, deadline as u32, at])
     }
@@ -26,8 +26,8 @@ impl Entry {
 #[derive(Default)]
 pub(super) struct Deadlines {
     /// The first entry of each run, so that a search reads only one run.
-    firsts: Vec<Entry>,
-    runs: Vec<Vec<Entry>>,
+    firsts: Vec<DeadlineEntry>,
+    runs: Vec<Vec<DeadlineEntry>>,
     len: usize,
 }
 
@@ -37,21 +37,21 @@ impl Deadlines {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.runs.len() * RUN * size_of::<Entry>()
-            + self.runs.capacity() * size_of::<Vec<Entry>>()
-            + self.firsts.capacity() * size_of::<Entry>()
+        self.runs.len() * RUN * size_of::<DeadlineEntry>()
+            + self.runs.capacity() * size_of::<Vec<DeadlineEntry>>()
+            + self.firsts.capacity() * size_of::<DeadlineEntry>()
     }
 
     /// The average size of an entry, if runs are three quarters full.
-    pub(super) const ENTRY_BYTES: usize = size_of::<Entry>() * 4 / 3;
+    pub(super) const ENTRY_BYTES: usize = size_of::<DeadlineEntry>() * 4 / 3;
 
     /// The run that contains `entry`, or would.
-    fn run_of(&self, entry: Entry) -> usize {
+    fn run_of(&self, entry: DeadlineEntry) -> usize {
         self.firsts.partition_point(|first| *first <= entry).saturating_sub(1)
     }
 
     pub(super) fn insert(&mut self, deadline: UnixMs, at: Ref) {
-        let entry = Entry::new(deadline, at);
+        let entry = DeadlineEntry::new(deadline, at);
         self.len += 1;
         let mut run = self.run_of(entry);
         if self.runs.is_empty() {
@@ -75,7 +75,7 @@ impl Deadlines {
         self.firsts[run] = self.runs[run][0];
     }
 
-    fn add_run(&mut self, run: usize, entries: &[Entry]) {
+    fn add_run(&mut self, run: usize, entries: &[DeadlineEntry]) {
         let mut new = Vec::with_capacity(RUN);
         new.extend_from_slice(entries);
         self.firsts.insert(run, entries[0]);
@@ -88,7 +88,7 @@ impl Deadlines {
 
     /// Returns false if there is no such entry.
     pub(super) fn remove_if_there(&mut self, deadline: UnixMs, at: Ref) -> bool {
-        let entry = Entry::new(deadline, at);
+        let entry = DeadlineEntry::new(deadline, at);
         let run = self.run_of(entry);
         let Some(Ok(place)) = self.runs.get(run).map(|run| run.binary_search(&entry)) else { return false };
         self.len -= 1;
@@ -112,8 +112,8 @@ impl Deadlines {
     }
 
     /// How many deadlines are at or before `now`.
-    pub(super) fn due(&self, now: UnixMs) -> usize {
-        let last = Entry::new(now, Ref::MAX);
+    pub(super) fn expired_count(&self, now: UnixMs) -> usize {
+        let last = DeadlineEntry::new(now, Ref::MAX);
         let run = self.run_of(last);
         let Some(run_of_last) = self.runs.get(run) else { return 0 };
         let before: usize = self.runs[..run].iter().map(Vec::len).sum();
@@ -138,10 +138,11 @@ impl Deadlines {
         assert!(self.runs.iter().flatten().is_sorted());
         assert_eq!(self.runs.iter().map(Vec::len).sum::<usize>(), self.len);
         assert_eq!(self.firsts, self.runs.iter().map(|run| run[0]).collect::<Vec<_>>());
-        let held: usize = self.runs.iter().map(|run| run.capacity() * size_of::<Entry>()).sum();
+        let held: usize = self.runs.iter().map(|run| run.capacity() * size_of::<DeadlineEntry>()).sum();
         assert_eq!(
             self.bytes(),
-            held + self.runs.capacity() * size_of::<Vec<Entry>>() + self.firsts.capacity() * size_of::<Entry>()
+            held + self.runs.capacity() * size_of::<Vec<DeadlineEntry>>()
+                + self.firsts.capacity() * size_of::<DeadlineEntry>()
         );
     }
 }
@@ -159,26 +160,26 @@ mod tests {
             let mut index = Deadlines::default();
             let mut model = BTreeSet::new();
             let mut state = seed | 1;
-            let mut dice = move || {
+            let mut rng = move || {
                 state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                 (state >> 33) as u32
             };
             for step in 0..6000u32 {
                 // Grows for two thirds of the steps, then shrinks to nothing.
-                let add = if step < 4000 { dice() % 4 != 0 } else { false };
+                let add = if step < 4000 { rng() % 4 != 0 } else { false };
                 if add {
-                    let deadline = if growing { u64::from(step / 3) } else { u64::from(dice()) << (dice() % 30) };
+                    let deadline = if growing { u64::from(step / 3) } else { u64::from(rng()) << (rng() % 30) };
                     model.insert((deadline, step));
                     index.insert(deadline, step);
-                } else if let Some(entry) = model.range((u64::from(dice()) << (dice() % 30), 0)..).next().or(model.first()).copied() {
+                } else if let Some(entry) = model.range((u64::from(rng()) << (rng() % 30), 0)..).next().or(model.first()).copied() {
                     model.remove(&entry);
                     index.remove(entry.0, entry.1);
                 }
                 if step % 97 == 0 {
                     index.check();
                     prop_assert!(index.soonest_first().eq(model.iter().copied()));
-                    let now = u64::from(dice()) << (dice() % 30);
-                    prop_assert_eq!(index.due(now), model.range(..=(now, u32::MAX)).count());
+                    let now = u64::from(rng()) << (rng() % 30);
+                    prop_assert_eq!(index.expired_count(now), model.range(..=(now, u32::MAX)).count());
                 }
             }
             while let Some(entry) = model.pop_last() {

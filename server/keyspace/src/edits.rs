@@ -1,22 +1,22 @@
 //! Changing collections in place, and storing whole ones.
 
 use super::arena::Ref;
-use super::changes::{self, How};
+use super::changes::{self, ChangeKind};
 use super::collections::hash::HashMut;
-use super::collections::{CollectionKind, Edit, Stored, compact_ref, decoding, kind_of, large_ref};
+use super::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, kind_of, large_ref};
 use super::items::{Content, Items, SCRATCH_BYTES_MAX};
-use super::outside::Body;
-use super::store::{Region, is_due};
+use super::store::{Region, is_expired};
 use super::{Deadline, ItemRef, ValueRef};
+use crate::overflow::Body;
 use larder_base::clock::{Tick, UnixMs};
 
 /// The key holds a value of another type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WrongKind;
 
-/// What [`Region::reap`] removed.
+/// What [`Region::remove_expired`] removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reaped {
+pub enum ExpiryOutcome {
     /// Nothing had expired.
     Nothing,
     /// The whole item.
@@ -26,17 +26,17 @@ pub enum Reaped {
 }
 
 /// A collection that is detached from the keyspace.
-pub struct Built(pub(super) Stored);
+pub struct DetachedCollection(pub(super) StoredCollection);
 
-impl Built {
+impl DetachedCollection {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     pub fn value(&self) -> ValueRef<'_> {
         match &self.0 {
-            Stored::Compact(bytes) => compact_ref(bytes),
-            Stored::Large(large) => large_ref(large),
+            StoredCollection::Compact(bytes) => compact_ref(bytes),
+            StoredCollection::Large(large) => large_ref(large),
         }
     }
 }
@@ -75,7 +75,7 @@ impl Region {
     ) -> Result<Option<R>, WrongKind> {
         let mut found = self.items.find(hash, key);
         if let Some((_, at)) = found
-            && self.items.heap.is_due(at, now)
+            && self.items.heap.is_expired(at, now)
         {
             self.expire(key, now);
             found = None;
@@ -85,10 +85,10 @@ impl Region {
             if !create {
                 return Ok(None);
             }
-            let mut stored = Stored::empty(kind);
+            let mut stored = StoredCollection::empty(kind);
             let result = edit(&mut Edit { stored: &mut stored, seed, limits: &self.limits, now, changed: false });
-            if !stored.all_fields_due(now) {
-                changes::note(self.database, key, How::Added);
+            if !stored.all_fields_expired(now) {
+                changes::note(self.database, key, ChangeKind::Added);
                 self.watches.signal(key);
                 self.insert_collection(hash, key, stored, None, touch);
             }
@@ -97,38 +97,38 @@ impl Region {
         if self.items.kind(at) != Some(kind) {
             return Err(WrongKind);
         }
-        self.preserve(hash, at);
+        self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
         let mut stored = self.items.take(at);
-        let was_large = matches!(stored, Stored::Large(_));
+        let was_large = matches!(stored, StoredCollection::Large(_));
         let mut edited = Edit { stored: &mut stored, seed, limits: &self.limits, now, changed: false };
         let result = edit(&mut edited);
         if edited.changed {
-            changes::note(self.database, key, How::Changed);
+            changes::note(self.database, key, ChangeKind::Changed);
             self.watches.signal(key);
         }
         let touch = touch.map(|tick| self.use_at(Some(tick)));
-        if stored.all_fields_due(now) {
+        if stored.all_fields_expired(now) {
             self.items.remove(hash, (place, at));
-            if let Stored::Large(large) = stored {
+            if let StoredCollection::Large(large) = stored {
                 large.drop_lazily();
             }
-        } else if was_large && matches!(stored, Stored::Large(_)) {
+        } else if was_large && matches!(stored, StoredCollection::Large(_)) {
             // The collection remains an overflow value, so the chunk does not change.
             self.items.give_back(at, stored);
             self.items.end_edit(at, touch);
-        } else if self.items.heap.outside(at).is_some() {
+        } else if self.items.heap.overflow(at).is_some() {
             self.items.give_back(at, stored);
             self.items.write((place, at), key, Content::Kept, deadline, touch, |_| {});
         } else {
             match stored {
-                Stored::Compact(bytes) => {
+                StoredCollection::Compact(bytes) => {
                     self.items.write((place, at), key, Content::Compact(&bytes), deadline, touch, |_| {});
                     if bytes.capacity() <= SCRATCH_BYTES_MAX {
                         self.items.scratch = bytes;
                     }
                 }
-                Stored::Large(large) => {
+                StoredCollection::Large(large) => {
                     self.items.write((place, at), key, Content::Large(large), deadline, touch, |_| {});
                 }
             }
@@ -140,40 +140,40 @@ impl Region {
     /// `now` is not found.
     pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<ItemRef<'_>> {
         let (_, at) = self.items.find(self.hash(key), key)?;
-        (!self.items.heap.is_due(at, now)).then(|| self.items.heap.item_at(at, now))
+        (!self.items.heap.is_expired(at, now)).then(|| self.items.heap.item_at(at, now))
     }
 
     /// Removes the item at `key` if it has expired at `now`. If only fields of a hash have expired, removes up to
-    /// [`Region::REAPED_FIELDS_MAX`] of them.
-    pub fn reap(&mut self, key: &[u8], now: UnixMs) -> Reaped {
-        let Some((_, at)) = self.items.find(self.hash(key), key) else { return Reaped::Nothing };
-        if self.items.heap.is_due(at, now) {
+    /// [`Region::EXPIRED_FIELDS_MAX`] of them.
+    pub fn remove_expired(&mut self, key: &[u8], now: UnixMs) -> ExpiryOutcome {
+        let Some((_, at)) = self.items.find(self.hash(key), key) else { return ExpiryOutcome::Nothing };
+        if self.items.heap.is_expired(at, now) {
             self.expire(key, now);
-            return Reaped::Item;
+            return ExpiryOutcome::Item;
         }
-        if !is_due(self.items.heap.field_deadline(at), now) {
-            return Reaped::Nothing;
+        if !is_expired(self.items.heap.field_deadline(at), now) {
+            return ExpiryOutcome::Nothing;
         }
         let dropped = self.edit_collection(key, now, CollectionKind::Hash, false, None, |edit| {
-            HashMut(edit).drop_due(Self::REAPED_FIELDS_MAX)
+            HashMut(edit).drop_expired(Self::EXPIRED_FIELDS_MAX)
         });
-        Reaped::Fields(dropped.ok().flatten().unwrap_or(0))
+        ExpiryOutcome::Fields(dropped.ok().flatten().unwrap_or(0))
     }
 
-    /// The maximum number of fields that [`Region::reap`] removes from a large hash in one call. A small hash loses all
+    /// The maximum number of fields that [`Region::remove_expired`] removes from a large hash in one call. A small hash loses all
     /// expired fields.
-    pub const REAPED_FIELDS_MAX: usize = 256;
+    pub const EXPIRED_FIELDS_MAX: usize = 256;
 
     /// Creates a detached collection and calls `edit` to fill it.
-    pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> Built {
-        let mut stored = Stored::empty(kind);
+    pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> DetachedCollection {
+        let mut stored = StoredCollection::empty(kind);
         edit(&mut Edit { stored: &mut stored, seed: self.seed(), limits: &self.limits, now: 0, changed: false });
-        Built(stored)
+        DetachedCollection(stored)
     }
 
     /// Stores a collection, replacing any existing item. An empty collection only removes the item. `deadline` and
     /// `touch` are as in [`Region::set_string`].
-    pub fn store_collection(&mut self, key: &[u8], built: Built, deadline: Deadline, touch: Option<Tick>) {
+    pub fn store_collection(&mut self, key: &[u8], built: DetachedCollection, deadline: Deadline, touch: Option<Tick>) {
         if built.is_empty() {
             self.remove(key);
             return;
@@ -181,14 +181,14 @@ impl Region {
         self.watches.signal(key);
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else {
-            changes::note(self.database, key, How::Added);
+            changes::note(self.database, key, ChangeKind::Added);
             let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
             self.insert_collection(hash, key, built.0, deadline, touch);
             return;
         };
-        changes::note(self.database, key, How::Changed);
+        changes::note(self.database, key, ChangeKind::Changed);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
-        self.preserve(hash, at);
+        self.save_pre_image(hash, at);
         let deadline = match deadline {
             Deadline::Keep => self.items.heap.deadline(at),
             Deadline::Clear => None,
@@ -196,53 +196,53 @@ impl Region {
         };
         let bytes;
         let content = match built.0 {
-            Stored::Compact(compact) => {
+            StoredCollection::Compact(compact) => {
                 bytes = compact;
                 Content::Compact(&bytes)
             }
-            Stored::Large(large) => Content::Large(large),
+            StoredCollection::Large(large) => Content::Large(large),
         };
         self.items.write((place, at), key, content, deadline, touch, |_| {});
     }
 
     /// Removes the collection at `key` and returns it with its deadline; `None` if there is no item, or a string.
-    pub fn take_collection(&mut self, key: &[u8]) -> Option<(Built, Option<UnixMs>)> {
+    pub fn take_collection(&mut self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
         let hash = self.hash(key);
         let (place, at) = self.items.find(hash, key)?;
         self.items.kind(at)?;
-        changes::note(self.database, key, How::Removed);
+        changes::note(self.database, key, ChangeKind::Removed);
         self.watches.signal(key);
-        self.preserve(hash, at);
+        self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
         let stored = self.items.take(at);
         self.items.remove(hash, (place, at));
-        Some((Built(stored), deadline))
+        Some((DetachedCollection(stored), deadline))
     }
 
     /// A copy of the collection at `key`, with its deadline; `None` if there is no item, or a string. O(n).
-    pub fn copy_collection(&self, key: &[u8]) -> Option<(Built, Option<UnixMs>)> {
+    pub fn clone_collection(&self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
         let (_, at) = self.items.find(self.hash(key), key)?;
         self.items.kind(at)?;
         let item = self.items.heap.item(at);
         let stored = decoding::decode(&item.value.encoded(), self.seed()).expect("it was encoded here");
-        Some((Built(stored), item.deadline))
+        Some((DetachedCollection(stored), item.deadline))
     }
 
     fn insert_collection(
         &mut self,
         hash: u64,
         key: &[u8],
-        stored: Stored,
+        stored: StoredCollection,
         deadline: Option<UnixMs>,
         touch: Option<Tick>,
     ) {
         let tick = self.use_at(touch);
-        if let Some(view) = &mut self.view {
-            view.added(hash, key);
+        if let Some(snapshot_reader) = &mut self.snapshot_reader {
+            snapshot_reader.added(hash, key);
         }
         match stored {
-            Stored::Compact(bytes) => self.items.insert(hash, key, Content::Compact(&bytes), deadline, tick),
-            Stored::Large(large) => self.items.insert(hash, key, Content::Large(large), deadline, tick),
+            StoredCollection::Compact(bytes) => self.items.insert(hash, key, Content::Compact(&bytes), deadline, tick),
+            StoredCollection::Large(large) => self.items.insert(hash, key, Content::Large(large), deadline, tick),
         }
     }
 }
@@ -254,10 +254,10 @@ impl Items {
         if !parts.is_collection() {
             return None;
         }
-        if !parts.is_outside() {
+        if !parts.has_overflow() {
             return Some(kind_of(parts.value(chunk)));
         }
-        Some(match &self.heap.outsides.get(parts.outside(chunk)).body {
+        Some(match &self.heap.overflows.get(parts.overflow(chunk)).body {
             Body::Large(large) => large.kind(),
             Body::Bytes(bytes) => kind_of(bytes),
             Body::Run(_) => return None,
@@ -266,36 +266,36 @@ impl Items {
 
     /// Takes the collection out of an item for editing: moves an overflow value, and copies an inline one. The overflow
     /// value is empty until the collection is put back.
-    fn take(&mut self, at: Ref) -> Stored {
+    fn take(&mut self, at: Ref) -> StoredCollection {
         self.unindex_fields(at);
         let (chunk, parts) = self.heap.parts(at);
-        if parts.is_outside() {
-            let name = parts.outside(chunk);
-            return match self.heap.outsides.change(name, |body| std::mem::replace(body, Body::Bytes(Vec::new()))) {
-                Body::Large(large) => Stored::Large(large),
-                body => Stored::Compact(body.into_bytes(self.heap.arena.frames_mut())),
+        if parts.has_overflow() {
+            let name = parts.overflow(chunk);
+            return match self.heap.overflows.change(name, |body| std::mem::replace(body, Body::Bytes(Vec::new()))) {
+                Body::Large(large) => StoredCollection::Large(large),
+                body => StoredCollection::Compact(body.into_bytes(self.heap.arena.frames_mut())),
             };
         }
         let mut bytes = std::mem::take(&mut self.scratch);
         bytes.clear();
         bytes.extend_from_slice(parts.value(chunk));
-        Stored::Compact(bytes)
+        StoredCollection::Compact(bytes)
     }
 
     /// Puts a collection or string back into the item's overflow value.
-    pub(super) fn give_back(&mut self, at: Ref, stored: Stored) {
+    pub(super) fn give_back(&mut self, at: Ref, stored: StoredCollection) {
         let (chunk, parts) = self.heap.parts(at);
-        let name = parts.outside(chunk);
+        let name = parts.overflow(chunk);
         let new = match stored {
-            Stored::Compact(mut bytes) => {
+            StoredCollection::Compact(mut bytes) => {
                 if bytes.capacity() / 2 > bytes.len() {
                     bytes.shrink_to_fit();
                 }
                 Body::Bytes(bytes)
             }
-            Stored::Large(large) => Body::Large(large),
+            StoredCollection::Large(large) => Body::Large(large),
         };
-        let old = self.heap.outsides.change(name, |body| std::mem::replace(body, new));
+        let old = self.heap.overflows.change(name, |body| std::mem::replace(body, new));
         old.free(self.heap.arena.frames_mut());
     }
 }
@@ -311,7 +311,7 @@ impl ValueRef<'_> {
             ValueRef::Set(SetRef::Large(set)) => set.check(),
             ValueRef::SortedSet(SortedSetRef::Large(set)) => set.check(),
             ValueRef::Stream(stream) => stream.check(),
-            _ => assert!(decoding::is_sound(&self.encoded())),
+            _ => assert!(decoding::is_valid(&self.encoded())),
         }
     }
 }

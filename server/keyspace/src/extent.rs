@@ -5,12 +5,12 @@
 //! first partition:  Own ---------------- gather ---> All ---- part ----> Own
 //! each other one:   Own --close--> Closed --gather--> Nothing --part--> Returned --open--> Own
 //! ```
-//! The partition map epoch ([`Layout`]) counts merges and splits. A step from an earlier epoch has no effect.
+//! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no effect.
 
-use super::sizes::Sizes;
+use super::sizes::RegionSizes;
 use super::store::Region;
 use super::{HashSeed, Keyspace, reclaim};
-use larder_base::layout::Layout;
+use larder_base::map_epoch::PartitionMapEpoch;
 
 /// Which keys a partition holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -44,29 +44,29 @@ impl Extent {
     }
 
     /// Whether the keys are in transit: a merge or split has started and must be completed.
-    pub fn is_between(self) -> bool {
+    pub fn is_in_transit(self) -> bool {
         matches!(self, Self::Closed | Self::Returned)
     }
 }
 
 /// The parameters for creating an empty keyspace that can load the items of another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shape {
+pub struct KeyspaceShape {
     pub extent: Extent,
     /// The partition map epoch that the partition applied last.
-    pub layout: Layout,
+    pub layout: PartitionMapEpoch,
     /// The number of regions: one for each partition whose keys the keyspace can hold.
     pub regions: u16,
 }
 
-impl Shape {
+impl KeyspaceShape {
     /// The shape of a partition whose keys have never been merged.
-    pub const FIRST: Self = Self { extent: Extent::Own, layout: Layout(0), regions: 1 };
+    pub const FIRST: Self = Self { extent: Extent::Own, layout: PartitionMapEpoch(0), regions: 1 };
 
     /// The shape of an empty partition, in a cluster of `partitions` partitions, once the epoch `layout` is fully
     /// applied.
-    pub fn of(layout: Layout, is_first: bool, partitions: u16) -> Self {
-        match (layout.is_together(), is_first) {
+    pub fn of(layout: PartitionMapEpoch, is_first: bool, partitions: u16) -> Self {
+        match (layout.is_merged(), is_first) {
             (false, _) => Self { layout, ..Self::FIRST },
             (true, true) => Self { extent: Extent::All, layout, regions: partitions },
             (true, false) => Self { extent: Extent::Nothing, layout, regions: 1 },
@@ -96,20 +96,20 @@ impl Keyspace {
             own: Region::new(seed),
             others: Vec::new(),
             extent: Extent::Own,
-            layout: Layout::default(),
+            layout: PartitionMapEpoch::default(),
             latest: 0,
-            sizes: Sizes::default(),
+            sizes: RegionSizes::default(),
         }
     }
 
     /// An empty keyspace of this shape.
-    pub fn of_shape(seed: HashSeed, Shape { extent, layout, regions }: Shape) -> Self {
+    pub fn of_shape(seed: HashSeed, KeyspaceShape { extent, layout, regions }: KeyspaceShape) -> Self {
         let others = if extent == Extent::All { 1..regions } else { 0..0 };
         Self { extent, layout, others: others.map(|_| Region::new(seed)).collect(), ..Self::new(seed) }
     }
 
-    pub fn shape(&self) -> Shape {
-        Shape { extent: self.extent, layout: self.layout, regions: self.regions() }
+    pub fn shape(&self) -> KeyspaceShape {
+        KeyspaceShape { extent: self.extent, layout: self.layout, regions: self.regions() }
     }
 
     #[inline]
@@ -118,7 +118,7 @@ impl Keyspace {
     }
 
     /// The partition map epoch that the partition applied last.
-    pub fn layout(&self) -> Layout {
+    pub fn layout(&self) -> PartitionMapEpoch {
         self.layout
     }
 
@@ -132,8 +132,8 @@ impl Keyspace {
         }
     }
 
-    /// Freezes the items until [`Keyspace::gather`] takes them.
-    pub fn close(&mut self, layout: Layout) {
+    /// Freezes the items until [`Keyspace::merge`] takes them.
+    pub fn close(&mut self, layout: PartitionMapEpoch) {
         if layout > self.layout {
             self.layout = layout;
             if self.extent == Extent::Own {
@@ -144,18 +144,18 @@ impl Keyspace {
 
     /// Detaches and returns the items of a closed partition, which the first partition has received from another
     /// source. Watched keys count as changed.
-    pub fn give_up(&mut self) -> Self {
+    pub fn detach_closed(&mut self) -> Self {
         self.abandon_watches();
-        let shape = Shape { extent: Extent::Nothing, layout: self.layout, regions: 1 };
+        let shape = KeyspaceShape { extent: Extent::Nothing, layout: self.layout, regions: 1 };
         let mut empty = Self::of_shape(self.seed(), shape);
         empty.select(self.database());
-        empty.succeed(self);
+        empty.inherit_settings(self);
         std::mem::replace(self, empty)
     }
 
-    /// Reopens the items that [`Keyspace::part`] has returned to this partition. Returns false if they have not been
+    /// Reopens the items that [`Keyspace::split`] has returned to this partition. Returns false if they have not been
     /// returned.
-    pub fn open(&mut self, layout: Layout) -> bool {
+    pub fn open(&mut self, layout: PartitionMapEpoch) -> bool {
         if layout > self.layout {
             if !matches!(self.extent, Extent::Own | Extent::Returned) {
                 return false;
@@ -167,20 +167,20 @@ impl Keyspace {
 
     /// Merges the keyspaces of all other partitions, given in order, into this one, and leaves them empty. Watched and
     /// awaited keys move with the items.
-    pub fn gather(&mut self, others: &mut [&mut Self], layout: Layout) {
+    pub fn merge(&mut self, others: &mut [&mut Self], layout: PartitionMapEpoch) {
         let seed = self.seed();
         self.others = others
             .iter_mut()
             .map(|other| {
                 other.select(self.database());
                 // A snapshot in progress restarts from the keyspace that is left, which is empty.
-                reclaim::later(other.close_view());
-                let mut empty = Self::of_shape(seed, Shape { extent: Extent::Nothing, layout, regions: 1 });
-                empty.succeed(other);
+                reclaim::later(other.close_snapshot());
+                let mut empty = Self::of_shape(seed, KeyspaceShape { extent: Extent::Nothing, layout, regions: 1 });
+                empty.inherit_settings(other);
                 std::mem::replace(*other, empty).own
             })
             .collect();
-        (self.extent, self.layout, self.sizes) = (Extent::All, layout, Sizes::default());
+        (self.extent, self.layout, self.sizes) = (Extent::All, layout, RegionSizes::default());
         let latest = self.others.iter().enumerate().max_by_key(|(_, region)| region.tick);
         self.latest = latest.filter(|(_, region)| region.tick > self.own.tick).map_or(0, |(at, _)| at + 1);
     }
@@ -188,9 +188,14 @@ impl Keyspace {
     /// Splits a merged keyspace: returns the keys of all other partitions to their keyspaces, given in order. The
     /// region for a `None` is dropped. The keyspaces get the extent and epoch in `given`. Watched keys count as
     /// changed.
-    pub fn part(&mut self, others: Vec<Option<&mut Self>>, layout: Layout, given: (Extent, Layout)) {
+    pub fn split(
+        &mut self,
+        others: Vec<Option<&mut Self>>,
+        layout: PartitionMapEpoch,
+        given: (Extent, PartitionMapEpoch),
+    ) {
         self.abandon_watches();
-        reclaim::later(self.close_view());
+        reclaim::later(self.close_snapshot());
         for (region, other) in std::mem::take(&mut self.others).into_iter().zip(others) {
             let Some(other) = other else {
                 reclaim::later(region);
@@ -199,7 +204,7 @@ impl Keyspace {
             let database = other.database();
             let (extent, layout) = given;
             let mut own = Self { own: region, extent, layout, ..Self::new(other.seed()) };
-            own.succeed(other);
+            own.inherit_settings(other);
             own.select(database);
             reclaim::later(std::mem::replace(other, own));
         }

@@ -47,7 +47,7 @@ const POPULATE_FRAMES_MIN: u32 = 3;
 pub(super) struct Frames {
     areas: Vec<Area>,
     /// The bookkeeping of each area. Stored separately because lookups read only `areas`.
-    notes: Vec<Notes>,
+    notes: Vec<AreaState>,
     /// No area before this one has a free frame.
     first: usize,
     /// The positions of recently freed runs, latest last. Idle frames there are reused first.
@@ -61,7 +61,7 @@ pub(super) struct Frames {
 }
 
 /// Which frames of an area are free, and which are idle.
-struct Notes {
+struct AreaState {
     free: Bits,
     idle: Bits,
     free_count: u32,
@@ -71,7 +71,9 @@ struct Notes {
 impl Frames {
     /// Memory held in addition to the touched frames.
     pub(super) fn idle_bytes(&self) -> usize {
-        self.idle * FRAME_BYTES + self.areas.capacity() * size_of::<Area>() + self.notes.capacity() * size_of::<Notes>()
+        self.idle * FRAME_BYTES
+            + self.areas.capacity() * size_of::<Area>()
+            + self.notes.capacity() * size_of::<AreaState>()
     }
 
     /// The bytes from `start` on, counted from the beginning of `frame`. They may go on into further frames of the run.
@@ -111,7 +113,7 @@ impl Frames {
         let (area, at) = run.unwrap_or_else(|| {
             let is_small = self.areas.len() < AREAS_OF_SMALL_PAGES;
             self.areas.push(if is_small { Area::new(HUGE_BYTES) } else { spare_areas::take() });
-            self.notes.push(Notes::new());
+            self.notes.push(AreaState::new());
             let at = self.notes.last_mut().and_then(|notes| notes.take(count)).expect("an area holds any run");
             (self.notes.len() - 1, at)
         });
@@ -230,7 +232,7 @@ fn place(frame: Frame, start: usize) -> (usize, usize) {
     ((frame >> AREA_SHIFT) as usize, (frame & (AREA_FRAMES - 1)) as usize * FRAME_BYTES + start)
 }
 
-impl Notes {
+impl AreaState {
     fn new() -> Self {
         Self { free: Bits([u64::MAX; WORDS]), idle: Bits::default(), free_count: AREA_FRAMES, idle_count: 0 }
     }
@@ -313,7 +315,7 @@ mod tests {
 
         /// Runs of any length are allocated, grown, shrunk and freed; each keeps its content.
         #[test]
-        fn runs_keep_to_themselves(seed in any::<u64>(), steps in 50..600u32) {
+        fn runs_do_not_overlap(seed in any::<u64>(), steps in 50..600u32) {
             let mut frames = Frames::default();
             let mut runs: Vec<Run> = Vec::new();
             let mut state = seed;
@@ -380,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_idle_is_taken_first_and_what_is_wanted_again_soonest_is_kept() {
+    fn idle_frames_are_reused_first_and_recent_ones_stay_resident() {
         const RUN: u32 = 16;
         let mut frames = Frames::default();
         let runs: Vec<Frame> = (0..80).map(|_| frames.take(RUN)).collect();

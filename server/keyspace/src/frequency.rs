@@ -12,7 +12,7 @@
 //!   stored. The item with the highest idle time x size / hits is evicted. Of items of one size, those read only once,
 //!   as by a scan, go first.
 
-use super::recency::{COARSE, Kept};
+use super::recency::{AccessTracking, COARSE};
 use larder_base::clock::{TICKS_PER_MS, Tick};
 
 /// How many items a sample has. Redis takes 5; more than 16 hardly improve the choice.
@@ -44,36 +44,36 @@ impl LfuParameters {
     }
 
     /// The LFU eviction score. The item with the highest score is evicted first.
-    pub(super) fn badness(self, count: u16, idle: Tick) -> f64 {
+    pub(super) fn eviction_score(self, count: u16, idle: Tick) -> f64 {
         // The idle time only decides between equal counters: its term is less than one step.
         f64::from(u8::MAX - self.counter(count, idle)) + idle as f64 / (1u64 << 52) as f64
     }
 
     /// Whether a use increments the counter; the probability is 1 / ((counter - initial value) x factor + 1).
-    fn counts(self, counter: u8, dice: u64) -> bool {
+    fn counts(self, counter: u8, random: u64) -> bool {
         let odds = u64::from(counter.saturating_sub(INITIAL)) * u64::from(self.log_factor) + 1;
-        counter < u8::MAX && (u128::from(dice) * u128::from(odds)) >> 64 == 0
+        counter < u8::MAX && (u128::from(random) * u128::from(odds)) >> 64 == 0
     }
 }
 
 /// The count of a new item.
-pub(super) fn new_count(kept: Kept) -> u16 {
+pub(super) fn new_count(kept: AccessTracking) -> u16 {
     match kept {
-        Kept::Counter => u16::from(INITIAL),
-        Kept::Hits => 1,
-        Kept::Order | Kept::Nothing => 0,
+        AccessTracking::Counter => u16::from(INITIAL),
+        AccessTracking::Hits => 1,
+        AccessTracking::Order | AccessTracking::Nothing => 0,
     }
 }
 
 /// The count after one more use, `idle` ticks after the last one.
-pub(super) fn used(kept: Kept, count: u16, idle: Tick, lfu: LfuParameters, dice: u64) -> u16 {
+pub(super) fn used(kept: AccessTracking, count: u16, idle: Tick, lfu: LfuParameters, random: u64) -> u16 {
     match kept {
-        Kept::Counter => {
+        AccessTracking::Counter => {
             let counter = lfu.counter(count, idle);
-            u16::from(counter + u8::from(lfu.counts(counter, dice)))
+            u16::from(counter + u8::from(lfu.counts(counter, random)))
         }
-        Kept::Hits => count.saturating_add(1),
-        Kept::Order | Kept::Nothing => count,
+        AccessTracking::Hits => count.saturating_add(1),
+        AccessTracking::Order | AccessTracking::Nothing => count,
     }
 }
 
@@ -93,18 +93,18 @@ mod tests {
             [(0, 100, 104..=255), (1, 1000, 40..=60), (10, 100, 8..=12), (10, 1000, 15..=21), (100, 100_000, 40..=58)]
         {
             let lfu = LfuParameters { log_factor, decay_minutes: 1 };
-            let mut count = new_count(Kept::Counter);
-            let mut dice = 1u64;
+            let mut count = new_count(AccessTracking::Counter);
+            let mut random = 1u64;
             for _ in 0..hits {
-                dice = crate::store::mix(dice);
-                count = used(Kept::Counter, count, 0, lfu, dice);
+                random = crate::store::mix(random);
+                count = used(AccessTracking::Counter, count, 0, lfu, random);
             }
             assert!(expected.contains(&count), "factor {log_factor}: {count} after {hits}");
         }
     }
 
     #[test]
-    fn idle_minutes_take_it_down_again() {
+    fn the_counter_decays_with_idle_time() {
         let minute = MINUTE_MS * TICKS_PER_MS;
         let lfu = LfuParameters { log_factor: 10, decay_minutes: 2 };
         assert_eq!(lfu.counter(100, minute * 2 - 1), 100);
@@ -116,12 +116,12 @@ mod tests {
     #[test]
     fn the_worst_are_the_rare_the_idle_and_the_big() {
         let lfu = LfuParameters::default();
-        assert!(lfu.badness(5, 0) > lfu.badness(12, 0));
-        assert!(lfu.badness(5, 90_000) > lfu.badness(5, 80_000));
+        assert!(lfu.eviction_score(5, 0) > lfu.eviction_score(12, 0));
+        assert!(lfu.eviction_score(5, 90_000) > lfu.eviction_score(5, 80_000));
         let ticks = 1_000_000;
         assert!(gdsf(2, ticks, 100) > gdsf(200, ticks, 100));
         assert!(gdsf(2, ticks, 200) > gdsf(2, ticks, 100));
         assert!(gdsf(2, ticks + 100_000, 100) > gdsf(2, ticks, 100));
-        assert_eq!(used(Kept::Hits, u16::MAX, 0, lfu, 0), u16::MAX);
+        assert_eq!(used(AccessTracking::Hits, u16::MAX, 0, lfu, 0), u16::MAX);
     }
 }

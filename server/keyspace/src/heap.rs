@@ -1,14 +1,14 @@
 //! Item storage: chunks and overflow values. Sufficient for reading items.
 
 use super::arena::{Arena, Ref};
-use super::chunk::{self, Parts, Shape, Window};
+use super::chunk::{self, ChunkShape, Parts, Window};
 use super::collections::Large;
 use super::memory::prefetch::prefetch;
-use super::outside::{Body, OverflowValue, OverflowValues};
-use super::recency::Uses;
-use super::store::is_due;
+use super::recency::AccessRecords;
+use super::store::is_expired;
 use super::table::Hashes;
 use super::{HashSeed, ItemRef, ValueRef, collections};
+use crate::overflow::{Body, OverflowValue, OverflowValues};
 use larder_base::clock::{Tick, UnixMs};
 use siphasher::sip::SipHasher13;
 
@@ -17,11 +17,11 @@ const CHUNK_HEAD_BYTES: usize = 64;
 
 pub(super) struct Heap {
     pub(super) arena: Arena,
-    pub(super) outsides: OverflowValues,
+    pub(super) overflows: OverflowValues,
     /// The deadlines that can be stored in four bytes.
     pub(super) window: Window,
     /// The format of the access records in chunks.
-    pub(super) uses: Uses,
+    pub(super) uses: AccessRecords,
     hasher: SipHasher13,
 }
 
@@ -30,7 +30,7 @@ impl Hashes for Heap {
         self.hash_at(at)
     }
 
-    fn ask(&self, at: Ref) {
+    fn prefetch_memory(&self, at: Ref) {
         let chunk = self.arena.chunk(at);
         prefetch(chunk.get(..CHUNK_HEAD_BYTES).unwrap_or(chunk));
     }
@@ -40,9 +40,9 @@ impl Heap {
     pub(super) fn new(seed: HashSeed) -> Self {
         Self {
             arena: Arena::new(),
-            outsides: OverflowValues::default(),
+            overflows: OverflowValues::default(),
             window: Window::default(),
-            uses: Uses::new(),
+            uses: AccessRecords::new(),
             hasher: SipHasher13::new_with_key(&seed.0),
         }
     }
@@ -61,16 +61,16 @@ impl Heap {
         (chunk, Parts::of(chunk))
     }
 
-    pub(super) fn outside(&self, at: Ref) -> Option<&OverflowValue> {
+    pub(super) fn overflow(&self, at: Ref) -> Option<&OverflowValue> {
         let (chunk, parts) = self.parts(at);
-        parts.is_outside().then(|| self.outsides.get(parts.outside(chunk)))
+        parts.has_overflow().then(|| self.overflows.get(parts.overflow(chunk)))
     }
 
     #[inline]
     pub(super) fn key(&self, at: Ref) -> &[u8] {
         let (chunk, parts) = self.parts(at);
-        if parts.is_outside()
-            && let Some(key) = &self.outsides.get(parts.outside(chunk)).key
+        if parts.has_overflow()
+            && let Some(key) = &self.overflows.get(parts.overflow(chunk)).key
         {
             return key;
         }
@@ -91,10 +91,10 @@ impl Heap {
 
     #[inline(never)]
     fn collection_field_deadline(&self, chunk: &[u8], parts: Parts) -> Option<UnixMs> {
-        if !parts.is_outside() {
+        if !parts.has_overflow() {
             return collections::first_field_deadline(parts.value(chunk));
         }
-        match &self.outsides.get(parts.outside(chunk)).body {
+        match &self.overflows.get(parts.overflow(chunk)).body {
             Body::Run(_) => None,
             Body::Bytes(bytes) => collections::first_field_deadline(bytes),
             Body::Large(large) => match &**large {
@@ -106,17 +106,17 @@ impl Heap {
 
     /// Whether an item no longer exists at `now`: its own deadline has passed, or those of all its fields.
     #[inline]
-    pub(super) fn is_due(&self, at: Ref, now: UnixMs) -> bool {
+    pub(super) fn is_expired(&self, at: Ref, now: UnixMs) -> bool {
         let (chunk, parts) = self.parts(at);
-        is_due(parts.deadline(chunk, self.window), now)
-            || (parts.is_collection() && self.all_fields_due(chunk, parts, now))
+        is_expired(parts.deadline(chunk, self.window), now)
+            || (parts.is_collection() && self.all_fields_expired(chunk, parts, now))
     }
 
     /// Whether an item is a hash all of whose fields have expired at `now`.
     #[inline(never)]
-    fn all_fields_due(&self, chunk: &[u8], parts: Parts, now: UnixMs) -> bool {
-        is_due(self.collection_field_deadline(chunk, parts), now)
-            && matches!(self.uncommon(chunk, parts), ValueRef::Hash(hash) if hash.at_instant(now).is_empty())
+    fn all_fields_expired(&self, chunk: &[u8], parts: Parts, now: UnixMs) -> bool {
+        is_expired(self.collection_field_deadline(chunk, parts), now)
+            && matches!(self.overflow_or_collection(chunk, parts), ValueRef::Hash(hash) if hash.at_instant(now).is_empty())
     }
 
     /// The item without the hash fields that have expired at `now`.
@@ -142,15 +142,19 @@ impl Heap {
     #[inline]
     pub(super) fn item(&self, at: Ref) -> ItemRef<'_> {
         let (chunk, parts) = self.parts(at);
-        let value = if parts.is_plain() { ValueRef::String(parts.value(chunk)) } else { self.uncommon(chunk, parts) };
+        let value = if parts.is_plain() {
+            ValueRef::String(parts.value(chunk))
+        } else {
+            self.overflow_or_collection(chunk, parts)
+        };
         ItemRef { value, deadline: parts.deadline(chunk, self.window), last_access: self.uses.last_access(chunk) }
     }
 
     /// Reads a value on the slow path: an overflow value or a collection.
     #[inline(never)]
-    fn uncommon<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> ValueRef<'a> {
-        let bytes = if parts.is_outside() {
-            match &self.outsides.get(parts.outside(chunk)).body {
+    fn overflow_or_collection<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> ValueRef<'a> {
+        let bytes = if parts.has_overflow() {
+            match &self.overflows.get(parts.overflow(chunk)).body {
                 Body::Run(run) => run.bytes(self.arena.frames()),
                 Body::Bytes(bytes) => bytes,
                 Body::Large(large) => return collections::large_ref(large),
@@ -163,9 +167,9 @@ impl Heap {
 
     pub(super) fn value_mut(&mut self, at: Ref) -> &mut [u8] {
         let parts = Parts::of(self.arena.chunk(at));
-        if parts.is_outside() {
-            let name = parts.outside(self.arena.chunk(at));
-            self.outsides.value_mut(name, self.arena.frames_mut())
+        if parts.has_overflow() {
+            let name = parts.overflow(self.arena.chunk(at));
+            self.overflows.value_mut(name, self.arena.frames_mut())
         } else {
             parts.value_mut(self.arena.chunk_mut(at))
         }
@@ -173,62 +177,62 @@ impl Heap {
 
     /// Whether the key of this chunk's item is stored in its overflow value.
     #[inline]
-    pub(super) fn is_key_outside(&self, chunk: &[u8], parts: Parts) -> bool {
-        parts.is_outside() && self.outsides.get(parts.outside(chunk)).key.is_some()
+    pub(super) fn key_is_in_overflow(&self, chunk: &[u8], parts: Parts) -> bool {
+        parts.has_overflow() && self.overflows.get(parts.overflow(chunk)).key.is_some()
     }
 
     /// The shape that an item needs for its present value and this deadline.
-    pub(super) fn shape_wanted(&self, at: Ref, deadline: Option<UnixMs>) -> Shape {
+    pub(super) fn shape_wanted(&self, at: Ref, deadline: Option<UnixMs>) -> ChunkShape {
         let (key, (chunk, parts)) = (self.key(at).len(), self.parts(at));
         let deadline = self.window.bytes_of(deadline);
-        let value = match self.outside(at).map(|outside| &outside.body) {
-            Some(Body::Large(_)) => return Shape::large(key, deadline),
+        let value = match self.overflow(at).map(|overflow| &overflow.body) {
+            Some(Body::Large(_)) => return ChunkShape::large(key, deadline),
             Some(Body::Run(run)) => run.len(),
             Some(Body::Bytes(bytes)) => bytes.len(),
             None => parts.value(chunk).len(),
         };
-        Shape::new(key, value, deadline).collection(parts.is_collection())
+        ChunkShape::new(key, value, deadline).collection(parts.is_collection())
     }
 
     /// The size of an item's chunk and overflow value.
     pub(super) fn item_bytes(&self, at: Ref) -> usize {
-        let outside = self.outside(at).map_or(0, |outside| size_of::<OverflowValue>() + outside.bytes());
-        self.arena.chunk(at).len() + outside
+        let overflow = self.overflow(at).map_or(0, |overflow| size_of::<OverflowValue>() + overflow.bytes());
+        self.arena.chunk(at).len() + overflow
     }
 
     /// Allocates a chunk and writes everything to it but the use and the value.
     pub(super) fn create(
         &mut self,
-        shape: &Shape,
+        shape: &ChunkShape,
         key: &[u8],
         deadline: Option<UnixMs>,
         body: impl FnOnce() -> Body,
     ) -> Ref {
         let at = self.arena.allocate(shape.bytes());
-        let outside = if shape.outside {
-            let key = shape.key_outside.then(|| key.into());
-            self.outsides.insert(OverflowValue { owner: at, key, body: body() })
+        let overflow = if shape.overflow {
+            let key = shape.key_overflows.then(|| key.into());
+            self.overflows.insert(OverflowValue { owner: at, key, body: body() })
         } else {
             0
         };
         let chunk = self.arena.chunk_mut(at);
-        chunk::write(chunk, shape, key, outside);
+        chunk::write(chunk, shape, key, overflow);
         Parts::of(chunk).write_deadline(chunk, deadline);
         at
     }
 
     /// Removes an item's overflow value, before its chunk is freed.
-    pub(super) fn take_outside(&mut self, at: Ref) -> Option<OverflowValue> {
+    pub(super) fn take_overflow(&mut self, at: Ref) -> Option<OverflowValue> {
         let (chunk, parts) = self.parts(at);
-        if !parts.is_outside() {
+        if !parts.has_overflow() {
             return None;
         }
-        let name = parts.outside(chunk);
-        let (outside, moved) = self.outsides.remove(name);
+        let name = parts.overflow(chunk);
+        let (overflow, moved) = self.overflows.remove(name);
         if let Some(owner) = moved {
             let chunk = self.arena.chunk_mut(owner);
-            Parts::of(chunk).write_outside(chunk, name);
+            Parts::of(chunk).write_overflow(chunk, name);
         }
-        Some(outside)
+        Some(overflow)
     }
 }

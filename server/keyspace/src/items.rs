@@ -5,17 +5,17 @@
 
 use super::HashSeed;
 use super::arena::{Arena, Mark, Ref};
-use super::chunk::{self, Parts, Shape, Window};
+use super::chunk::{self, ChunkShape, Parts, Window};
 use super::collections::Large;
 use super::deadlines::Deadlines;
 use super::frequency::{self, LfuParameters};
 use super::heap::Heap;
 use super::item_deadlines::ItemDeadlines;
 use super::order::{Ranked, Walk};
-use super::outside::{Body, OverflowValues};
-use super::recency::{Kept, Recency};
+use super::recency::{AccessTracking, Recency};
 use super::store::mix;
-use super::table::{Place, Table};
+use super::table::{Table, TablePosition};
+use crate::overflow::{Body, OverflowValues};
 use larder_base::clock::{Tick, UnixMs};
 
 /// The longest buffer that is kept in [`Items::scratch`] for the next use.
@@ -38,12 +38,12 @@ pub(super) enum Content<'a> {
 impl Content<'_> {
     /// The shape of an item with this content, a key of this length, and `deadline` bytes of a deadline. Not for
     /// [`Content::Kept`].
-    fn shape(&self, key: usize, deadline: usize) -> Shape {
+    fn shape(&self, key: usize, deadline: usize) -> ChunkShape {
         match self {
-            Self::Value(value) => Shape::new(key, value.len(), deadline),
-            Self::Compact(bytes) => Shape::new(key, bytes.len(), deadline).collection(true),
-            Self::Resized(length) => Shape::new(key, *length, deadline),
-            Self::Large(_) | Self::Kept => Shape::large(key, deadline),
+            Self::Value(value) => ChunkShape::new(key, value.len(), deadline),
+            Self::Compact(bytes) => ChunkShape::new(key, bytes.len(), deadline).collection(true),
+            Self::Resized(length) => ChunkShape::new(key, *length, deadline),
+            Self::Large(_) | Self::Kept => ChunkShape::large(key, deadline),
         }
     }
 }
@@ -56,7 +56,7 @@ pub(super) struct Items {
     pub(super) deadlines: ItemDeadlines,
     /// Used only while uses are counted for LFU.
     pub(super) lfu: LfuParameters,
-    dice: u64,
+    rng: u64,
     /// For each hash with field deadlines, the soonest of them.
     pub(super) field_deadlines: Deadlines,
     /// Holds a short value while its item moves to a chunk of another size.
@@ -71,7 +71,7 @@ impl Items {
             recency: Recency::new(),
             deadlines: ItemDeadlines::new(),
             lfu: LfuParameters::default(),
-            dice: 0,
+            rng: 0,
             field_deadlines: Deadlines::default(),
             scratch: Vec::new(),
         }
@@ -79,7 +79,7 @@ impl Items {
 
     pub(super) fn bytes(&self) -> usize {
         self.heap.arena.bytes()
-            + self.heap.outsides.bytes()
+            + self.heap.overflows.bytes()
             + self.table.bytes()
             + self.deadlines.bytes()
             + self.field_deadlines.bytes()
@@ -88,7 +88,7 @@ impl Items {
     }
 
     #[inline]
-    pub(super) fn find(&self, hash: u64, key: &[u8]) -> Option<(Place, Ref)> {
+    pub(super) fn find(&self, hash: u64, key: &[u8]) -> Option<(TablePosition, Ref)> {
         self.table.find(hash, |at| self.heap.key(at) == key)
     }
 
@@ -146,15 +146,15 @@ impl Items {
     }
 
     /// Allocates and fills a chunk for new content.
-    fn create(&mut self, shape: &Shape, key: &[u8], content: Content<'_>, deadline: Option<UnixMs>) -> Ref {
+    fn create(&mut self, shape: &ChunkShape, key: &[u8], content: Content<'_>, deadline: Option<UnixMs>) -> Ref {
         match content {
-            Content::Value(value) if shape.outside => {
+            Content::Value(value) if shape.overflow => {
                 let body = Body::string(self.heap.arena.frames_mut(), value);
                 self.heap.create(shape, key, deadline, || body)
             }
             Content::Value(value) | Content::Compact(value) => {
                 let at = self.heap.create(shape, key, deadline, || Body::Bytes(value.to_vec()));
-                if !shape.outside {
+                if !shape.overflow {
                     self.heap.value_mut(at).copy_from_slice(value);
                 }
                 at
@@ -172,17 +172,17 @@ impl Items {
             return self.count_use(at, tick);
         }
         self.heap.write_use(at, tick, 0);
-        if kept == Kept::Order {
+        if kept == AccessTracking::Order {
             self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
         }
     }
 
     fn count_use(&mut self, at: Ref, tick: Tick) {
-        let dice = self.roll();
+        let rng = self.next_random();
         let chunk = self.heap.arena.chunk(at);
         let idle = tick.saturating_sub(self.heap.uses.last_access(chunk));
         let uses = &self.heap.uses;
-        let count = frequency::used(uses.kept(), uses.count(chunk), idle, self.lfu, dice);
+        let count = frequency::used(uses.kept(), uses.count(chunk), idle, self.lfu, rng);
         self.heap.write_use(at, tick, count);
     }
 
@@ -195,19 +195,19 @@ impl Items {
 
     /// A random number. It may differ between replicas, because it only affects the choice of eviction victims, which
     /// only the leader makes.
-    pub(super) fn roll(&mut self) -> u64 {
-        self.dice = self.dice.wrapping_add(1);
-        mix(self.dice)
+    pub(super) fn next_random(&mut self) -> u64 {
+        self.rng = self.rng.wrapping_add(1);
+        mix(self.rng)
     }
 
     /// A random number below `end`, which is not 0.
-    pub(super) fn dice_below(&mut self, end: usize) -> usize {
-        ((u128::from(self.roll()) * end as u128) >> 64) as usize
+    pub(super) fn random_below(&mut self, end: usize) -> usize {
+        ((u128::from(self.next_random()) * end as u128) >> 64) as usize
     }
 
     /// Selects the access tracking: the LRU order (of all items, or only of those with a deadline), counts, or neither.
     /// A change visits every item.
-    pub(super) fn keep(&mut self, kept: Kept, volatile: bool) {
+    pub(super) fn keep(&mut self, kept: AccessTracking, volatile: bool) {
         let count = frequency::new_count(kept);
         self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, kept, volatile, count);
     }
@@ -216,7 +216,7 @@ impl Items {
     /// is given.
     pub(super) fn write(
         &mut self,
-        (place, at): (Place, Ref),
+        (place, at): (TablePosition, Ref),
         key: &[u8],
         content: Content<'_>,
         deadline: Option<UnixMs>,
@@ -230,7 +230,7 @@ impl Items {
         };
         self.unindex_fields(at);
         let (chunk, parts) = self.heap.parts(at);
-        let old_shape = parts.shape(chunk, self.heap.is_key_outside(chunk, parts));
+        let old_shape = parts.shape(chunk, self.heap.key_is_in_overflow(chunk, parts));
         let old_deadline = parts.deadline(chunk, self.heap.window);
         let room = chunk.len();
         self.deadlines.change(old_deadline, deadline);
@@ -258,19 +258,19 @@ impl Items {
         }
     }
 
-    fn write_in_place(&mut self, at: Ref, shape: &Shape, content: Content<'_>, deadline: Option<UnixMs>) {
-        let Heap { arena, outsides, .. } = &mut self.heap;
+    fn write_in_place(&mut self, at: Ref, shape: &ChunkShape, content: Content<'_>, deadline: Option<UnixMs>) {
+        let Heap { arena, overflows, .. } = &mut self.heap;
         let chunk = arena.chunk_mut(at);
         let parts = Parts::of(chunk);
         parts.write_deadline(chunk, deadline);
-        if shape.outside {
-            let name = parts.outside(chunk);
+        if shape.overflow {
+            let name = parts.overflow(chunk);
             let frames = arena.frames_mut();
             let new = match content {
                 Content::Large(large) => Body::Large(large),
                 Content::Kept => return,
                 Content::Resized(length) => {
-                    outsides.change(name, |body| {
+                    overflows.change(name, |body| {
                         if let Body::Run(_) = body {
                             let run = std::mem::replace(body, Body::Bytes(Vec::new()));
                             *body = Body::Bytes(run.into_bytes(frames));
@@ -282,7 +282,7 @@ impl Items {
                     return;
                 }
                 Content::Value(value) | Content::Compact(value) => {
-                    let reused = outsides.change(name, |body| match body {
+                    let reused = overflows.change(name, |body| match body {
                         Body::Run(old) => old.rewrite(frames, value),
                         Body::Bytes(old) if value.len() <= old.capacity() && old.capacity() / 2 <= value.len() => {
                             old.clear();
@@ -297,7 +297,7 @@ impl Items {
                     if shape.is_collection() { Body::Bytes(value.to_vec()) } else { Body::string(frames, value) }
                 }
             };
-            outsides.change(name, |body| std::mem::replace(body, new)).free(frames);
+            overflows.change(name, |body| std::mem::replace(body, new)).free(frames);
             return;
         }
         let old_length = parts.value(chunk).len();
@@ -313,27 +313,27 @@ impl Items {
     /// Moves an item to a new chunk of another shape, and returns its new reference.
     fn write_to_new_chunk(
         &mut self,
-        (place, at): (Place, Ref),
+        (place, at): (TablePosition, Ref),
         key: &[u8],
-        shape: &Shape,
+        shape: &ChunkShape,
         content: Content<'_>,
         deadline: Option<UnixMs>,
     ) -> Ref {
-        let old_outside = self.heap.take_outside(at);
+        let old_overflow = self.heap.take_overflow(at);
         let resized = match content {
             Content::Resized(length) => Some(length),
             Content::Kept => None,
             content => {
                 let new = self.create(shape, key, content, deadline);
-                if let Some(old) = old_outside {
+                if let Some(old) = old_overflow {
                     old.body.free(self.heap.arena.frames_mut());
                 }
                 return self.take_place((place, at), new, deadline);
             }
         };
-        let new = match old_outside.map(|outside| outside.body) {
+        let new = match old_overflow.map(|overflow| overflow.body) {
             Some(body @ Body::Large(_)) => self.heap.create(shape, key, deadline, || body),
-            Some(body @ Body::Run(_)) if shape.outside && resized.is_none() => {
+            Some(body @ Body::Run(_)) if shape.overflow && resized.is_none() => {
                 self.heap.create(shape, key, deadline, || body)
             }
             body => {
@@ -348,7 +348,7 @@ impl Items {
                     }
                 };
                 let length = resized.unwrap_or(value.len());
-                if shape.outside {
+                if shape.overflow {
                     OverflowValues::resize(&mut value, length);
                     self.heap.create(shape, key, deadline, || Body::Bytes(value))
                 } else {
@@ -366,7 +366,7 @@ impl Items {
     }
 
     /// Replaces the chunk `at` by the chunk `new` and frees it; returns where the item is afterwards.
-    fn take_place(&mut self, (place, at): (Place, Ref), new: Ref, deadline: Option<UnixMs>) -> Ref {
+    fn take_place(&mut self, (place, at): (TablePosition, Ref), new: Ref, deadline: Option<UnixMs>) -> Ref {
         let used = chunk::use_of(self.heap.arena.chunk(at));
         chunk::write_use(self.heap.arena.chunk_mut(new), used);
         self.note(new, deadline);
@@ -381,9 +381,9 @@ impl Items {
         let moved = self.heap.arena.free(at)?;
         let (chunk, parts) = self.heap.parts(at);
         let deadline = parts.deadline(chunk, self.heap.window);
-        let outside = parts.is_outside().then(|| parts.outside(chunk));
-        if let Some(name) = outside {
-            self.heap.outsides.set_owner(name, at);
+        let overflow = parts.has_overflow().then(|| parts.overflow(chunk));
+        if let Some(name) = overflow {
+            self.heap.overflows.set_owner(name, at);
         }
         let (place, _) =
             self.table.find(self.heap.hash_at(at), |other| other == moved).expect("items are in the table");
@@ -415,7 +415,7 @@ impl Items {
     }
 
     /// Visits the items that have expired at `now`, soonest first, until `visit` returns false or none is left.
-    pub(super) fn walk_due(&mut self, now: UnixMs, mut visit: impl FnMut(&Heap, Ranked) -> bool) {
+    pub(super) fn walk_expired(&mut self, now: UnixMs, mut visit: impl FnMut(&Heap, Ranked) -> bool) {
         let mut walk = Walk::default();
         loop {
             let Heap { arena, window, .. } = &mut self.heap;
@@ -454,13 +454,13 @@ impl Items {
         self.end(by, walk);
     }
 
-    pub(super) fn remove(&mut self, hash: u64, (place, at): (Place, Ref)) {
+    pub(super) fn remove(&mut self, hash: u64, (place, at): (TablePosition, Ref)) {
         self.unindex_fields(at);
         self.deadlines.change(self.heap.deadline(at), None);
         let heap = &self.heap;
         self.table.remove(hash, place, heap);
-        if let Some(outside) = self.heap.take_outside(at) {
-            outside.body.free(self.heap.arena.frames_mut());
+        if let Some(overflow) = self.heap.take_overflow(at) {
+            overflow.body.free(self.heap.arena.frames_mut());
         }
         self.free_chunk(at);
         self.recency.tidy(&self.heap.arena);
@@ -485,14 +485,14 @@ impl Items {
     /// Checks that all structures agree, and returns the recomputed number of bytes that they hold.
     pub(super) fn check(&mut self) -> usize {
         let table = self.table.check(|at| self.heap.hash_at(at));
-        let (outsides, owners, frames) = self.heap.outsides.recount();
+        let (overflows, owners, frames) = self.heap.overflows.recount();
         let (arena, chunks) = self.heap.arena.recount(frames);
         assert_eq!(chunks, self.table.len());
         self.deadlines.check(&self.heap.arena, self.heap.window);
         self.recency.check(&self.heap.arena, &self.heap.uses);
         for (name, owner) in owners.iter().enumerate() {
             let (chunk, parts) = self.heap.parts(*owner);
-            assert!(parts.is_outside() && parts.outside(chunk) as usize == name);
+            assert!(parts.has_overflow() && parts.overflow(chunk) as usize == name);
         }
         self.field_deadlines.check();
         let mut expected: Vec<_> =
@@ -500,9 +500,9 @@ impl Items {
         expected.sort_unstable();
         assert!(self.field_deadlines.soonest_first().eq(expected));
         self.table.items().for_each(|at| self.heap.item(at).value.check());
-        let outside = self.table.items().filter(|at| self.heap.outside(*at).is_some()).count();
-        assert_eq!(outside, owners.len());
+        let overflow = self.table.items().filter(|at| self.heap.overflow(*at).is_some()).count();
+        assert_eq!(overflow, owners.len());
         let deadlines = self.deadlines.bytes() + self.field_deadlines.bytes();
-        arena + outsides + table + deadlines + self.recency.bytes() + self.scratch.capacity()
+        arena + overflows + table + deadlines + self.recency.bytes() + self.scratch.capacity()
     }
 }

@@ -155,12 +155,12 @@ impl EvictionPolicy {
     }
 
     /// The access tracking that this policy needs.
-    fn kept(self) -> Kept {
+    fn kept(self) -> AccessTracking {
         match self.order() {
-            Some(EvictionOrder::Recency) => Kept::Order,
-            Some(EvictionOrder::Frequency) => Kept::Counter,
-            Some(EvictionOrder::SizeAndFrequency) => Kept::Hits,
-            _ => Kept::Nothing,
+            Some(EvictionOrder::Recency) => AccessTracking::Order,
+            Some(EvictionOrder::Frequency) => AccessTracking::Counter,
+            Some(EvictionOrder::SizeAndFrequency) => AccessTracking::Hits,
+            _ => AccessTracking::Nothing,
         }
     }
 
@@ -186,18 +186,16 @@ pub struct Victim<'a> {
 /// Set once a watched key has changed.
 pub type WatchToken = Arc<AtomicBool>;
 
-mod ahead;
 mod arena;
-mod arriving;
 mod bucket;
-#[cfg(test)]
-mod cases;
 pub mod changes;
 mod chunk;
 pub mod collections;
 mod databases;
 mod deadlines;
 mod edits;
+#[cfg(test)]
+mod example_tests;
 mod extent;
 mod frames;
 mod frequency;
@@ -210,13 +208,17 @@ mod memory;
 #[cfg(test)]
 mod model;
 mod order;
-mod outside;
-mod piece;
+mod overflow;
 mod policies;
+mod prefetching;
 mod recency;
 pub mod reclaim;
 mod regions;
 mod sizes;
+mod snapshot_loader;
+mod snapshot_part;
+mod snapshot_reader;
+mod snapshots;
 mod spare_areas;
 mod store;
 mod survey;
@@ -224,15 +226,13 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod victims;
-mod view;
-mod views;
 mod watch;
-pub use arriving::{Arriving, MalformedPiece};
-pub use databases::DatabaseFigures;
-pub use edits::{Built, Reaped, WrongKind};
-pub use extent::{Extent, Scope, Shape};
+pub use databases::DatabaseStats;
+pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
+pub use extent::{Extent, KeyspaceShape, Scope};
 pub use frequency::LfuParameters;
-pub use memory::{Allocator, configure_allocator, give_back_freed};
-pub use policies::{Lot, Policies};
-use recency::Kept;
+pub use memory::{Allocator, configure_allocator, release_freed_memory};
+pub use policies::{EvictionGroup, Policies};
+use recency::AccessTracking;
 pub use regions::Keyspace;
+pub use snapshot_loader::{MalformedPart, SnapshotLoader};

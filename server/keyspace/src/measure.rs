@@ -6,8 +6,8 @@ use super::collections::list::{End, ListMut};
 use super::collections::set::SetMut;
 use super::collections::sorted_set::SortedSetMut;
 use super::collections::stream::{StreamId, StreamMut};
-use super::view::Sizes;
 use super::{Deadline, HashSeed, Keyspace};
+use crate::snapshot_reader::WriteSizes;
 use bytes::BytesMut;
 use std::fmt::Write;
 use std::hint::black_box;
@@ -30,11 +30,11 @@ fn measure() {
     let mut report = String::new();
     let keys: Vec<[u8; 16]> = {
         let mut state = 1u64;
-        let mut dice = || {
+        let mut rng = || {
             state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             state >> 33
         };
-        (0..2 * KEYS).map(|_| key(dice() % KEYS)).collect()
+        (0..2 * KEYS).map(|_| key(rng() % KEYS)).collect()
     };
     for value_length in [10, 64] {
         for deadline in [Deadline::Clear, Deadline::At(1 << 41)] {
@@ -88,7 +88,7 @@ fn measure() {
 #[test]
 #[ignore = "measures"]
 fn views() {
-    const PIECE_BYTES: usize = 64 * 1024;
+    const PART_BYTES: usize = 64 * 1024;
     type Change = fn(&mut Keyspace, u64);
     macro_rules! edit {
         ($kind:ident, |$edit:ident, $n:ident| $body:expr) => {
@@ -115,31 +115,31 @@ fn views() {
     for (what, change) in changes {
         let mut keyspace = Keyspace::new(HashSeed([3; 16]));
         (0..KEYS).for_each(|n| change(&mut keyspace, n));
-        let (mut longest, mut total, mut pieces, mut longest_piece) = (Duration::ZERO, Duration::ZERO, 0, 0);
+        let (mut longest, mut total, mut pieces, mut longest_part) = (Duration::ZERO, Duration::ZERO, 0, 0);
         let open = |keyspace: &mut Keyspace| {
-            keyspace.open_view();
-            keyspace.own.view.as_mut().expect("it is open").sizes = Sizes::SERVED;
+            keyspace.open_snapshot();
+            keyspace.own.snapshot_reader.as_mut().expect("it is open").sizes = WriteSizes::SERVED;
         };
         open(&mut keyspace);
         loop {
-            let mut piece = BytesMut::with_capacity(PIECE_BYTES + 4096);
+            let mut snapshot_part = BytesMut::with_capacity(PART_BYTES + 4096);
             let begin = Instant::now();
-            let more = keyspace.read_view(PIECE_BYTES, &mut piece);
+            let more = keyspace.read_snapshot_part(PART_BYTES, &mut snapshot_part);
             let took = begin.elapsed();
             (longest, total, pieces) = (longest.max(took), total + took, pieces + 1);
-            longest_piece = longest_piece.max(piece.len());
+            longest_part = longest_part.max(snapshot_part.len());
             if !more {
                 break;
             }
         }
-        drop(keyspace.close_view());
+        drop(keyspace.close_snapshot());
         open(&mut keyspace);
         let begin = Instant::now();
         change(&mut keyspace, KEYS);
         let first_change = begin.elapsed();
-        drop(keyspace.close_view());
+        drop(keyspace.close_snapshot());
         eprintln!(
-            "{what:16} {pieces:5} pieces of {longest_piece:9} bytes at most: the lock is held for {longest:8.1?} at most, \
+            "{what:16} {pieces:5} pieces of {longest_part:9} bytes at most: the lock is held for {longest:8.1?} at most, \
              {total:8.1?} in all; for {first_change:8.1?} by a first change"
         );
     }

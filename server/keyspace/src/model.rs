@@ -53,7 +53,7 @@ impl Model {
     }
 
     /// A tick as chunks store it: less exact if uses are counted.
-    fn told(&self, tick: Tick) -> Tick {
+    fn stored_tick(&self, tick: Tick) -> Tick {
         if self.policy.kept().counts() { tick / COARSE * COARSE } else { tick }
     }
 
@@ -81,7 +81,7 @@ impl Model {
             Deadline::At(at) => Some(at),
         };
         let kept = old.filter(|_| touch.is_none()).map(|old| old.last_access);
-        let last_access = kept.unwrap_or(self.told(self.tick));
+        let last_access = kept.unwrap_or(self.stored_tick(self.tick));
         self.items.insert(id, ModelItem { value: value.to_vec(), deadline, last_access });
     }
 
@@ -174,9 +174,9 @@ impl Model {
     }
 
     pub(super) fn set_last_access(&mut self, key: &[u8], tick: Tick) {
-        let (id, told) = (self.id(key), self.told(tick.min(self.tick)));
+        let (id, stored_tick) = (self.id(key), self.stored_tick(tick.min(self.tick)));
         if let Some(item) = self.items.get_mut(&id) {
-            item.last_access = told;
+            item.last_access = stored_tick;
         }
     }
 
@@ -207,7 +207,7 @@ impl Model {
         digest(&self.items)
     }
 
-    pub(super) fn open_view(&mut self) {
+    pub(super) fn open_snapshot(&mut self) {
         self.view = Some(self.items.clone());
     }
 }

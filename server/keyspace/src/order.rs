@@ -122,7 +122,7 @@ impl Order {
         const FORMER: usize = 2;
         const FOUND: usize = 2 * TAKEN;
         if self.pages.len() > arena.page_count() * (1 + FORMER) + 64 {
-            self.forget_former(arena);
+            self.drop_stale_pages(arena);
         }
         if self.found.len() > arena.page_count() * FOUND + 64 {
             self.found.retain(|Reverse((_, at))| arena.live(*at).is_some());
@@ -135,7 +135,7 @@ impl Order {
     }
 
     #[inline(never)]
-    fn forget_former(&mut self, arena: &Arena) {
+    fn drop_stale_pages(&mut self, arena: &Arena) {
         let mut pages = std::mem::take(&mut self.pages).into_vec();
         pages.sort_unstable();
         pages.dedup();
@@ -190,7 +190,7 @@ impl Order {
                     let (mark, page) = page?;
                     self.pages.pop();
                     if arena.has_page(page) && arena.mark(self.mark, page) == mark {
-                        self.look_at(page, walk, arena, &rank_of);
+                        self.read_page(page, walk, arena, &rank_of);
                     }
                 }
             }
@@ -216,7 +216,7 @@ impl Order {
     }
 
     /// Reads a page: its first items that were not visited become found items, and the mark rises to the next one.
-    fn look_at(&mut self, page: Ref, walk: &Walk, arena: &mut Arena, rank_of: impl Fn(&[u8]) -> Option<Rank>) {
+    fn read_page(&mut self, page: Ref, walk: &Walk, arena: &mut Arena, rank_of: impl Fn(&[u8]) -> Option<Rank>) {
         let mut first: SmallVec<[Ranked; TAKEN + 2]> = SmallVec::new();
         for (at, chunk) in arena.page(page) {
             let Some(rank) = rank_of(chunk) else { continue };
@@ -278,7 +278,7 @@ mod tests {
         /// Items are added, removed and change their ranks. Walks of any length, with or without a removal afterwards,
         /// must visit items in the order that sorting gives.
         #[test]
-        fn it_is_what_sorting_gives(seed in any::<u64>(), range in 10..5_000u64, steps in 50..1_500u32) {
+        fn walks_visit_items_in_rank_order(seed in any::<u64>(), range in 10..5_000u64, steps in 50..1_500u32) {
             let mut arena = Arena::new();
             let mut order = Order::new(Mark::Use);
             let mut live: Vec<Ref> = Vec::new();

@@ -14,7 +14,7 @@ pub struct Policies {
 
 /// An eviction group: databases that share one eviction order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lot {
+pub enum EvictionGroup {
     /// All databases with this policy.
     Under(EvictionPolicy),
     One(DatabaseNo),
@@ -33,19 +33,19 @@ impl Policies {
 
     /// The policy of an eviction group. If no database has its own policy, the common one applies even if the caller
     /// names another.
-    pub(super) fn of_lot(&self, lot: Lot) -> EvictionPolicy {
-        match lot {
-            Lot::Under(_) if self.own.is_empty() => self.common,
-            Lot::Under(policy) => policy,
-            Lot::One(database) => self.of(database),
+    pub(super) fn of_group(&self, group: EvictionGroup) -> EvictionPolicy {
+        match group {
+            EvictionGroup::Under(_) if self.own.is_empty() => self.common,
+            EvictionGroup::Under(policy) => policy,
+            EvictionGroup::One(database) => self.of(database),
         }
     }
 
     /// Whether an eviction group contains a database.
-    pub(super) fn has(&self, lot: Lot, database: DatabaseNo) -> bool {
-        match lot {
-            Lot::Under(policy) => self.own.is_empty() || self.of(database) == policy,
-            Lot::One(one) => one == database,
+    pub(super) fn has(&self, group: EvictionGroup, database: DatabaseNo) -> bool {
+        match group {
+            EvictionGroup::Under(policy) => self.own.is_empty() || self.of(database) == policy,
+            EvictionGroup::One(one) => one == database,
         }
     }
 

@@ -7,7 +7,7 @@ use larder_base::clock::{TICKS_PER_MS, Tick};
 
 /// The access tracking mode, which determines the format of a chunk's [`Use`](chunk::Use).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kept {
+pub(super) enum AccessTracking {
     /// The tick of the last access. Items are also ordered by it.
     Order,
     /// The last access to 10 ms (32 bits), and the LFU counter.
@@ -18,7 +18,7 @@ pub(super) enum Kept {
     Nothing,
 }
 
-impl Kept {
+impl AccessTracking {
     /// Whether uses are counted, so that fewer bits are left for the last access.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Counter | Self::Hits)
@@ -30,20 +30,20 @@ pub(super) const COARSE: Tick = 10 * TICKS_PER_MS;
 const USE_MASK: u64 = (1 << USE_BITS) - 1;
 
 /// Reads and writes the access records in chunks.
-pub(super) struct Uses {
-    kept: Kept,
+pub(super) struct AccessRecords {
+    kept: AccessTracking,
     /// Upper bound of all access times. Chunks hold only the low bits of a time; it is read as the latest time up to
     /// this one that has them.
     newest: Tick,
 }
 
-impl Uses {
+impl AccessRecords {
     pub(super) fn new() -> Self {
-        Self { kept: Kept::Nothing, newest: 0 }
+        Self { kept: AccessTracking::Nothing, newest: 0 }
     }
 
     #[inline]
-    pub(super) fn kept(&self) -> Kept {
+    pub(super) fn kept(&self) -> AccessTracking {
         self.kept
     }
 
@@ -70,15 +70,15 @@ impl Uses {
     pub(super) fn write(&mut self, chunk: &mut [u8], tick: Tick, count: u16) {
         self.newest = self.newest.max(tick);
         let told = if self.kept.counts() {
-            u64::from((self.oldest_told(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
+            u64::from((self.oldest_representable(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
         } else {
-            self.oldest_told(USE_BITS, 1).max(tick) & USE_MASK
+            self.oldest_representable(USE_BITS, 1).max(tick) & USE_MASK
         };
         chunk::write_use(chunk, told);
     }
 
     /// The earliest time that can be stored in this many bits, in units of `unit` ticks.
-    fn oldest_told(&self, bits: u32, unit: u64) -> Tick {
+    fn oldest_representable(&self, bits: u32, unit: u64) -> Tick {
         self.newest.saturating_sub(((1 << bits) - 1) * unit)
     }
 }
@@ -88,7 +88,7 @@ pub(super) struct Recency {
     order: Order,
     /// Whether the order contains only items with a deadline.
     volatile: bool,
-    told: Option<UnreportedReads>,
+    unreported: Option<UnreportedReads>,
 }
 
 /// Reads that must be reported to followers, which only see writes.
@@ -99,31 +99,34 @@ struct UnreportedReads {
     /// The hashes of the keys read since then, in the order of their first reads.
     read: Vec<u64>,
     /// The hashes of the previous round, which are being reported, the next one last.
-    telling: Vec<u64>,
+    reporting: Vec<u64>,
 }
 
 /// The most reads that wait to be reported. Further ones are never reported.
-const UNTOLD_MAX: usize = 1 << 15;
+const UNREPORTED_READS_MAX: usize = 1 << 15;
 
 impl Recency {
     pub(super) fn new() -> Self {
-        Self { order: Order::new(Mark::Use), volatile: false, told: None }
+        Self { order: Order::new(Mark::Use), volatile: false, unreported: None }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let told = self.told.as_ref().map_or(0, |told| told.read.capacity() + told.telling.capacity());
-        self.order.bytes() + told * size_of::<u64>()
+        let unreported = self
+            .unreported
+            .as_ref()
+            .map_or(0, |unreported| unreported.read.capacity() + unreported.reporting.capacity());
+        self.order.bytes() + unreported * size_of::<u64>()
     }
 
-    fn rank_of(uses: &Uses, volatile: bool) -> impl Fn(&[u8]) -> Option<Rank> {
+    fn rank_of(uses: &AccessRecords, volatile: bool) -> impl Fn(&[u8]) -> Option<Rank> {
         move |chunk| (!volatile || Parts::of(chunk).has_deadline()).then(|| uses.last_access(chunk))
     }
 
     /// Must be called when the item at `at` has moved there, was used, or has a new deadline.
     #[inline]
-    pub(super) fn note(&mut self, arena: &mut Arena, uses: &Uses, at: Ref) {
+    pub(super) fn note(&mut self, arena: &mut Arena, uses: &AccessRecords, at: Ref) {
         let rank = Self::rank_of(uses, self.volatile)(arena.chunk(at));
-        if uses.kept == Kept::Order
+        if uses.kept == AccessTracking::Order
             && let Some(rank) = rank
         {
             self.order.note(arena, at, rank);
@@ -132,21 +135,28 @@ impl Recency {
 
     /// Switches the access tracking mode. Last access times are kept. If the kind of count changes, all counts are
     /// reset to `count`.
-    pub(super) fn keep(&mut self, arena: &mut Arena, uses: &mut Uses, kept: Kept, volatile: bool, count: u16) {
+    pub(super) fn keep(
+        &mut self,
+        arena: &mut Arena,
+        uses: &mut AccessRecords,
+        kept: AccessTracking,
+        volatile: bool,
+        count: u16,
+    ) {
         if uses.kept == kept && self.volatile == volatile {
             return;
         }
         if uses.kept.counts() != kept.counts() || (kept.counts() && uses.kept != kept) {
-            let mut after = Uses { kept, newest: uses.newest };
+            let mut after = AccessRecords { kept, newest: uses.newest };
             let chunks: Vec<Ref> = arena.pages().collect();
             for page in chunks {
                 arena.change_page(page, |chunk| after.write(chunk, uses.last_access(chunk), count));
             }
         }
         uses.kept = kept;
-        *self = Self { volatile, told: self.told.take(), ..Self::new() };
+        *self = Self { volatile, unreported: self.unreported.take(), ..Self::new() };
         match kept {
-            Kept::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
+            AccessTracking::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
             _ => self.order.clear(arena),
         }
     }
@@ -158,7 +168,7 @@ impl Recency {
     }
 
     /// The next item of a walk, least recently used first. A walk ends with [`Recency::end`].
-    pub(super) fn next(&mut self, walk: &mut Walk, arena: &mut Arena, uses: &Uses) -> Option<Ranked> {
+    pub(super) fn next(&mut self, walk: &mut Walk, arena: &mut Arena, uses: &AccessRecords) -> Option<Ranked> {
         self.order.next(walk, NO_MARK, arena, Self::rank_of(uses, self.volatile))
     }
 
@@ -169,43 +179,43 @@ impl Recency {
     /// Notes that an item whose key has this hash was read; its previous use was at `before`.
     #[inline]
     pub(super) fn read(&mut self, hash: u64, before: Tick) {
-        if let Some(told) = &mut self.told
-            && before < told.since
-            && told.read.len() < UNTOLD_MAX
+        if let Some(unreported) = &mut self.unreported
+            && before < unreported.since
+            && unreported.read.len() < UNREPORTED_READS_MAX
         {
-            told.read.push(hash);
+            unreported.read.push(hash);
         }
     }
 
     /// Assumes that the followers know the present order; reads from now on are noted.
-    pub(super) fn assume_followers_current(&mut self, uses: &Uses) {
-        self.told = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), telling: Vec::new() });
+    pub(super) fn assume_followers_current(&mut self, uses: &AccessRecords) {
+        self.unreported = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), reporting: Vec::new() });
     }
 
     /// Passes the hashes of items that were read and not reported yet to `take`, until that returns false (which leaves
     /// that item for the next call) or none is left.
-    pub(super) fn tell(&mut self, uses: &Uses, mut take: impl FnMut(u64) -> bool) {
-        let Some(told) = &mut self.told else { return self.assume_followers_current(uses) };
-        if told.telling.is_empty() {
-            told.since = uses.newest + 1;
-            std::mem::swap(&mut told.read, &mut told.telling);
-            told.telling.reverse();
+    pub(super) fn report_reads(&mut self, uses: &AccessRecords, mut take: impl FnMut(u64) -> bool) {
+        let Some(unreported) = &mut self.unreported else { return self.assume_followers_current(uses) };
+        if unreported.reporting.is_empty() {
+            unreported.since = uses.newest + 1;
+            std::mem::swap(&mut unreported.read, &mut unreported.reporting);
+            unreported.reporting.reverse();
         }
-        while let Some(hash) = told.telling.last() {
+        while let Some(hash) = unreported.reporting.last() {
             if !take(*hash) {
                 return;
             }
-            told.telling.pop();
+            unreported.reporting.pop();
         }
-        told.telling.shrink_to(told.read.capacity());
+        unreported.reporting.shrink_to(unreported.read.capacity());
     }
 }
 
 #[cfg(any(test, feature = "testing"))]
 impl Recency {
     /// Checks that no item is missing in the order.
-    pub(super) fn check(&self, arena: &Arena, uses: &Uses) {
-        if uses.kept == Kept::Order {
+    pub(super) fn check(&self, arena: &Arena, uses: &AccessRecords) {
+        if uses.kept == AccessTracking::Order {
             self.order.check(arena, Self::rank_of(uses, self.volatile));
         }
     }

@@ -4,7 +4,7 @@
 //! the OS, on a serving thread would delay heartbeats. Nothing waits for this thread, so state remains a function of
 //! the log entries.
 
-use super::memory::{give_back_freed, release_unused};
+use super::memory::{release_freed_memory, release_unused};
 use larder_telemetry::LAZYFREED_OBJECTS;
 use std::any::Any;
 use std::sync::LazyLock;
@@ -26,7 +26,7 @@ static QUEUE: LazyLock<Option<Sender<Garbage>>> = LazyLock::new(|| {
 static PENDING: AtomicU64 = AtomicU64::new(0);
 
 /// How many values wait to be dropped, and how many were dropped since the start or CONFIG RESETSTAT.
-pub fn figures() -> (u64, u64) {
+pub fn stats() -> (u64, u64) {
     (PENDING.load(Ordering::Acquire), LAZYFREED_OBJECTS.load(Ordering::Relaxed))
 }
 
@@ -46,22 +46,22 @@ pub fn values_later(garbage: impl Send + 'static, count: usize) {
     later((garbage, Values(count as u64)));
 }
 
-fn dispose((garbage, told): Garbage) {
+fn dispose((garbage, guard): Garbage) {
     drop(garbage);
-    give_back_freed();
-    drop(told);
+    release_freed_memory();
+    drop(guard);
 }
 
 /// Drops `garbage` soon on the other thread, or at once if there is none.
 pub fn later(garbage: impl Send + 'static) {
-    later_telling(garbage, ());
+    later_with_guard(garbage, ());
 }
 
-/// Like [`later`], and drops `told` once the memory has been returned to the OS.
-pub fn later_telling(garbage: impl Send + 'static, told: impl Send + 'static) {
+/// Like [`later`], and drops `guard` once the memory has been returned to the OS.
+pub fn later_with_guard(garbage: impl Send + 'static, guard: impl Send + 'static) {
     if let Some(queue) = &*QUEUE {
         // If sending fails, the error contains the garbage, which is then dropped here.
-        drop(queue.send((Box::new(garbage), Box::new(told))));
+        drop(queue.send((Box::new(garbage), Box::new(guard))));
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn it_is_dropped_elsewhere() {
+    fn garbage_is_dropped_on_another_thread() {
         struct Witness(mpsc::Sender<std::thread::ThreadId>);
         impl Drop for Witness {
             fn drop(&mut self) {

@@ -5,16 +5,18 @@
 
 use super::collections::limits::Limits;
 use super::collections::{CollectionKind, Edit};
-use super::databases::DatabaseFigures;
+use super::databases::DatabaseStats;
 use super::extent::Extent;
-use super::sizes::Sizes;
+use super::sizes::RegionSizes;
 use super::store::Region;
 use super::{
-    Built, Deadline, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, Reaped, WatchToken, WrongKind, piece,
+    Deadline, DetachedCollection, EvictionPolicy, ExpiryOutcome, HashSeed, ItemRef, LfuParameters, Policies,
+    WatchToken, WrongKind,
 };
+use crate::snapshot_part;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
-use larder_base::layout::Layout;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_protocol::{Slot, slot_of};
 use std::sync::Arc;
 
@@ -26,10 +28,10 @@ pub struct Keyspace {
     /// The regions of the other partitions, in order, if they are here.
     pub(super) others: Vec<Region>,
     pub(super) extent: Extent,
-    pub(super) layout: Layout,
+    pub(super) layout: PartitionMapEpoch,
     /// The region that was changed last, as an index into `others` plus 1. It has the latest tick.
     pub(super) latest: usize,
-    pub(super) sizes: Sizes,
+    pub(super) sizes: RegionSizes,
 }
 
 impl Keyspace {
@@ -83,7 +85,7 @@ impl Keyspace {
     }
 
     /// Advances the tick of all regions to at least `tick`, so that later uses get later ticks.
-    pub(super) fn reach(&mut self, tick: Tick) {
+    pub(super) fn advance_tick(&mut self, tick: Tick) {
         self.all_mut().for_each(|region| region.tick = region.tick.max(tick));
     }
 
@@ -172,13 +174,13 @@ impl Keyspace {
     }
 
     /// Whether `key` holds an item that has expired at `now`, and so is hidden.
-    pub fn is_due(&self, key: &[u8], now: UnixMs) -> bool {
-        self.of(key).is_due(key, now)
+    pub fn is_expired(&self, key: &[u8], now: UnixMs) -> bool {
+        self.of(key).is_expired(key, now)
     }
 
-    /// [`Keyspace::is_due`] for any database.
-    pub fn is_due_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
-        self.of(key).is_due_in(database, key, now)
+    /// [`Keyspace::is_expired`] for any database.
+    pub fn is_expired_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
+        self.of(key).is_expired_in(database, key, now)
     }
 
     /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
@@ -237,23 +239,23 @@ impl Keyspace {
     }
 
     /// Builds a collection that is not in the keyspace.
-    pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> Built {
+    pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> DetachedCollection {
         self.own.build(kind, edit)
     }
 
     /// Stores a collection, replacing any existing item. An empty collection removes the item.
-    pub fn store_collection(&mut self, key: &[u8], built: Built, deadline: Deadline, touch: Option<Tick>) {
+    pub fn store_collection(&mut self, key: &[u8], built: DetachedCollection, deadline: Deadline, touch: Option<Tick>) {
         self.of_mut(key).store_collection(key, built, deadline, touch);
     }
 
     /// Removes a collection, and returns it with its deadline.
-    pub fn take_collection(&mut self, key: &[u8]) -> Option<(Built, Option<UnixMs>)> {
+    pub fn take_collection(&mut self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
         self.of_mut(key).take_collection(key)
     }
 
     /// A copy of a collection, with its deadline.
-    pub fn copy_collection(&self, key: &[u8]) -> Option<(Built, Option<UnixMs>)> {
-        self.of(key).copy_collection(key)
+    pub fn clone_collection(&self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
+        self.of(key).clone_collection(key)
     }
 
     /// Sets or removes an item's deadline; returns false if there is no such item. Its recency stays.
@@ -286,13 +288,13 @@ impl Keyspace {
         self.of_mut(key).expire(key, now);
     }
 
-    /// Removes the item if it has expired at `now`, or else up to [`Keyspace::REAPED_FIELDS_MAX`] expired hash fields.
-    pub fn reap(&mut self, key: &[u8], now: UnixMs) -> Reaped {
-        self.of_mut(key).reap(key, now)
+    /// Removes the item if it has expired at `now`, or else up to [`Keyspace::EXPIRED_FIELDS_MAX`] expired hash fields.
+    pub fn remove_expired(&mut self, key: &[u8], now: UnixMs) -> ExpiryOutcome {
+        self.of_mut(key).remove_expired(key, now)
     }
 
-    /// See [`Keyspace::reap`].
-    pub const REAPED_FIELDS_MAX: usize = Region::REAPED_FIELDS_MAX;
+    /// See [`Keyspace::remove_expired`].
+    pub const EXPIRED_FIELDS_MAX: usize = Region::EXPIRED_FIELDS_MAX;
 
     /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
     /// Every watched key that existed counts as changed.
@@ -383,8 +385,8 @@ impl Keyspace {
     }
 
     /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
-    pub fn succeed(&mut self, other: &Self) {
-        self.all_mut().for_each(|region| region.succeed(&other.own));
+    pub fn inherit_settings(&mut self, other: &Self) {
+        self.all_mut().for_each(|region| region.inherit_settings(&other.own));
     }
 
     /// The sizes up to which collections are stored as small ones.
@@ -465,12 +467,12 @@ impl Keyspace {
     }
 
     /// The databases that have items, with their statistics.
-    pub fn figures(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseFigures)> {
-        let mut all: Vec<(DatabaseNo, DatabaseFigures)> = self.own.figures(now).collect();
-        for (database, figures) in self.others.iter().flat_map(|region| region.figures(now)) {
+    pub fn stats(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseStats)> {
+        let mut all: Vec<(DatabaseNo, DatabaseStats)> = self.own.stats(now).collect();
+        for (database, stats) in self.others.iter().flat_map(|region| region.stats(now)) {
             match all.iter_mut().find(|(known, _)| *known == database) {
-                Some((_, sum)) => sum.add(&figures),
-                None => all.push((database, figures)),
+                Some((_, sum)) => sum.add(&stats),
+                None => all.push((database, stats)),
             }
         }
         all
@@ -487,9 +489,9 @@ impl Keyspace {
         self.all_mut().for_each(|region| region.swap_databases(one, other));
     }
 
-    /// Returns up to `limit` keys, from all databases, that [`Keyspace::reap`] has work for at `now`: first expired
+    /// Returns up to `limit` keys, from all databases, that [`Keyspace::remove_expired`] has work for at `now`: first expired
     /// items, earliest deadline first, then hashes with expired fields. Regions take turns at being searched first.
-    pub fn due(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
+    pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let regions = self.others.len() + 1;
         let mut due = Vec::new();
         for turn in 0..regions {
@@ -497,7 +499,7 @@ impl Keyspace {
             if left == 0 {
                 break;
             }
-            due.extend(self.region_mut((turn + now as usize) % regions).due(now, left));
+            due.extend(self.region_mut((turn + now as usize) % regions).expired_keys(now, left));
         }
         due
     }
@@ -507,13 +509,13 @@ impl Keyspace {
     ///
     /// # Panics
     /// If a snapshot reader is open already.
-    pub fn open_view(&mut self) {
-        self.all_mut().for_each(Region::open_view);
+    pub fn open_snapshot(&mut self) {
+        self.all_mut().for_each(Region::open_snapshot);
     }
 
     /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
-    pub fn is_viewed(&self) -> bool {
-        self.own.is_viewed
+    pub fn has_open_snapshot(&self) -> bool {
+        self.own.has_open_snapshot
     }
 
     /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
@@ -522,26 +524,26 @@ impl Keyspace {
     ///
     /// # Panics
     /// If no snapshot reader is open.
-    pub fn read_view(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
+    pub fn read_snapshot_part(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
         let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
         let count = unread.len();
         // The largest backlog is read first, because the sender aborts if the backlog grows too large.
-        let Some(next) = unread.iter_mut().max_by_key(|region| region.view_backlog_bytes()) else {
-            piece::write_header(out, DatabaseNo::FIRST);
+        let Some(next) = unread.iter_mut().max_by_key(|region| region.snapshot_backlog_bytes()) else {
+            snapshot_part::write_header(out, DatabaseNo::FIRST);
             return false;
         };
-        next.read_view(bytes, out) || count > 1
+        next.read_snapshot_part(bytes, out) || count > 1
     }
 
     /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
-    pub fn view_backlog_bytes(&self) -> usize {
-        self.all().map(Region::view_backlog_bytes).sum()
+    pub fn snapshot_backlog_bytes(&self) -> usize {
+        self.all().map(Region::snapshot_backlog_bytes).sum()
     }
 
     /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
     /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
-    pub fn close_view(&mut self) -> impl Send + use<> {
-        self.all_mut().map(Region::close_view).collect::<Vec<_>>()
+    pub fn close_snapshot(&mut self) -> impl Send + use<> {
+        self.all_mut().map(Region::close_snapshot).collect::<Vec<_>>()
     }
 
     /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
@@ -571,11 +573,11 @@ impl Keyspace {
     /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
     /// [`Keyspace::prefetch_item`].
     #[inline]
-    pub fn prefetch_outside(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_outside(hash);
+    pub fn prefetch_overflow(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_overflow(hash);
     }
 
-    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_outside`].
+    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_overflow`].
     #[inline]
     pub fn prefetch_value(&self, slot: Slot, hash: u64) {
         self.of_slot(|| slot).prefetch_value(hash);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::tests::SEED;
-use crate::{Arriving, EvictionOrder, Lot, Scope, Shape};
+use crate::{EvictionGroup, EvictionOrder, KeyspaceShape, Scope, SnapshotLoader};
 use bytes::BytesMut;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -77,7 +77,7 @@ struct Pair {
 impl Pair {
     fn new(joined: bool) -> Self {
         let several = match joined {
-            true => vec![Keyspace::of_shape(SEED, Shape::of(Layout(1), true, PARTITIONS))],
+            true => vec![Keyspace::of_shape(SEED, KeyspaceShape::of(PartitionMapEpoch(1), true, PARTITIONS))],
             false => (0..PARTITIONS).map(|_| Keyspace::new(SEED)).collect(),
         };
         Self { one: Keyspace::new(SEED), several, tokens: Vec::new(), now: 1000, exact: true }
@@ -87,7 +87,7 @@ impl Pair {
         if let [first, others @ ..] = &mut self.several[..]
             && !others.is_empty()
         {
-            first.gather(&mut others.iter_mut().collect::<Vec<_>>(), first.layout().towards(true));
+            first.merge(&mut others.iter_mut().collect::<Vec<_>>(), first.layout().towards(true));
             assert!(others.iter().all(|other| other.extent() == Extent::Nothing && other.total_len() == 0));
             self.several.truncate(1);
         }
@@ -95,24 +95,24 @@ impl Pair {
     }
 
     /// Splits the keyspace again. All watched keys count as changed.
-    fn part(&mut self) {
+    fn split(&mut self) {
         self.one.abandon_watches();
         let first = &mut self.several[0];
         let layout = first.layout().towards(false);
         let mut others: Vec<Keyspace> = (1..PARTITIONS)
             .map(|_| {
-                let mut empty = Keyspace::of_shape(SEED, Shape::of(first.layout(), false, PARTITIONS));
-                empty.succeed(first);
+                let mut empty = Keyspace::of_shape(SEED, KeyspaceShape::of(first.layout(), false, PARTITIONS));
+                empty.inherit_settings(first);
                 empty.select(first.database());
                 empty
             })
             .collect();
-        first.part(others.iter_mut().map(Some).collect(), layout, (Extent::Returned, layout.before()));
+        first.split(others.iter_mut().map(Some).collect(), layout, (Extent::Returned, layout.before()));
         for other in &mut others {
             assert!(other.extent() == Extent::Returned && !other.serves(Scope::Own) && other.open(layout));
         }
         self.several.extend(others);
-        let spread = Shape::of(layout, false, PARTITIONS);
+        let spread = KeyspaceShape::of(layout, false, PARTITIONS);
         assert!(self.several.iter().all(|each| each.shape() == spread && each.serves(Scope::Own)));
     }
 
@@ -185,10 +185,10 @@ impl Pair {
             }
             Op::Reap => {
                 let [due, same] = [&mut *one, &mut *all].map(|keyspace| {
-                    let due = keyspace.due(now, usize::MAX);
+                    let due = keyspace.expired_keys(now, usize::MAX);
                     for (database, key) in &due {
                         keyspace.select(*database);
-                        assert_ne!(keyspace.reap(key, now), Reaped::Nothing);
+                        assert_ne!(keyspace.remove_expired(key, now), ExpiryOutcome::Nothing);
                     }
                     due.into_iter().collect::<BTreeSet<_>>()
                 });
@@ -214,7 +214,7 @@ impl Pair {
                 if order == Some(EvictionOrder::Recency) && self.exact {
                     let [removed, same] = [&mut *one, &mut *all].map(|keyspace| {
                         let mut left = count;
-                        keyspace.remove_victims(Lot::Under(EvictionPolicy::default()), &mut |_| {
+                        keyspace.remove_victims(EvictionGroup::Under(EvictionPolicy::default()), &mut |_| {
                             left = left.saturating_sub(1);
                             left > 0
                         })
@@ -257,18 +257,19 @@ impl Pair {
     fn copy(&mut self) {
         let all = &mut self.several[0];
         let digest = all.digest();
-        let mut arriving = Arriving::into(Keyspace::of_shape(SEED, Shape::of(Layout(1), true, PARTITIONS)));
-        all.open_view();
+        let mut arriving =
+            SnapshotLoader::into(Keyspace::of_shape(SEED, KeyspaceShape::of(PartitionMapEpoch(1), true, PARTITIONS)));
+        all.open_snapshot();
         loop {
-            let mut piece = BytesMut::new();
-            let more = all.read_view(300, &mut piece);
-            arriving.load(&piece, u64::MAX >> 16).unwrap();
+            let mut snapshot_part = BytesMut::new();
+            let more = all.read_snapshot_part(300, &mut snapshot_part);
+            arriving.load(&snapshot_part, u64::MAX >> 16).unwrap();
             all.set_deadline(&key_of(7), Some(u64::MAX));
             if !more {
                 break;
             }
         }
-        drop(all.close_view());
+        drop(all.close_snapshot());
         let copy = arriving.finish().unwrap();
         assert_eq!((copy.digest(), copy.extent()), (digest, Extent::All));
         self.one.set_deadline(&key_of(7), Some(u64::MAX));
@@ -283,19 +284,19 @@ impl Pair {
         all.check_invariants();
         assert_eq!(one.digest(), all.digest());
         assert_eq!((one.len(), one.total_len(), one.is_empty()), (all.len(), all.total_len(), all.is_empty()));
-        let [figures, same] = [&*one, &*all].map(|keyspace| {
-            let mut figures = keyspace.figures(self.now);
-            figures.sort_by_key(|(database, _)| *database);
-            figures
+        let [stats, same] = [&*one, &*all].map(|keyspace| {
+            let mut stats = keyspace.stats(self.now);
+            stats.sort_by_key(|(database, _)| *database);
+            stats
         });
-        assert_eq!(figures, same);
+        assert_eq!(stats, same);
     }
 }
 
 /// Blocked clients are served in this order.
 #[test]
-fn awaited_keys_are_told_in_the_order_of_their_touches() {
-    let mut keyspace = Keyspace::of_shape(SEED, Shape::of(Layout(1), true, PARTITIONS));
+fn awaited_keys_are_reported_in_touch_order() {
+    let mut keyspace = Keyspace::of_shape(SEED, KeyspaceShape::of(PartitionMapEpoch(1), true, PARTITIONS));
     let keys: Vec<Arc<[u8]>> = (0..40).map(|number| key_of(number * 7 % 40).into()).collect();
     keys.iter().for_each(|key| keyspace.expect(key));
     keys.iter().for_each(|key| keyspace.set_string(key, b"value", Deadline::Clear, None));
@@ -314,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn joining_changes_nothing(before in prop::collection::vec(op(), 0..150), after in prop::collection::vec(op(), 1..150)) {
+    fn merging_changes_nothing(before in prop::collection::vec(op(), 0..150), after in prop::collection::vec(op(), 1..150)) {
         let mut pair = Pair::new(false);
         for (number, op) in before.iter().enumerate() {
             pair.step(number, op);
@@ -328,7 +329,7 @@ proptest! {
     }
 
     #[test]
-    fn spreading_changes_nothing(
+    fn splitting_changes_nothing(
         before in prop::collection::vec(op(), 0..100),
         between in prop::collection::vec(op(), 0..100),
         after in prop::collection::vec(op(), 0..100),
@@ -344,32 +345,32 @@ proptest! {
         run(&mut pair, &before);
         pair.join();
         run(&mut pair, &between);
-        pair.part();
+        pair.split();
         run(&mut pair, &after);
         pair.join();
         pair.compare();
-        prop_assert_eq!(pair.several[0].layout(), Layout(3));
+        prop_assert_eq!(pair.several[0].layout(), PartitionMapEpoch(3));
     }
 }
 
 /// Pre-images do not pile up in regions and databases that the snapshot has not reached yet.
 #[test]
-fn what_was_saved_for_a_view_is_read_out_first() {
-    let mut all = Keyspace::of_shape(SEED, Shape::of(Layout(1), true, PARTITIONS));
+fn the_snapshot_backlog_is_read_first() {
+    let mut all = Keyspace::of_shape(SEED, KeyspaceShape::of(PartitionMapEpoch(1), true, PARTITIONS));
     let write = |all: &mut Keyspace, number: u32| {
         all.select(DatabaseNo(number as u16 % 3));
         all.set_string(format!("key:{number}").as_bytes(), &[b'v'; 100], Deadline::Clear, Some(1));
     };
     (0..6000).for_each(|number| write(&mut all, number));
-    all.open_view();
+    all.open_snapshot();
     let (mut most, mut next) = (0, 0);
-    let mut piece = BytesMut::new();
-    while all.read_view(2000, &mut piece) {
-        piece.clear();
+    let mut snapshot_part = BytesMut::new();
+    while all.read_snapshot_part(2000, &mut snapshot_part) {
+        snapshot_part.clear();
         // In another order than that of their hashes.
         (next..next + 4).for_each(|number| write(&mut all, number * 7 % 6000));
         next += 4;
-        most = most.max(all.view_backlog_bytes());
+        most = most.max(all.snapshot_backlog_bytes());
     }
     assert!((400..4000).contains(&most), "{most}");
 }

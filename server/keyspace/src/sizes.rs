@@ -2,14 +2,14 @@
 
 /// The memory usage of each region when it was last measured.
 #[derive(Default)]
-pub(super) struct Sizes {
+pub(super) struct RegionSizes {
     bytes: Vec<usize>,
     sum: usize,
     /// A dirty bit for each region, at its index modulo 64.
     changed: u64,
 }
 
-impl Sizes {
+impl RegionSizes {
     #[inline]
     pub fn note(&mut self, place: usize) {
         self.changed |= 1 << (place % 64);
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn regions_are_measured_again_after_a_change() {
         let mut held: Vec<usize> = (0..150).collect();
-        let mut sizes = Sizes::default();
+        let mut sizes = RegionSizes::default();
         let all = |held: &[usize]| held.iter().sum::<usize>();
         assert_eq!(sizes.sum(150, |place| held[place]), all(&held));
         held[70] = 1_000;

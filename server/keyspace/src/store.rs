@@ -1,19 +1,19 @@
 //! A region: the items of one partition's slots, with their watches, snapshot reader and eviction policies.
 
 use super::arena::{Mark, Ref};
-use super::changes::{self, How};
+use super::changes::{self, ChangeKind};
 use super::collections::limits::Limits;
 use super::databases::Others;
 use super::deadlines::Deadlines;
 use super::heap::Heap;
 use super::items::{Content, Items};
-use super::recency::Kept;
+use super::recency::AccessTracking;
 use super::table::Table;
-use super::view::View;
 use super::watch::Watches;
 use super::{
     Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
 };
+use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
@@ -28,11 +28,11 @@ pub struct Region {
     /// This and the next three fields belong to the selected database; `others` has those of the other databases.
     pub(super) items: Items,
     pub(super) watches: Watches,
-    pub(super) view: Option<Box<View>>,
+    pub(super) snapshot_reader: Option<Box<DatabaseSnapshotReader>>,
     pub(super) database: DatabaseNo,
     pub(super) others: Others,
     /// Whether a snapshot reader is open. There is one for all databases.
-    pub(super) is_viewed: bool,
+    pub(super) has_open_snapshot: bool,
     pub(super) policies: Policies,
     /// The tick of the last use.
     pub(super) tick: Tick,
@@ -46,10 +46,10 @@ impl Region {
             seed,
             items: Items::new(seed),
             watches: Watches::default(),
-            view: None,
+            snapshot_reader: None,
             database: DatabaseNo::FIRST,
             others: Others::default(),
-            is_viewed: false,
+            has_open_snapshot: false,
             policies: Policies::default(),
             tick: 0,
             limits: Limits::DEFAULT,
@@ -81,8 +81,11 @@ impl Region {
     /// The memory usage of all databases: pages, hash table, orders and snapshot readers. Exact except for rounding to
     /// size classes.
     pub fn memory_bytes(&self) -> usize {
-        let view = self.view.as_ref().map_or(0, |view| size_of::<View>() + view.bytes());
-        size_of::<Self>() + self.items.bytes() + view + self.others.bytes()
+        let snapshot_reader = self
+            .snapshot_reader
+            .as_ref()
+            .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes());
+        size_of::<Self>() + self.items.bytes() + snapshot_reader + self.others.bytes()
     }
 
     /// The memory usage of a database's items. Exact, except for the overhead of empty databases.
@@ -114,7 +117,7 @@ impl Region {
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         let (_, at) = self.items.find(hash, key)?;
-        if self.items.heap.is_due(at, now) && !planted(Bug::DueIsShown) {
+        if self.items.heap.is_expired(at, now) && !planted(Bug::ExpiredIsVisible) {
             return None;
         }
         let last_access = self.items.heap.last_access(at);
@@ -137,8 +140,8 @@ impl Region {
     }
 
     /// Whether `key` holds an item that has expired at `now`, and so is hidden.
-    pub fn is_due(&self, key: &[u8], now: UnixMs) -> bool {
-        self.items.find(self.hash(key), key).is_some_and(|(_, at)| self.items.heap.is_due(at, now))
+    pub fn is_expired(&self, key: &[u8], now: UnixMs) -> bool {
+        self.items.find(self.hash(key), key).is_some_and(|(_, at)| self.items.heap.is_expired(at, now))
     }
 
     /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
@@ -153,16 +156,16 @@ impl Region {
         self.watches.signal(key);
         let tick = self.use_at(touch);
         let Some((place, at)) = self.items.find(hash, key) else {
-            changes::note(self.database, key, How::Added);
+            changes::note(self.database, key, ChangeKind::Added);
             let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
-            if let Some(view) = &mut self.view {
-                view.added(hash, key);
+            if let Some(snapshot_reader) = &mut self.snapshot_reader {
+                snapshot_reader.added(hash, key);
             }
             self.items.insert(hash, key, Content::Value(value), deadline, tick);
             return;
         };
-        changes::note(self.database, key, How::Changed);
-        self.preserve(hash, at);
+        changes::note(self.database, key, ChangeKind::Changed);
+        self.save_pre_image(hash, at);
         let deadline = match deadline {
             Deadline::Keep => self.items.heap.deadline(at),
             Deadline::Clear => None,
@@ -182,7 +185,7 @@ impl Region {
         changes::note_edit(self.database, key);
         self.watches.signal(key);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
-        self.preserve(hash, at);
+        self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
         self.items.write((place, at), key, Content::Resized(length), deadline, touch, edit);
     }
@@ -191,9 +194,9 @@ impl Region {
     pub fn set_deadline(&mut self, key: &[u8], deadline: Option<UnixMs>) -> bool {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
-        changes::note(self.database, key, How::Changed);
+        changes::note(self.database, key, ChangeKind::Changed);
         self.watches.signal(key);
-        self.preserve(hash, at);
+        self.save_pre_image(hash, at);
         self.items.write((place, at), key, Content::Kept, deadline, None, |_| {});
         true
     }
@@ -207,20 +210,22 @@ impl Region {
 
     /// Removes an item, expired or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        self.remove_as(key, |_, _| How::Removed)
+        self.remove_as(key, |_, _| ChangeKind::Removed)
     }
 
     /// [`Region::remove`] for an item that has expired at `now`.
     pub fn expire(&mut self, key: &[u8], now: UnixMs) {
-        self.remove_as(key, |heap, at| if is_due(heap.deadline(at), now) { How::Expired } else { How::FieldsExpired });
+        self.remove_as(key, |heap, at| {
+            if is_expired(heap.deadline(at), now) { ChangeKind::Expired } else { ChangeKind::FieldsExpired }
+        });
     }
 
-    fn remove_as(&mut self, key: &[u8], how: impl FnOnce(&Heap, Ref) -> How) -> bool {
+    fn remove_as(&mut self, key: &[u8], how: impl FnOnce(&Heap, Ref) -> ChangeKind) -> bool {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, how(&self.items.heap, at));
         self.watches.signal(key);
-        self.preserve(hash, at);
+        self.save_pre_image(hash, at);
         self.items.remove(hash, (place, at));
         true
     }
@@ -228,12 +233,12 @@ impl Region {
     /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
     /// Every watched key that existed counts as changed.
     pub fn clear(&mut self) -> impl Send + use<> {
-        changes::note(self.database, b"", How::Cleared);
+        changes::note(self.database, b"", ChangeKind::Cleared);
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
         self.watches.signal_all(|key| old.find(old.heap.hash(key), key).is_some());
-        match &mut self.view {
-            Some(view) => view.keep(old),
+        match &mut self.snapshot_reader {
+            Some(snapshot_reader) => snapshot_reader.keep(old),
             None => Some(old),
         }
     }
@@ -241,11 +246,11 @@ impl Region {
     /// Saves an item's pre-image to the open snapshot reader, if that still needs it. Must be called before the item
     /// changes.
     #[inline]
-    pub(super) fn preserve(&mut self, hash: u64, at: Ref) {
-        if let Some(view) = &mut self.view
+    pub(super) fn save_pre_image(&mut self, hash: u64, at: Ref) {
+        if let Some(snapshot_reader) = &mut self.snapshot_reader
             && !planted(Bug::SnapshotMissesPreImage)
         {
-            view.before_change(hash, &self.items, at);
+            snapshot_reader.before_change(hash, &self.items, at);
         }
     }
 
@@ -260,7 +265,7 @@ impl Region {
         let mut looked_at = 0;
         let mut look = |at: Ref| {
             looked_at += 1;
-            if !self.items.heap.is_due(at, now) {
+            if !self.items.heap.is_expired(at, now) {
                 window.push(at);
             }
             window.len() < Self::RANDOM_WINDOW && looked_at < LOOKED_AT_MAX
@@ -315,7 +320,7 @@ impl Region {
             }
             last = Some(position);
             seen += 1;
-            if !self.items.heap.is_due(at, now) {
+            if !self.items.heap.is_expired(at, now) {
                 visit(self.items.heap.key(at), self.items.heap.item_at(at, now));
             }
             true
@@ -330,7 +335,7 @@ impl Region {
     /// policy allows.
     pub fn set_policies(&mut self, policies: &Policies) {
         self.policies = policies.clone();
-        self.each_database(Self::keep_uses);
+        self.each_database(Self::update_access_tracking);
     }
 
     /// [`Region::set_policies`] with the same one for all databases.
@@ -340,7 +345,7 @@ impl Region {
     }
 
     /// Sets the selected database's access tracking to what its policy needs.
-    pub(super) fn keep_uses(&mut self) {
+    pub(super) fn update_access_tracking(&mut self) {
         let policy = self.policies.of(self.database);
         self.items.keep(policy.kept(), policy.is_volatile());
     }
@@ -355,7 +360,7 @@ impl Region {
     }
 
     /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
-    pub fn succeed(&mut self, other: &Self) {
+    pub fn inherit_settings(&mut self, other: &Self) {
         self.set_policies(&other.policies);
         self.set_lfu(other.items.lfu);
         self.limits = other.limits;
@@ -378,7 +383,7 @@ impl Region {
 
     /// Sets an item's LFU counter, if the policy keeps one (RESTORE's FREQ).
     pub fn set_frequency(&mut self, key: &[u8], counter: u8) {
-        if self.items.heap.uses.kept() == Kept::Counter
+        if self.items.heap.uses.kept() == AccessTracking::Counter
             && let Some((_, at)) = self.items.find(self.hash(key), key)
         {
             let last_access = self.items.heap.last_access(at);
@@ -392,7 +397,7 @@ impl Region {
         let Heap { arena, uses, .. } = &self.items.heap;
         let chunk = arena.chunk(at);
         let idle = now.saturating_sub(uses.last_access(chunk));
-        (uses.kept() == Kept::Counter).then(|| self.items.lfu.counter(uses.count(chunk), idle))
+        (uses.kept() == AccessTracking::Counter).then(|| self.items.lfu.counter(uses.count(chunk), idle))
     }
 
     /// The policy of the selected database.
@@ -436,7 +441,7 @@ pub(super) fn victim(database: DatabaseNo, heap: &Heap, at: Ref) -> Victim<'_> {
     Victim { database, key: heap.key(at), last_access, deadline }
 }
 
-pub(super) fn is_due(deadline: Option<UnixMs>, now: UnixMs) -> bool {
+pub(super) fn is_expired(deadline: Option<UnixMs>, now: UnixMs) -> bool {
     deadline.is_some_and(|deadline| deadline <= now)
 }
 
@@ -476,8 +481,11 @@ impl Region {
         // before measuring.
         self.each_database(|_| {});
         self.each_database(|keyspace| {
-            let view = keyspace.view.as_mut().map_or(0, |view| size_of::<View>() + view.check());
-            bytes += keyspace.items.check() + view;
+            let snapshot_reader = keyspace
+                .snapshot_reader
+                .as_mut()
+                .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.check());
+            bytes += keyspace.items.check() + snapshot_reader;
         });
         assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.own_bytes());
     }

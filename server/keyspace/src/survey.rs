@@ -21,7 +21,7 @@ impl Region {
             }
             for (at, _) in heap.arena.page(page) {
                 seen += 1;
-                if !heap.is_due(at, now) {
+                if !heap.is_expired(at, now) {
                     visit(heap.key(at), heap.item_at(at, now), self.bytes_at(at));
                 }
             }

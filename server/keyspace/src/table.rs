@@ -20,14 +20,14 @@ const DEPTH_MAX: u32 = 32;
 
 /// The prefetch distance, in items, while a segment is rehashed. A growing table hashes each key about four times in
 /// all, and each time would otherwise be a cache miss.
-const ASKED_AHEAD: usize = 16;
+const PREFETCH_DISTANCE: usize = 16;
 
 /// Computes the hashes of items, which the table does not store.
 pub(super) trait Hashes {
     fn hash(&self, at: Ref) -> u64;
 
     /// Prefetches the memory that [`Hashes::hash`] will read.
-    fn ask(&self, _at: Ref) {}
+    fn prefetch_memory(&self, _at: Ref) {}
 }
 
 impl<F: Fn(Ref) -> u64> Hashes for F {
@@ -38,7 +38,7 @@ impl<F: Fn(Ref) -> u64> Hashes for F {
 
 /// The position of an item in the table.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct TablePosition {
     segment: u32,
     bucket: u32,
     slot: u32,
@@ -96,7 +96,7 @@ impl Segment {
                 return;
             }
             let overflow_count = self.buckets[bucket].overflow_count();
-            self.buckets[bucket].set_passed_by(overflow_count + 1);
+            self.buckets[bucket].set_overflow_count(overflow_count + 1);
             bucket = self.after(bucket);
         }
     }
@@ -107,17 +107,17 @@ impl Segment {
         let mut passed = self.home(hash);
         while passed != bucket {
             let overflow_count = self.buckets[passed].overflow_count();
-            self.buckets[passed].set_passed_by(overflow_count - 1);
+            self.buckets[passed].set_overflow_count(overflow_count - 1);
             passed = self.after(passed);
         }
     }
 
     fn items(&self, hashes: &impl Hashes) -> Vec<(u64, Ref)> {
         let items: Vec<Ref> = self.buckets.iter().flat_map(Bucket::items).collect();
-        items.iter().take(ASKED_AHEAD).for_each(|at| hashes.ask(*at));
-        let next = items.iter().skip(ASKED_AHEAD).map(Some).chain(std::iter::repeat(None));
+        items.iter().take(PREFETCH_DISTANCE).for_each(|at| hashes.prefetch_memory(*at));
+        let next = items.iter().skip(PREFETCH_DISTANCE).map(Some).chain(std::iter::repeat(None));
         let hashed = items.iter().zip(next).map(|(at, next)| {
-            next.into_iter().for_each(|next| hashes.ask(*next));
+            next.into_iter().for_each(|next| hashes.prefetch_memory(*next));
             (hashes.hash(*at), *at)
         });
         hashed.collect()
@@ -155,7 +155,7 @@ impl Segment {
 
 pub(super) struct Table {
     /// Numbers of segments, by the top `bits` bits of the hash.
-    directory: Vec<u32>,
+    segment_index: Vec<u32>,
     bits: u32,
     segments: Vec<Segment>,
     /// The number of segments at each depth. Shows when the segment index is twice as fine as needed and can be halved.
@@ -169,7 +169,7 @@ impl Table {
         let mut at_depth = [0; DEPTH_MAX as usize + 1];
         at_depth[0] = 1;
         let segments = vec![Segment::new(0, 0, &[])];
-        Self { directory: vec![0], bits: 0, segments, at_depth, len: 0, buckets: 1 }
+        Self { segment_index: vec![0], bits: 0, segments, at_depth, len: 0, buckets: 1 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -179,7 +179,7 @@ impl Table {
     pub(super) fn bytes(&self) -> usize {
         self.buckets * size_of::<Bucket>()
             + self.segments.capacity() * size_of::<Segment>()
-            + self.directory.capacity() * size_of::<u32>()
+            + self.segment_index.capacity() * size_of::<u32>()
     }
 
     /// The bytes per item of a table that is three quarters full.
@@ -187,18 +187,20 @@ impl Table {
 
     #[inline]
     fn segment_of(&self, hash: u64) -> usize {
-        self.directory[(hash >> 1 >> (63 - self.bits)) as usize] as usize
+        self.segment_index[(hash >> 1 >> (63 - self.bits)) as usize] as usize
     }
 
     /// Finds the item with this hash for which `is` returns true.
     #[inline]
-    pub(super) fn find(&self, hash: u64, is: impl Fn(Ref) -> bool) -> Option<(Place, Ref)> {
+    pub(super) fn find(&self, hash: u64, is: impl Fn(Ref) -> bool) -> Option<(TablePosition, Ref)> {
         let number = self.segment_of(hash);
         let segment = &self.segments[number];
         let tag = tag(hash);
         segment.probe(segment.home(hash), |bucket_number, bucket| {
             bucket.candidates(tag).map(|slot| (slot, bucket.at(slot))).find(|(_, at)| *at != NIL && is(*at)).map(
-                |(slot, at)| (Place { segment: number as u32, bucket: bucket_number as u32, slot: slot as u32 }, at),
+                |(slot, at)| {
+                    (TablePosition { segment: number as u32, bucket: bucket_number as u32, slot: slot as u32 }, at)
+                },
             )
         })
     }
@@ -212,7 +214,7 @@ impl Table {
 
     /// Visits the items of the home bucket that may have this hash: nearly always one or none.
     #[inline]
-    pub(super) fn likely(&self, hash: u64, mut visit: impl FnMut(Ref)) {
+    pub(super) fn visit_candidates(&self, hash: u64, mut visit: impl FnMut(Ref)) {
         let segment = &self.segments[self.segment_of(hash)];
         let bucket = &segment.buckets[segment.home(hash)];
         bucket.candidates(tag(hash)).map(|slot| bucket.at(slot)).filter(|at| *at != NIL).for_each(&mut visit);
@@ -227,7 +229,7 @@ impl Table {
     }
 
     /// Updates the reference to an item whose chunk has moved.
-    pub(super) fn replace(&mut self, place: Place, at: Ref) {
+    pub(super) fn replace(&mut self, place: TablePosition, at: Ref) {
         self.segments[place.segment as usize].buckets[place.bucket as usize].replace(place.slot as usize, at);
     }
 
@@ -245,7 +247,7 @@ impl Table {
         }
     }
 
-    pub(super) fn remove(&mut self, hash: u64, place: Place, hashes: &impl Hashes) {
+    pub(super) fn remove(&mut self, hash: u64, place: TablePosition, hashes: &impl Hashes) {
         let number = place.segment as usize;
         let segment = &mut self.segments[number];
         segment.remove(hash, place.bucket as usize, place.slot as usize);
@@ -288,13 +290,13 @@ impl Table {
         let depth = segment.depth + 1;
         // If the segment index is far finer than the number of segments warrants, the hashes are badly distributed.
         // That does not happen under a secret seed; if it does, memory is better spent on buckets.
-        let too_fine = depth > self.bits && self.directory.len() >= self.segments.len() * 64;
+        let too_fine = depth > self.bits && self.segment_index.len() >= self.segments.len() * 64;
         if segment.buckets.len() < BUCKETS_MAX || depth > DEPTH_MAX || too_fine {
             self.rebuild(number, hashes);
             return;
         }
         if depth > self.bits {
-            self.directory = self.directory.iter().flat_map(|number| [*number; 2]).collect();
+            self.segment_index = self.segment_index.iter().flat_map(|number| [*number; 2]).collect();
             self.bits += 1;
         }
         let (start, middle) = (segment.start, segment.start | 1 << (64 - depth));
@@ -327,7 +329,7 @@ impl Table {
             && self.at_depth[self.bits as usize] == 0
             && (self.bits == 1 || self.at_depth[self.bits as usize - 1] == 0)
         {
-            self.directory = self.directory.iter().step_by(2).copied().collect();
+            self.segment_index = self.segment_index.iter().step_by(2).copied().collect();
             self.bits -= 1;
         }
     }
@@ -336,7 +338,7 @@ impl Table {
     fn point_at(&mut self, number: usize) {
         let segment = &self.segments[number];
         let first = (segment.start >> 1 >> (63 - self.bits)) as usize;
-        self.directory[first..first + (1 << (self.bits - segment.depth))].fill(number as u32);
+        self.segment_index[first..first + (1 << (self.bits - segment.depth))].fill(number as u32);
     }
 
     /// Appends the items whose hashes are in a range that begins at `from`, unsorted, and returns where the range ends:
@@ -346,7 +348,7 @@ impl Table {
         let home = segment.home(from);
         segment.probe(home, |_, bucket| {
             // The items of a bucket are scattered in memory, so prefetch them all to overlap the cache misses.
-            bucket.items().for_each(|at| hashes.ask(at));
+            bucket.items().for_each(|at| hashes.prefetch_memory(at));
             out.extend(
                 bucket
                     .items()
@@ -373,7 +375,7 @@ impl Table {
             at_depth[segment.depth as usize] += 1;
             let first = (segment.start >> 1 >> (63 - self.bits)) as usize;
             let entries = 1 << (self.bits - segment.depth);
-            assert!(self.directory[first..first + entries].iter().all(|entry| *entry as usize == number));
+            assert!(self.segment_index[first..first + entries].iter().all(|entry| *entry as usize == number));
             let items = segment.items(&hash_of);
             assert_eq!(items.len(), segment.count as usize);
             assert!(items.len() <= room_of(segment.buckets.len()));
@@ -394,11 +396,11 @@ impl Table {
             }
         }
         assert_eq!(at_depth, self.at_depth);
-        assert_eq!(self.directory.len(), 1 << self.bits);
+        assert_eq!(self.segment_index.len(), 1 << self.bits);
         assert_eq!(self.segments.iter().map(|segment| segment.count as usize).sum::<usize>(), self.len);
         self.segments.iter().map(|segment| size_of_val(&*segment.buckets)).sum::<usize>()
             + self.segments.capacity() * size_of::<Segment>()
-            + self.directory.capacity() * size_of::<u32>()
+            + self.segment_index.capacity() * size_of::<u32>()
     }
 }
 

@@ -1,8 +1,8 @@
 //! Compares the keyspace with its model, under random operations.
 
 use super::model::{Model, digest, sort_recency};
-use super::piece::PieceReader;
-use super::{Arriving, Deadline, EvictionPolicy, HashSeed, Keyspace, ValueRef, WatchToken};
+use super::{Deadline, EvictionPolicy, HashSeed, Keyspace, SnapshotLoader, ValueRef, WatchToken};
+use crate::snapshot_part::PartReader;
 use bytes::BytesMut;
 use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -65,7 +65,7 @@ enum Op {
         ticks: u32,
     },
     /// The leader reports at most this many reads to a follower.
-    Tell {
+    ReportReads {
         count: usize,
     },
     Watch {
@@ -146,7 +146,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => (0..1u64 << 50, 0..50usize).prop_map(|(from, count)| Op::Scan { from, count }),
         2 => policy.prop_map(|policy| Op::Policy { policy }),
         2 => (key(), 0..500_000u32).prop_map(|(key, ticks)| Op::Idle { key, ticks }),
-        6 => prop_oneof![0..20usize, Just(usize::MAX)].prop_map(|count| Op::Tell { count }),
+        6 => prop_oneof![0..20usize, Just(usize::MAX)].prop_map(|count| Op::ReportReads { count }),
         4 => key().prop_map(|key| Op::Watch { key }),
         2 => key().prop_map(|key| Op::Unwatch { key }),
         1 => Just(Op::Clear),
@@ -208,7 +208,7 @@ impl Pair {
                 let key = key_of(key);
                 let expected = self.model.get(&key, self.now, tick_if(touch));
                 let due = self.model.deadline(&key).is_some_and(|deadline| deadline <= self.now);
-                assert_eq!(self.real.is_due(&key, self.now), due);
+                assert_eq!(self.real.is_expired(&key, self.now), due);
                 let found = self.real.get(&key, self.now, tick_if(touch));
                 assert_eq!(found.is_some(), expected.is_some());
                 if let (Some(found), Some(expected)) = (found, expected) {
@@ -249,7 +249,7 @@ impl Pair {
                 self.now += u64::from(ms);
             }
             Op::Reap { limit } => {
-                let due = self.real.due(self.now, limit);
+                let due = self.real.expired_keys(self.now, limit);
                 let found: Vec<_> = due.iter().map(|(_, key)| self.model.deadline(key).expect("it has one")).collect();
                 let mut expected = self.model.deadlines();
                 expected.retain(|deadline| *deadline <= self.now);
@@ -280,7 +280,7 @@ impl Pair {
                 self.model.set_last_access(&key_of(key), tick - u64::from(ticks));
                 self.follower_follows(&key_of(key));
             }
-            Op::Tell { count } => self.tell(count),
+            Op::ReportReads { count } => self.report_reads(count),
             Op::Watch { key } => {
                 let tokens = (key, WatchToken::default(), WatchToken::default());
                 self.real.watch(&key_of(key), &tokens.1);
@@ -299,13 +299,13 @@ impl Pair {
             }
             Op::OpenView => {
                 if self.model.view.is_none() {
-                    self.real.open_view();
-                    self.model.open_view();
+                    self.real.open_snapshot();
+                    self.model.open_snapshot();
                 }
             }
-            Op::ReadView { bytes } => self.read_view(bytes),
+            Op::ReadView { bytes } => self.read_snapshot_part(bytes),
             Op::CloseView => {
-                drop(self.real.close_view());
+                drop(self.real.close_snapshot());
                 self.model.view = None;
                 self.pieces.clear();
             }
@@ -338,7 +338,7 @@ impl Pair {
         }
     }
 
-    fn tell(&mut self, count: usize) {
+    fn report_reads(&mut self, count: usize) {
         let mut told = HashMap::new();
         let mut more = false;
         self.real.unreported_reads(|_, key, tick| {
@@ -385,9 +385,9 @@ impl Pair {
                 let ticks = |order: &[(Vec<u8>, Tick)]| order.iter().map(|(_, tick)| *tick).collect::<Vec<_>>();
                 assert_eq!(ticks(&victims), ticks(&expected));
                 assert_eq!(victims.iter().collect::<HashSet<_>>().len(), victims.len());
-                let is_due = |key| self.model.deadline(key).is_some_and(|deadline| deadline == 0);
+                let is_expired = |key| self.model.deadline(key).is_some_and(|deadline| deadline == 0);
                 assert!(victims.iter().all(|(key, tick)| {
-                    self.real.peek(key, 0).map_or(is_due(key), |item| item.last_access == *tick)
+                    self.real.peek(key, 0).map_or(is_expired(key), |item| item.last_access == *tick)
                 }));
             }
             EvictionPolicy::VolatileTtl => {
@@ -408,28 +408,28 @@ impl Pair {
         victims.iter().for_each(|(key, _)| self.remove(key));
     }
 
-    fn read_view(&mut self, bytes: usize) {
+    fn read_snapshot_part(&mut self, bytes: usize) {
         let Some(expected) = &self.model.view else { return };
-        let mut piece = BytesMut::new();
-        let more = self.real.read_view(bytes, &mut piece);
-        self.pieces.push(piece);
+        let mut snapshot_part = BytesMut::new();
+        let more = self.real.read_snapshot_part(bytes, &mut snapshot_part);
+        self.pieces.push(snapshot_part);
         if more {
             return;
         }
         let mut keys = HashSet::new();
-        let mut copy = Arriving::new(SEED);
-        for piece in &self.pieces {
-            for item in PieceReader::new(piece).unwrap().map(Result::unwrap) {
+        let mut copy = SnapshotLoader::new(SEED);
+        for snapshot_part in &self.pieces {
+            for item in PartReader::new(snapshot_part).unwrap().map(Result::unwrap) {
                 assert!(keys.insert(item.key.to_vec()) != item.continued, "an item was read out twice");
             }
-            copy.load(piece, self.tick).unwrap();
+            copy.load(snapshot_part, self.tick).unwrap();
         }
         let mut copy = copy.finish().unwrap();
         assert_eq!(copy.len(), expected.len());
         assert_eq!(copy.digest(), digest(expected));
         copy.check_invariants();
-        assert_eq!(self.real.view_backlog_bytes(), 0);
-        drop(self.real.close_view());
+        assert_eq!(self.real.snapshot_backlog_bytes(), 0);
+        drop(self.real.close_snapshot());
         self.model.view = None;
         self.pieces.clear();
     }
@@ -467,7 +467,7 @@ proptest! {
         }
         pair.check();
         while pair.model.view.is_some() {
-            pair.read_view(3000);
+            pair.read_snapshot_part(3000);
         }
         pair.step(Op::Clear);
         pair.check();
@@ -506,7 +506,7 @@ proptest! {
 
     /// Corrupt snapshot parts are refused or load as something else, without a panic.
     #[test]
-    fn a_piece_may_be_anything(
+    fn corrupt_snapshot_parts_do_not_panic(
         lengths in prop::collection::vec(0..400u32, 0..40),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         cut in prop::option::of(any::<prop::sample::Index>())
@@ -516,24 +516,24 @@ proptest! {
             let deadline = if number % 2 == 0 { Deadline::Keep } else { Deadline::At(u64::from(*length) << 20) };
             keyspace.set_string(&key_of(number as u32), &vec![1; *length as usize], deadline, Some(5));
         }
-        keyspace.open_view();
-        let mut piece = BytesMut::new();
-        prop_assert!(!keyspace.read_view(usize::MAX, &mut piece));
+        keyspace.open_snapshot();
+        let mut snapshot_part = BytesMut::new();
+        prop_assert!(!keyspace.read_snapshot_part(usize::MAX, &mut snapshot_part));
         for (index, byte) in changes {
-            let at = index.index(piece.len());
-            piece[at] ^= byte;
+            let at = index.index(snapshot_part.len());
+            snapshot_part[at] ^= byte;
         }
         if let Some(cut) = cut {
-            piece.truncate(cut.index(piece.len()));
+            snapshot_part.truncate(cut.index(snapshot_part.len()));
         }
-        let mut copy = Arriving::new(SEED);
-        if let Ok(mut copy) = copy.load(&piece, 9).and_then(|()| copy.finish()) {
+        let mut copy = SnapshotLoader::new(SEED);
+        if let Ok(mut copy) = copy.load(&snapshot_part, 9).and_then(|()| copy.finish()) {
             copy.check_invariants();
-            let mut again = Arriving::new(SEED);
-            copy.open_view();
-            let mut piece = BytesMut::new();
-            prop_assert!(!copy.read_view(usize::MAX, &mut piece));
-            prop_assert_eq!(again.load(&piece, 9), Ok(()));
+            let mut again = SnapshotLoader::new(SEED);
+            copy.open_snapshot();
+            let mut snapshot_part = BytesMut::new();
+            prop_assert!(!copy.read_snapshot_part(usize::MAX, &mut snapshot_part));
+            prop_assert_eq!(again.load(&snapshot_part, 9), Ok(()));
             prop_assert_eq!(again.finish().map(|again| again.digest()), Ok(copy.digest()));
         }
     }

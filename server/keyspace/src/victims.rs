@@ -6,7 +6,7 @@ use super::heap::Heap;
 use super::items::Items;
 use super::order::Walk;
 use super::store::{Region, mark_of, victim};
-use super::{EvictionOrder, Keyspace, Lot, Victim, databases};
+use super::{EvictionGroup, EvictionOrder, Keyspace, Victim, databases};
 use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use smallvec::SmallVec;
@@ -14,27 +14,27 @@ use smallvec::SmallVec;
 impl Keyspace {
     /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
     /// returns false or none is left.
-    pub fn victims_of(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+    pub fn victims_of(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         if self.others.is_empty() {
-            return self.own.victims_of(lot, take);
+            return self.own.victims_of(group, take);
         }
-        match self.policies().of_lot(lot).order() {
+        match self.policies().of_group(group).order() {
             None => {}
             Some(order @ (EvictionOrder::Recency | EvictionOrder::Deadline)) => {
-                databases::victims_in_order(self.all_mut(), lot, order, take);
-                self.all_mut().for_each(Region::account_again);
+                databases::victims_in_order(self.all_mut(), group, order, take);
+                self.all_mut().for_each(Region::update_memory_accounting);
             }
-            Some(_) => self.victims_of_samples(lot, take),
+            Some(_) => self.victims_of_samples(group, take),
         }
     }
 
     /// Keys are distributed over the regions by slot, so a sample of one region is as good as a sample of all.
-    pub(super) fn victims_of_samples(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+    pub(super) fn victims_of_samples(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         let tick = self.region(self.latest).tick;
         let mut go_on = true;
         let mut left: Vec<usize> = self.all().map(Region::total_len).collect();
         while go_on && left.iter().any(|len| *len > 0) {
-            let mut chosen = self.own.roll_below(left.iter().sum());
+            let mut chosen = self.own.random_below(left.iter().sum());
             let place = left.iter().position(|len| {
                 let here = chosen < *len;
                 chosen = chosen.saturating_sub(*len);
@@ -45,7 +45,7 @@ impl Keyspace {
             region.tick = region.tick.max(tick);
             // Stay in this region until it is exhausted, because a region only avoids duplicate victims within one
             // call.
-            region.victims_of(lot, &mut |victim| {
+            region.victims_of(group, &mut |victim| {
                 go_on = take(victim);
                 go_on
             });
@@ -56,17 +56,17 @@ impl Keyspace {
     /// [`Keyspace::victims_of`] where all databases have the same policy.
     #[cfg(any(test, feature = "testing"))]
     pub fn victims(&mut self, take: &mut dyn FnMut(Victim<'_>) -> bool) {
-        self.victims_of(Lot::Under(self.policies().common), take);
+        self.victims_of(EvictionGroup::Under(self.policies().common), take);
     }
 
     /// Removes the victims that [`Keyspace::victims_of`] offers, until `take` returns false; that one stays. Returns
     /// how many were removed.
-    pub fn remove_victims(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
+    pub fn remove_victims(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
         if self.others.is_empty() {
-            return self.own.remove_victims(lot, take);
+            return self.own.remove_victims(group, take);
         }
         let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();
-        self.victims_of(lot, &mut |victim| {
+        self.victims_of(group, &mut |victim| {
             let key = (victim.database, victim.key.to_vec());
             let taken = take(victim);
             keys.extend(taken.then_some(key));
@@ -104,16 +104,16 @@ impl Keyspace {
 impl Region {
     /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
     /// returns false or none is left.
-    pub fn victims_of(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) {
-        let policy = self.policies.of_lot(lot);
+    pub fn victims_of(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+        let policy = self.policies.of_group(group);
         let Some(order) = policy.order() else { return };
         let volatile = policy.is_volatile();
         if !self.others.is_empty() {
-            self.victims_of_several(lot, order, volatile, take);
+            self.victims_of_several(group, order, volatile, take);
             return;
         }
         let database = self.database;
-        if !self.policies.has(lot, database) {
+        if !self.policies.has(group, database) {
             return;
         }
         if matches!(order, EvictionOrder::Random | EvictionOrder::Frequency | EvictionOrder::SizeAndFrequency) {
@@ -131,7 +131,7 @@ impl Region {
 
     /// Removes the victims that [`Region::victims_of`] offers, until `take` returns false; that one stays. Returns how
     /// many were removed.
-    pub fn remove_victims(&mut self, lot: Lot, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
+    pub fn remove_victims(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
         let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();
         let mut note = |victim: Victim<'_>| {
             let key = (victim.database, victim.key.to_vec());
@@ -139,9 +139,9 @@ impl Region {
             keys.extend(taken.then_some(key));
             taken
         };
-        match self.policies.of_lot(lot).order() {
+        match self.policies.of_group(group).order() {
             Some(order @ (EvictionOrder::Recency | EvictionOrder::Deadline))
-                if self.others.is_empty() && self.policies.has(lot, self.database) =>
+                if self.others.is_empty() && self.policies.has(group, self.database) =>
             {
                 let (mark, database) = (mark_of(order), self.database);
                 let mut walk = Walk::default();
@@ -153,7 +153,7 @@ impl Region {
                     }
                 }
             }
-            _ => self.victims_of(lot, &mut note),
+            _ => self.victims_of(group, &mut note),
         }
         for (database, key) in &keys {
             self.select(*database);
@@ -172,7 +172,7 @@ impl Region {
             /// Draws for each item of the sample; many fail if few items have a deadline.
             const TRIES: usize = 16;
             for _ in 0..TRIES * wanted {
-                let random = self.items.roll();
+                let random = self.items.next_random();
                 let at = if volatile { self.items.sample_volatile(random) } else { self.items.table.sample(random) };
                 sample.extend(at.filter(|at| !offered.contains(at) && !sample.contains(at)));
                 if sample.len() == wanted {
@@ -189,21 +189,21 @@ impl Region {
             sample.extend(self.items.table.items().filter(|at| !offered.contains(at)));
         }
         let items = &self.items;
-        let badness = |at: Ref| {
+        let eviction_score = |at: Ref| {
             let Heap { arena, uses, .. } = &items.heap;
             let (last_access, count) = (uses.last_access(arena.chunk(at)), uses.count(arena.chunk(at)));
             let idle = self.tick.saturating_sub(last_access);
             match order {
-                EvictionOrder::Frequency => items.lfu.badness(count, idle),
+                EvictionOrder::Frequency => items.lfu.eviction_score(count, idle),
                 EvictionOrder::SizeAndFrequency => frequency::gdsf(count, idle, self.bytes_at(at)),
                 _ => 0.0,
             }
         };
         if order == EvictionOrder::Random && sample.len() > 1 {
-            let chosen = self.items.dice_below(sample.len());
+            let chosen = self.items.random_below(sample.len());
             return Some(sample[chosen]);
         }
-        sample.into_iter().max_by(|left, right| badness(*left).total_cmp(&badness(*right)))
+        sample.into_iter().max_by(|left, right| eviction_score(*left).total_cmp(&eviction_score(*right)))
     }
 
     /// Follower: applies the leader's report that `key` was read at `tick`, unless the item was used later.
@@ -232,7 +232,7 @@ impl Region {
         self.each_database(|keyspace| {
             let database = keyspace.database;
             let Items { heap, recency, table, .. } = &mut keyspace.items;
-            recency.tell(&heap.uses, |hash| {
+            recency.report_reads(&heap.uses, |hash| {
                 let found = table.find(hash, |at| heap.hash_at(at) == hash);
                 found.is_none_or(|(_, at)| take(database, heap.key(at), heap.last_access(at)))
             });

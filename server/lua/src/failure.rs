@@ -30,22 +30,22 @@ pub fn error(text: impl Into<Vec<u8>>) -> Error {
 }
 
 /// An mlua error as scripts see it.
-enum Raised {
+enum LuaError {
     /// An error line, as a command answers it.
     Line(Vec<u8>),
     /// The text of an error, as Lua's own functions raise it.
     Text(Vec<u8>),
 }
 
-fn raised(error: &Error) -> Raised {
+fn raised(error: &Error) -> LuaError {
     match error {
         Error::CallbackError { cause, .. } => raised(cause),
         Error::ExternalError(inner) => match inner.downcast_ref::<ReplyError>() {
-            Some(ReplyError(line)) => Raised::Line(line.clone()),
-            None => Raised::Text(inner.to_string().into_bytes()),
+            Some(ReplyError(line)) => LuaError::Line(line.clone()),
+            None => LuaError::Text(inner.to_string().into_bytes()),
         },
-        Error::RuntimeError(text) => Raised::Text(text.clone().into_bytes()),
-        other => Raised::Text(other.to_string().into_bytes()),
+        Error::RuntimeError(text) => LuaError::Text(text.clone().into_bytes()),
+        other => LuaError::Text(other.to_string().into_bytes()),
     }
 }
 
@@ -53,7 +53,7 @@ fn raised(error: &Error) -> Raised {
 pub fn text(value: &Value) -> Option<Vec<u8>> {
     match value {
         Value::Error(error) => match raised(error) {
-            Raised::Line(text) | Raised::Text(text) => Some(text),
+            LuaError::Line(text) | LuaError::Text(text) => Some(text),
         },
         Value::Table(table) => match table.raw_get("err") {
             Ok(Value::String(text)) => Some(text.as_bytes().to_vec()),
@@ -65,15 +65,15 @@ pub fn text(value: &Value) -> Option<Vec<u8>> {
 
 /// Whether an error value is the reply of a command, so that scripts get it as a table.
 pub fn is_reply(value: &Value) -> bool {
-    matches!(value, Value::Error(error) if matches!(raised(error), Raised::Line(_)))
+    matches!(value, Value::Error(error) if matches!(raised(error), LuaError::Line(_)))
 }
 
 /// The error line for a value that has ended a script.
 pub fn line(value: &Value) -> Vec<u8> {
     let text = match value {
         Value::Error(error) => match raised(error) {
-            Raised::Line(line) => return line,
-            Raised::Text(text) => text,
+            LuaError::Line(line) => return line,
+            LuaError::Text(text) => text,
         },
         Value::Table(_) => return text(value).unwrap_or_else(|| b"ERR unknown error".to_vec()),
         Value::String(text) => text.as_bytes().to_vec(),

@@ -16,5 +16,5 @@ mod vm;
 pub use failure::Failure;
 pub use host::{Host, LogLevel};
 pub use redis::hex;
-pub use registration::{Registered, is_name};
+pub use registration::{FunctionInfo, is_name};
 pub use vm::Vm;

@@ -12,7 +12,7 @@ pub(crate) const BAD_NAME: &str =
 
 /// A function of a library, as the library describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Registered {
+pub struct FunctionInfo {
     pub name: String,
     pub description: Option<Vec<u8>>,
     pub flags: ScriptFlags,
@@ -44,7 +44,7 @@ pub(crate) fn table(lua: &Lua, shared: &Rc<Shared>) -> mlua::Result<Table> {
 }
 
 /// Reads the parameters: a name and a function, or a table of named ones.
-fn read(args: &MultiValue) -> Result<(Registered, Function), &'static str> {
+fn read(args: &MultiValue) -> Result<(FunctionInfo, Function), &'static str> {
     let flags = ScriptFlags { declared: true, ..ScriptFlags::default() };
     match (args.len(), args.front(), args.get(1)) {
         (1, Some(Value::Table(named)), _) => read_named(named, flags),
@@ -54,7 +54,7 @@ fn read(args: &MultiValue) -> Result<(Registered, Function), &'static str> {
             let Value::Function(callback) = callback else {
                 return Err("second argument to redis.register_function must be a function");
             };
-            Ok((Registered { name, description: None, flags }, callback.clone()))
+            Ok((FunctionInfo { name, description: None, flags }, callback.clone()))
         }
         _ => Err("wrong number of arguments to redis.register_function"),
     }
@@ -74,7 +74,7 @@ fn name(value: &Value) -> Option<Result<String, &'static str>> {
     Some(if is_name(&text) { Ok(String::from_utf8_lossy(&text).into_owned()) } else { Err(BAD_NAME) })
 }
 
-fn read_named(named: &Table, mut flags: ScriptFlags) -> Result<(Registered, Function), &'static str> {
+fn read_named(named: &Table, mut flags: ScriptFlags) -> Result<(FunctionInfo, Function), &'static str> {
     let (mut own_name, mut description, mut callback) = (None, None, None);
     for (key, value) in named.pairs::<Value, Value>().flatten() {
         let key = text(&key).ok_or("named argument key given to redis.register_function is not a string")?;
@@ -107,5 +107,5 @@ fn read_named(named: &Table, mut flags: ScriptFlags) -> Result<(Registered, Func
     }
     let name = own_name.ok_or("redis.register_function must get a function name argument")?;
     let callback = callback.ok_or("redis.register_function must get a callback argument")?;
-    Ok((Registered { name, description, flags }, callback))
+    Ok((FunctionInfo { name, description, flags }, callback))
 }

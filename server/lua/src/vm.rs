@@ -3,7 +3,7 @@
 use crate::failure::{self, Failure};
 use crate::host::{HOST, Host};
 use crate::redis::Command;
-use crate::registration::Registered;
+use crate::registration::FunctionInfo;
 use crate::stack::{self, Slot, Stack};
 use crate::{encode, library, natives, redis};
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// Instructions between two checks for an interrupt: about ten microseconds.
-const INSTRUCTIONS_BETWEEN_LOOKS: u32 = 10_000;
+const INSTRUCTIONS_BETWEEN_CHECKS: u32 = 10_000;
 /// When more scripts than this are compiled, all are dropped, and compiled again when they are next used.
 const COMPILED_MAX: usize = 2_000;
 
@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     /// The buffers of the last call, for reuse.
     pub command: Cell<Option<Box<Command>>>,
     /// The functions of the library that is being loaded.
-    pub registered: RefCell<Vec<(Registered, Function)>>,
+    pub registered: RefCell<Vec<(FunctionInfo, Function)>>,
 }
 
 /// A Lua interpreter. It holds no state between scripts, except what it has compiled.
@@ -91,7 +91,7 @@ impl Vm {
         let (visible, entries): (Table, Table) = sandbox.call((own, natives))?;
         environment.replace(Some(visible.clone()));
         let own = Rc::clone(&shared);
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_BETWEEN_LOOKS), move |_, _| {
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_BETWEEN_CHECKS), move |_, _| {
             let Some(why) = HOST.is_set().then(|| HOST.with(|host| host.interrupted())).flatten() else {
                 return Ok(VmState::Continue);
             };
@@ -195,7 +195,12 @@ impl Vm {
     ///
     /// # Errors
     /// The error line, if it does not compile, or ends by an error, or has no functions.
-    pub fn load_library(&mut self, number: u64, code: &[u8], host: &mut dyn Host) -> Result<Vec<Registered>, Vec<u8>> {
+    pub fn load_library(
+        &mut self,
+        number: u64,
+        code: &[u8],
+        host: &mut dyn Host,
+    ) -> Result<Vec<FunctionInfo>, Vec<u8>> {
         let failed = |error: mlua::Error| failure::line(&Value::Error(Box::new(error)));
         let (environment, loaded) = self.new_library.call::<(Table, Function)>(()).map_err(failed)?;
         let function = self

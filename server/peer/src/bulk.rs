@@ -24,7 +24,7 @@ const HEAD_BYTES: usize = 14;
 pub(super) type Lane = u16;
 
 /// A message that is being sent.
-struct Outgoing {
+struct OutgoingMessage {
     number: u64,
     lane: Option<Lane>,
     kind: FrameType,
@@ -39,8 +39,8 @@ struct Outgoing {
 pub(super) struct Outbox {
     next_number: u64,
     /// The messages that are being interleaved.
-    turns: VecDeque<Outgoing>,
-    waiting: VecDeque<Outgoing>,
+    turns: VecDeque<OutgoingMessage>,
+    waiting: VecDeque<OutgoingMessage>,
 }
 
 impl Outbox {
@@ -52,7 +52,7 @@ impl Outbox {
     pub(super) fn push(&mut self, lane: Option<Lane>, kind: FrameType, service: u8, id: u64, body: Bytes) {
         self.next_number += 1;
         let number = self.next_number;
-        self.waiting.push_back(Outgoing { number, lane, kind, service, id, begun: false, rest: body });
+        self.waiting.push_back(OutgoingMessage { number, lane, kind, service, id, begun: false, rest: body });
     }
 
     /// Whether a message of `lane` is not sent yet. A short one has to follow it here, or it would overtake it.
@@ -61,7 +61,7 @@ impl Outbox {
     }
 
     /// Takes the first message that may be sent now: of each lane there is one at a time.
-    fn next_waiting(&mut self) -> Option<Outgoing> {
+    fn next_waiting(&mut self) -> Option<OutgoingMessage> {
         let turns = &self.turns;
         let is_free = |lane: Option<Lane>| lane.is_none() || turns.iter().all(|message| message.lane != lane);
         let next = self.waiting.iter().position(|message| is_free(message.lane));
@@ -69,8 +69,9 @@ impl Outbox {
     }
 
     /// Drops the request `id` if nothing of it was sent yet, and returns its length; 0 otherwise.
-    pub(super) fn call_off(&mut self, id: u64) -> usize {
-        let unsent = |message: &Outgoing| !message.begun && message.kind == FrameType::Request && message.id == id;
+    pub(super) fn cancel(&mut self, id: u64) -> usize {
+        let unsent =
+            |message: &OutgoingMessage| !message.begun && message.kind == FrameType::Request && message.id == id;
         let queue = [&mut self.turns, &mut self.waiting].into_iter().find(|queue| queue.iter().any(unsent));
         let found = queue.and_then(|queue| queue.iter().position(unsent).and_then(|at| queue.remove(at)));
         found.map_or(0, |message| message.rest.len())
@@ -103,7 +104,7 @@ impl Outbox {
 }
 
 /// A message that is arriving.
-struct Incoming {
+struct IncomingMessage {
     kind: FrameType,
     service: u8,
     id: u64,
@@ -114,7 +115,7 @@ struct Incoming {
 /// Long messages on their way in.
 #[derive(Default)]
 pub(super) struct Inbox {
-    messages: HashMap<u64, Incoming>,
+    messages: HashMap<u64, IncomingMessage>,
 }
 
 impl Inbox {
@@ -130,7 +131,8 @@ impl Inbox {
                 return Err(MalformedFrame);
             }
             let body = BytesMut::with_capacity(bytes.min(PROMISED_BYTES_MAX));
-            self.messages.insert(number, Incoming { kind: kind.ok_or(MalformedFrame)?, service, id, bytes, body });
+            self.messages
+                .insert(number, IncomingMessage { kind: kind.ok_or(MalformedFrame)?, service, id, bytes, body });
         }
         let message = self.messages.get_mut(&number).ok_or(MalformedFrame)?;
         if part.len() > message.bytes - message.body.len() || part.is_empty() {
@@ -146,7 +148,12 @@ impl Inbox {
             return Ok(None);
         }
         let whole = self.messages.remove(&number);
-        Ok(whole.map(|Incoming { kind, service, id, body, .. }| Frame { kind, service, id, body: body.freeze() }))
+        Ok(whole.map(|IncomingMessage { kind, service, id, body, .. }| Frame {
+            kind,
+            service,
+            id,
+            body: body.freeze(),
+        }))
     }
 }
 
@@ -215,16 +222,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_called_off_in_time_is_not_sent() {
+    fn a_request_cancelled_in_time_is_not_sent() {
         let mut outbox = Outbox::default();
         outbox.push(None, FrameType::Request, 1, 1, message(BULK_BYTES_MIN, 1));
         outbox.push(None, FrameType::Response, 1, 2, message(BULK_BYTES_MIN, 2));
         outbox.push(None, FrameType::Request, 1, 3, message(2 * PART_BYTES_MAX, 3));
-        assert_eq!((outbox.call_off(1), outbox.call_off(2), outbox.call_off(9)), (BULK_BYTES_MIN, 0, 0));
+        assert_eq!((outbox.cancel(1), outbox.cancel(2), outbox.cancel(9)), (BULK_BYTES_MIN, 0, 0));
         let mut wire = BytesMut::new();
         outbox.next_part(&mut wire).unwrap();
         outbox.next_part(&mut wire).unwrap();
-        assert_eq!(outbox.call_off(3), 0);
+        assert_eq!(outbox.cancel(3), 0);
     }
 
     #[test]

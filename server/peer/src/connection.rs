@@ -3,8 +3,8 @@
 use super::bulk::{self, BULK_BYTES_MIN, Lane};
 use super::frame::{self, FrameType, MalformedFrame};
 use super::handshake::PeerIdentity;
-use super::secure::Stream;
 use super::{CallError, PeerService, Traffic};
+use crate::tls::Stream;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -35,7 +35,7 @@ const ANSWER_DELAY: Duration = Duration::from_millis(5);
 
 /// Frames to be written. Senders append to it, the flusher writes everything in one call.
 #[derive(Default)]
-struct Out {
+struct SendBuffers {
     /// Frames for the flusher's next pass.
     now: BytesMut,
     /// Frames that may be delayed for batching: they go along with others, or at `until`.
@@ -45,7 +45,7 @@ struct Out {
     bulk: bulk::Outbox,
 }
 
-impl Out {
+impl SendBuffers {
     /// Moves what is to be written into `spare`, if anything is. Returns how many of its bytes were counted as
     /// unwritten, and the part of a long message that is to be written right after it.
     fn take(&mut self, spare: &mut BytesMut) -> (usize, Option<Bytes>) {
@@ -68,7 +68,7 @@ impl Out {
 
 /// The sending side of a connection, and the calls that wait for its answers.
 pub(super) struct Connection {
-    out: Mutex<Out>,
+    out: Mutex<SendBuffers>,
     wake: Notify,
     pending: Mutex<HashMap<u64, oneshot::Sender<Bytes>>>,
     next_id: AtomicU64,
@@ -83,17 +83,17 @@ pub(super) struct Connection {
 
 /// Guard of a pending request. If it is dropped early, the reply is ignored, and a long request that has not started to
 /// go out is not sent at all.
-struct Asked<'a> {
+struct PendingRequest<'a> {
     connection: &'a Connection,
     id: u64,
     answered: bool,
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         if !self.answered {
             self.connection.pending.lock().remove(&self.id);
-            let unsent = self.connection.out.lock().bulk.call_off(self.id);
+            let unsent = self.connection.out.lock().bulk.cancel(self.id);
             self.connection.unwritten.fetch_sub(unsent, Ordering::AcqRel);
         }
     }
@@ -181,7 +181,7 @@ impl Connection {
     }
 
     /// Sends a message that has no reply.
-    pub(super) fn tell(&self, service: u8, body: &Bytes) {
+    pub(super) fn send_one_way(&self, service: u8, body: &Bytes) {
         self.send(FrameType::OneWay, service, 0, body, Duration::ZERO);
     }
 
@@ -221,7 +221,7 @@ impl Connection {
             self.pending.lock().remove(&id);
             return Err(CallError::NotSent);
         }
-        let mut asked = Asked { connection: self, id, answered: false };
+        let mut asked = PendingRequest { connection: self, id, answered: false };
         let delay = if kind == FrameType::BatchedRequest { REQUEST_DELAY } else { Duration::ZERO };
         self.send_in(lane, kind, service, id, body, delay);
         let answer = tokio::time::timeout(timeout, answer).await.map_err(|_| CallError::Timeout)?;
@@ -331,7 +331,7 @@ impl Connection {
                             let _ = sender.send(frame.body);
                         }
                     }
-                    FrameType::OneWay => service.tell(&from, frame.service, frame.body),
+                    FrameType::OneWay => service.on_message(&from, frame.service, frame.body),
                     FrameType::Request | FrameType::BatchedRequest => {
                         let is_batched = frame.kind == FrameType::BatchedRequest;
                         if is_batched {
@@ -339,7 +339,7 @@ impl Connection {
                         }
                         let answer = service.call(&from, frame.service, frame.body);
                         let connection = Arc::clone(self);
-                        let big = service.answers_big(frame.service);
+                        let big = service.has_large_replies(frame.service);
                         tokio::spawn(async move {
                             if big {
                                 connection.until_room().await;
@@ -399,13 +399,13 @@ mod tests {
             Box::pin(async move { if service == 9 { std::future::pending().await } else { body } })
         }
 
-        fn tell(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) {}
+        fn on_message(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) {}
 
         fn admit(&self, _: &PeerIdentity) -> Result<(), String> {
             Ok(())
         }
 
-        fn answers_big(&self, _: u8) -> bool {
+        fn has_large_replies(&self, _: u8) -> bool {
             false
         }
 
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn batched_requests_share_writes_and_so_do_their_answers() {
+    async fn batched_requests_and_replies_are_coalesced() {
         let (near, far) = streams().await;
         let (near, far) = (run(near), run(far));
         let calls = (0..12u8).map(|number| {

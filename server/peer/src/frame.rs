@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back_however_they_are_cut() {
+    fn frames_round_trip_at_any_split() {
         let mut wire = BytesMut::new();
         write(&mut wire, FrameType::Request, 3, 7, b"hello");
         write(&mut wire, FrameType::OneWay, 4, 0, b"");

@@ -11,7 +11,7 @@
 //! replayed nor reflected. Until the macs are checked, messages are limited to a few KiB, and their contents are
 //! not trusted.
 
-use super::secure::{HANDSHAKE_RECORD, Stream};
+use crate::tls::{HANDSHAKE_RECORD, Stream};
 use hmac::{Hmac, KeyInit, Mac};
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use sha2::Sha256;
@@ -334,7 +334,7 @@ mod tests {
 
     /// A handshake that stops in the middle ends with its timeout.
     #[tokio::test]
-    async fn half_a_handshake_ends_with_its_time() {
+    async fn a_stalled_handshake_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut unauthenticated = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut stream = Stream::Plain(listener.accept().await.unwrap().0);

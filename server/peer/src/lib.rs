@@ -7,11 +7,11 @@ mod bulk;
 mod connection;
 mod frame;
 mod handshake;
-mod secure;
+mod tls;
 mod unreachable_warnings;
 
 pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, PeerIdentity, password_key};
-pub use secure::{PeerCertificates, Wanted};
+pub use tls::{PeerCertificates, TlsMode};
 
 use bytes::Bytes;
 use connection::Connection;
@@ -20,12 +20,12 @@ use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::HostPort;
 use larder_telemetry::WarningLimiter;
 use parking_lot::{Mutex, RwLock};
-use secure::Stream;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+use tls::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use unreachable_warnings::UnreachableWarnings;
@@ -65,7 +65,7 @@ pub trait PeerService: Send + Sync + 'static {
     fn call(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes) -> BoxFuture<'static, Bytes>;
 
     /// Handles a one-way message.
-    fn tell(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes);
+    fn on_message(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes);
 
     /// Whether a node that has proven the secret may connect; if not, why.
     ///
@@ -75,7 +75,7 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Whether the replies of a service may be big. If so, its requests are held back while too many bytes wait for the
     /// peer to read them.
-    fn answers_big(&self, service: u8) -> bool;
+    fn has_large_replies(&self, service: u8) -> bool;
 
     /// A link to `node` was made or lost.
     fn link_changed(&self, node: NodeNo, up: bool);
@@ -154,7 +154,7 @@ impl Peers {
 
     /// Sets the certificates for new TLS links. If TLS is required, plaintext links are closed and redialed.
     pub fn set_certificates(&self, certificates: Option<PeerCertificates>) {
-        let is_needed = certificates.as_ref().is_some_and(|certificates| certificates.wanted == Wanted::Yes);
+        let is_needed = certificates.as_ref().is_some_and(|certificates| certificates.wanted == TlsMode::Yes);
         *self.certificates.write() = certificates;
         let links = self.links.read();
         links.values().filter(|link| is_needed && link.is_plain).for_each(|link| link.connection.close());
@@ -204,7 +204,7 @@ impl Peers {
             match listener.accept().await {
                 Ok((stream, address)) => {
                     let Ok(place) = Arc::clone(&self.unauthenticated).try_acquire_owned() else {
-                        self.complain(&address.ip(), &"too many connections that have not proven the secret");
+                        self.warn_refused(&address.ip(), &"too many connections that have not proven the secret");
                         continue;
                     };
                     let peers = Arc::clone(&self);
@@ -215,7 +215,7 @@ impl Peers {
                             Err(HandshakeError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                             // This node had no cluster yet: members tried to reach it a moment too soon.
                             Err(HandshakeError::Refused(reason)) if was_guest || reason == NO_CLUSTER_YET => {}
-                            Err(error) => peers.complain(&address.ip(), &error),
+                            Err(error) => peers.warn_refused(&address.ip(), &error),
                             Ok(()) => {}
                         }
                     });
@@ -232,7 +232,7 @@ impl Peers {
     }
 
     /// Logs a rate-limited warning about a peer.
-    fn complain(&self, at: &dyn std::fmt::Display, reason: &dyn std::fmt::Display) {
+    fn warn_refused(&self, at: &dyn std::fmt::Display, reason: &dyn std::fmt::Display) {
         if let Some(silent) = self.warning_limiter.may_warn(&format!("{at} {reason}"), Instant::now()) {
             tracing::warn!(peer = %at, %reason, silent, "peer refused");
         }
@@ -246,7 +246,7 @@ impl Peers {
         let certificates = self.certificates.read().clone();
         let mut stream = Stream::accept(stream, certificates.as_ref()).await?;
         let is_refused =
-            stream.is_plain() && certificates.is_some_and(|certificates| certificates.wanted == Wanted::Yes);
+            stream.is_plain() && certificates.is_some_and(|certificates| certificates.wanted == TlsMode::Yes);
         let admit = |other: &PeerIdentity| match is_refused {
             true => Err("this node wants TLS between nodes: see tls-cluster".to_owned()),
             false => service.admit(other),
@@ -297,13 +297,13 @@ impl Peers {
         });
         for (no, address) in members.iter().filter(|(no, _)| *no > me) {
             if !dialed.contains_key(no) {
-                let task = tokio::spawn(Arc::clone(self).dial_again_and_again(*no, address.clone()));
+                let task = tokio::spawn(Arc::clone(self).redial_forever(*no, address.clone()));
                 dialed.insert(*no, (address.clone(), task.abort_handle()));
             }
         }
     }
 
-    async fn dial_again_and_again(self: Arc<Self>, no: NodeNo, address: HostPort) {
+    async fn redial_forever(self: Arc<Self>, no: NodeNo, address: HostPort) {
         let mut pause = REDIAL.0;
         let mut lost = UnreachableWarnings::default();
         loop {
@@ -318,15 +318,15 @@ impl Peers {
                     pause = REDIAL.0;
                     lost = UnreachableWarnings::default();
                     if let Err(reason) = service.admit(&other) {
-                        self.complain(&address, &reason);
+                        self.warn_refused(&address, &reason);
                     } else {
                         Arc::clone(&self).run(stream, other, service).await;
                     }
                 }
                 Ok((_, other)) => {
-                    self.complain(&address, &format!("node {} answers at the address of node {no}", other.no));
+                    self.warn_refused(&address, &format!("node {} answers at the address of node {no}", other.no));
                 }
-                Err(error) if error.is_final() => self.complain(&address, &error),
+                Err(error) if error.is_final() => self.warn_refused(&address, &error),
                 Err(error) if lost.may_warn(Instant::now()) => {
                     tracing::warn!(peer = %no, %address, %error, "a node cannot be reached at its peer address");
                 }
@@ -356,12 +356,12 @@ impl Peers {
     /// A connection for the handshake, over TLS if that is wanted.
     async fn connect(&self, address: &HostPort) -> Result<Stream, HandshakeError> {
         let certificates = self.certificates.read().clone();
-        Ok(match certificates.filter(|certificates| certificates.wanted != Wanted::No) {
+        Ok(match certificates.filter(|certificates| certificates.wanted != TlsMode::No) {
             None => connect(address).await?.into(),
             Some(certificates) => {
                 match Stream::connect(connect(address).await?, &address.host, &certificates).await {
                     // The other node does not know TLS yet.
-                    Err(_) if certificates.wanted == Wanted::Optional => connect(address).await?.into(),
+                    Err(_) if certificates.wanted == TlsMode::Optional => connect(address).await?.into(),
                     secure => secure?,
                 }
             }
@@ -436,9 +436,9 @@ impl Peers {
     }
 
     /// Sends a message to every peer to which there is a link.
-    pub fn tell_all(&self, service: u8, body: &Bytes) {
+    pub fn broadcast(&self, service: u8, body: &Bytes) {
         for link in self.links.read().values() {
-            link.connection.tell(service, body);
+            link.connection.send_one_way(service, body);
         }
     }
 
@@ -516,9 +516,9 @@ impl PeerService for NoService {
         Box::pin(async { Bytes::new() })
     }
 
-    fn tell(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) {}
+    fn on_message(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) {}
 
-    fn answers_big(&self, _: u8) -> bool {
+    fn has_large_replies(&self, _: u8) -> bool {
         false
     }
 

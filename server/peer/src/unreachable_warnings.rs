@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_stays_out_of_reach_is_told_of_seldom() {
+    fn warnings_about_an_unreachable_node_are_rate_limited() {
         let (mut lost, start) = (UnreachableWarnings::default(), Instant::now());
         let mut warned = (0..3600).filter(|second| lost.may_warn(start + Duration::from_secs(*second)));
         assert_eq!((warned.next(), warned.next(), warned.count()), (Some(5), Some(605), 4));

@@ -327,7 +327,7 @@ fn value(reader: &mut Reader<'_>, type_byte: u8, version: u16, templates: &Templ
             payload
         }
     };
-    Ok(FileValue::Payload(super::payload::footed(version, payload)))
+    Ok(FileValue::Payload(super::payload::with_footer(version, payload)))
 }
 
 /// The name of a module's type: nine characters of six bits, before a version of ten bits.

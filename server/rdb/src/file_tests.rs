@@ -1,7 +1,7 @@
 //! Tests of the reader of RDB files.
 
 use super::super::Writer;
-use super::super::file_writer::{FileWriter, Reads};
+use super::super::file_writer::{FileWriter, TargetServer};
 use super::*;
 use proptest::prelude::*;
 use std::fs::{self, File};
@@ -79,7 +79,7 @@ fn items_come_as_payloads() {
 fn what_is_written_reads_back() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("dump.rdb");
-    let mut writer = FileWriter::create(&path, Reads::Redis).unwrap();
+    let mut writer = FileWriter::create(&path, TargetServer::Redis).unwrap();
     let records = records(&sample()).unwrap();
     for record in &records {
         match record {

@@ -23,18 +23,18 @@ pub fn first_aux_field(bytes: &[u8], name: &[u8]) -> Option<Vec<u8>> {
 
 /// The file that a symbolic link names. A rename would replace the link itself.
 fn target_of(path: &Path) -> PathBuf {
-    let followed = |path: &PathBuf| Some(directory_of(path).join(fs::read_link(path).ok()?));
+    let followed = |path: &PathBuf| Some(parent_dir(path).join(fs::read_link(path).ok()?));
     // As many links as Linux follows.
     std::iter::successors(Some(path.to_owned()), followed).take(40).last().unwrap_or_default()
 }
 
-fn directory_of(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The server that the file is written for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reads {
+pub enum TargetServer {
     /// Redis, and Valkey if no field of a hash expires.
     Redis,
     /// Valkey from version 9 on.
@@ -48,7 +48,7 @@ pub struct FileWriter {
     /// The path of the temporary file.
     part: PathBuf,
     out: BufWriter<File>,
-    reads: Reads,
+    reads: TargetServer,
     version: u16,
     is_complete: bool,
 }
@@ -62,7 +62,7 @@ impl Drop for FileWriter {
 }
 
 impl FileWriter {
-    pub fn create(path: &Path, reads: Reads) -> io::Result<Self> {
+    pub fn create(path: &Path, reads: TargetServer) -> io::Result<Self> {
         let path = &target_of(path);
         let part = path.with_added_extension("part");
         Self::begin(path, File::create(&part)?, part, reads)
@@ -78,16 +78,16 @@ impl FileWriter {
         let mut prefix = name.to_owned();
         prefix.push(".");
         let (file, part) =
-            tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(directory_of(path))?.keep()?;
-        Self::begin(path, file, part, Reads::Redis)
+            tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(parent_dir(path))?.keep()?;
+        Self::begin(path, file, part, TargetServer::Redis)
     }
 
-    fn begin(path: &Path, file: File, part: PathBuf, reads: Reads) -> io::Result<Self> {
+    fn begin(path: &Path, file: File, part: PathBuf, reads: TargetServer) -> io::Result<Self> {
         let mut out = BufWriter::with_capacity(READ_BYTES, file);
         out.write_all(match reads {
             // The version is known at the end.
-            Reads::Redis => b"REDIS0000",
-            Reads::Valkey => b"VALKEY080",
+            TargetServer::Redis => b"REDIS0000",
+            TargetServer::Valkey => b"VALKEY080",
         })?;
         Ok(Self { path: path.to_owned(), part, out, reads, version: super::VERSION_WRITTEN, is_complete: false })
     }
@@ -122,8 +122,8 @@ impl FileWriter {
         let (value, _checksum) = payload.split_last_chunk::<8>().ok_or_else(malformed)?;
         let (value, version) = value.split_last_chunk::<2>().ok_or_else(malformed)?;
         let translated = match self.reads {
-            Reads::Redis => None,
-            Reads::Valkey => valkey::translated(value).map_err(|_| malformed())?,
+            TargetServer::Redis => None,
+            TargetServer::Valkey => valkey::translated(value).map_err(|_| malformed())?,
         };
         let value = translated.as_deref().unwrap_or(value);
         let (type_byte, value) = value.split_first().ok_or_else(malformed)?;
@@ -137,14 +137,14 @@ impl FileWriter {
 
     /// Whether only Redis from version 7.4 on can read it, because fields of hashes expire.
     pub fn has_timed_fields(&self) -> bool {
-        self.reads == Reads::Redis && self.version >= super::VERSION_OF_TIMED_HASHES
+        self.reads == TargetServer::Redis && self.version >= super::VERSION_OF_TIMED_HASHES
     }
 
     /// Completes the file and renames it to the target. The data and the rename are synced when this returns.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.write_all(&[END])?;
         self.out.flush()?;
-        if self.reads == Reads::Redis {
+        if self.reads == TargetServer::Redis {
             self.out.get_ref().write_all_at(format!("{:04}", self.version).as_bytes(), 5)?;
         }
         let (mut sum, mut written, mut buffer) = (0, File::open(&self.part)?, vec![0; READ_BYTES]);
@@ -160,6 +160,6 @@ impl FileWriter {
         self.out.get_ref().sync_all()?;
         fs::rename(&self.part, &self.path)?;
         self.is_complete = true;
-        File::open(directory_of(&self.path))?.sync_all()
+        File::open(parent_dir(&self.path))?.sync_all()
     }
 }

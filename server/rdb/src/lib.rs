@@ -23,7 +23,7 @@ pub mod valkey;
 mod write;
 pub mod ziplist;
 
-pub use payload::{Accepted, Opened, VERSION_OF_TIMED_HASHES, VERSION_WRITTEN, open, seal, seal_as};
+pub use payload::{PayloadVersions, VERSION_OF_TIMED_HASHES, VERSION_WRITTEN, VerifiedPayload, open, seal, seal_as};
 pub use read::Reader;
 pub use write::Writer;
 
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn restored(payload: &[u8]) -> Option<Vec<u8>> {
-        let mut reader = Reader::new(open(payload, Accepted::UpToRedis74)?.body);
+        let mut reader = Reader::new(open(payload, PayloadVersions::UpToRedis74)?.body);
         if reader.byte() != Ok(TYPE_STRING) {
             return None;
         }
@@ -143,7 +143,7 @@ mod tests {
                 changed[at] = byte;
             }
             if changed != payload {
-                prop_assert_eq!(open(&changed, Accepted::AnyVersion), None);
+                prop_assert_eq!(open(&changed, PayloadVersions::AnyVersion), None);
             }
             let mut body = &changed[..changed.len() - 10];
             if cut % 3 == 0 && !body.is_empty() {
@@ -158,7 +158,7 @@ mod tests {
 
         #[test]
         fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
-            let _ = open(&bytes, Accepted::AnyVersion);
+            let _ = open(&bytes, PayloadVersions::AnyVersion);
             if let Ok(string) = Reader::new(&bytes).string() {
                 prop_assert!(string.len() <= bytes.len() * lzf::RATIO_MAX);
             }

@@ -67,17 +67,17 @@ fn place(bytes: &[u8], at: usize) -> usize {
 /// set. The bytes of successive strings are numbered consecutively, so a number below `start` belongs to an earlier
 /// string.
 #[derive(Default)]
-struct Seen {
+struct MatchTable {
     numbers: Vec<u32>,
     start: u32,
     end: u32,
 }
 
 thread_local! {
-    static SEEN: RefCell<Seen> = RefCell::default();
+    static MATCH_TABLE: RefCell<MatchTable> = RefCell::default();
 }
 
-impl Seen {
+impl MatchTable {
     /// Starts a new string of this length, which invalidates all earlier positions.
     fn begin(&mut self, length: u32) {
         self.start = self.end;
@@ -140,13 +140,13 @@ impl Output {
 /// so that payloads are the same.
 pub fn compress(bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
     let length = u32::try_from(bytes.len()).ok().filter(|length| *length > 0)?;
-    SEEN.with_borrow_mut(|seen| {
+    MATCH_TABLE.with_borrow_mut(|seen| {
         seen.begin(length);
         compress_with(seen, bytes, length_max)
     })
 }
 
-fn compress_with(seen: &mut Seen, bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
+fn compress_with(seen: &mut MatchTable, bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
     let mut out = Output { bytes: vec![0], header_at: 0 };
     let mut at = 0;
     while at + 2 < bytes.len() {
@@ -212,17 +212,17 @@ mod tests {
     /// A shared table gives the same results as a new one, whatever strings came before, and also where its numbers
     /// start again.
     #[test]
-    fn strings_know_nothing_of_each_other() {
+    fn the_shared_table_does_not_affect_the_output() {
         let strings: Vec<Vec<u8>> = (0..200usize)
             .map(|number| (0..number * 3).map(|at| ((at * at / 7 + number % 5) % 11) as u8).collect())
             .collect();
-        let mut shared = Seen::default();
+        let mut shared = MatchTable::default();
         for (number, string) in strings.iter().enumerate() {
             if number % 50 == 49 {
                 shared.end = u32::MAX - 300;
             }
             let length_max = string.len().saturating_sub(4);
-            let mut own = Seen::default();
+            let mut own = MatchTable::default();
             own.begin(string.len() as u32);
             shared.begin(string.len() as u32);
             assert_eq!(compress_with(&mut shared, string, length_max), compress_with(&mut own, string, length_max));
@@ -231,7 +231,7 @@ mod tests {
 
     /// Regression test: these inputs took minutes when compression was quadratic.
     #[test]
-    fn long_repetitions_take_time_by_their_length() {
+    fn long_repetitions_compress_in_linear_time() {
         for unit in [&b"\0"[..], b"<tr><td>0.00</td></tr>\n"] {
             let text = unit.repeat((16 << 20) / unit.len());
             let compressed = compress(&text, text.len() - 4).expect("it is shorter");

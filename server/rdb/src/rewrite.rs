@@ -1,8 +1,8 @@
 //! Changes payloads of other servers before they are restored here.
 
-use super::payload::{VERSION_OF_TIMED_HASHES, VERSION_OF_VALKEY_9, footed};
+use super::payload::{VERSION_OF_TIMED_HASHES, VERSION_OF_VALKEY_9, with_footer};
 use super::skip::skip_key_metadata;
-use super::{Accepted, KEY_METADATA, Malformed, Reader, Writer, packed};
+use super::{KEY_METADATA, Malformed, PayloadVersions, Reader, Writer, packed};
 use std::borrow::Cow;
 
 /// A field of a hash, its value, and when it expires.
@@ -14,14 +14,14 @@ pub fn portable(payload: &[u8]) -> Option<Vec<u8>> {
     let (rest, checksum) = payload.split_last_chunk::<8>()?;
     let (body, version) = rest.split_last_chunk::<2>()?;
     let (has_metadata, has_checksum) = (body.first() == Some(&KEY_METADATA), *checksum != [0; 8]);
-    if has_checksum && (!has_metadata || super::open(payload, Accepted::AnyVersion).is_none()) {
+    if has_checksum && (!has_metadata || super::open(payload, PayloadVersions::AnyVersion).is_none()) {
         return None;
     }
     let mut reader = Reader::new(body);
     if has_metadata {
         reader.byte().and_then(|_| skip_key_metadata(&mut reader)).ok()?;
     }
-    Some(footed(u16::from_le_bytes(*version), reader.rest().to_vec()))
+    Some(with_footer(u16::from_le_bytes(*version), reader.rest().to_vec()))
 }
 
 /// Maps the field expiry times in a hash's payload through `change`. Returns `None` if the type has no such times, or
@@ -29,7 +29,7 @@ pub fn portable(payload: &[u8]) -> Option<Vec<u8>> {
 pub fn with_field_expiry(payload: &[u8], change: impl Fn(u64) -> u64) -> Option<Vec<u8>> {
     // Check the type first, to avoid computing the checksum of other values.
     payload.first().filter(|kind| (super::TYPE_HASH_METADATA_PRE_GA..=super::TYPE_HASH_LISTPACK_EX).contains(kind))?;
-    let body = super::open(payload, Accepted::AnyVersion)?.body;
+    let body = super::open(payload, PayloadVersions::AnyVersion)?.body;
     let version = u16::from_le_bytes(*payload[body.len()..].first_chunk()?);
     let mut fields = fields(body, version).ok()?;
     fields.iter_mut().for_each(|(.., at)| *at = at.map(&change));
@@ -82,9 +82,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_goes_and_a_checksum_comes() {
-        let plain = footed(13, b"\0\x01x".to_vec());
-        let mut with_metadata = footed(13, b"\xf3\x01abcd\x02\x07\0\0\x01x".to_vec());
+    fn key_metadata_is_stripped_and_a_checksum_added() {
+        let plain = with_footer(13, b"\0\x01x".to_vec());
+        let mut with_metadata = with_footer(13, b"\xf3\x01abcd\x02\x07\0\0\x01x".to_vec());
         assert_eq!(portable(&with_metadata).as_ref(), Some(&plain));
         assert_eq!(portable(b"\0\x01x\x0d\0\0\0\0\0\0\0\0\0").as_ref(), Some(&plain));
         assert_eq!(portable(&plain), None);
@@ -96,7 +96,7 @@ mod tests {
     fn fields_get_other_expiry_times_in_each_encoding() {
         let listpack = packed::frame(6, b"\x81a\x02\x81x\x02\x05\x01\x81b\x02\x81y\x02\x00\x01");
         let listpack = [&[listpack.len() as u8][..], &listpack].concat();
-        let expected = footed(12, b"\x18\x0f\0\0\0\0\0\0\0\x02\x01\x01a\x01x\0\x01b\x01y".to_vec());
+        let expected = with_footer(12, b"\x18\x0f\0\0\0\0\0\0\0\x02\x01\x01a\x01x\0\x01b\x01y".to_vec());
         for (version, body) in [
             (12, b"\x18\x05\0\0\0\0\0\0\0\x02\x01\x01a\x01x\0\x01b\x01y".to_vec()),
             (12, b"\x16\x02\x05\x01a\x01x\0\x01b\x01y".to_vec()),
@@ -104,8 +104,8 @@ mod tests {
             (12, [&b"\x17"[..], &listpack].concat()),
             (80, b"\x16\x02\x01a\x01x\x05\0\0\0\0\0\0\0\x01b\x01y\xff\xff\xff\xff\xff\xff\xff\xff".to_vec()),
         ] {
-            assert_eq!(with_field_expiry(&footed(version, body), |at| at + 10).as_ref(), Some(&expected));
+            assert_eq!(with_field_expiry(&with_footer(version, body), |at| at + 10).as_ref(), Some(&expected));
         }
-        assert_eq!(with_field_expiry(&footed(12, b"\0\x01x".to_vec()), |at| at + 10), None);
+        assert_eq!(with_field_expiry(&with_footer(12, b"\0\x01x".to_vec()), |at| at + 10), None);
     }
 }

@@ -228,7 +228,7 @@ fn entries(listpack: Cow<'_, [u8]>) -> Result<Cow<'_, [u8]>, Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Accepted, TYPE_STREAM_3, TYPE_STREAM_4, open, seal};
+    use crate::{PayloadVersions, TYPE_STREAM_3, TYPE_STREAM_4, open, seal};
     use proptest::prelude::*;
 
     fn sample() -> Stream<'static> {
@@ -254,7 +254,7 @@ mod tests {
     fn body() -> Vec<u8> {
         let mut writer = Writer::new(TYPE_STREAM_2);
         sample().write(&mut writer, |entries| entries.len());
-        open(&seal(writer), Accepted::UpToRedis74).expect("a payload").body[1..].to_vec()
+        open(&seal(writer), PayloadVersions::UpToRedis74).expect("a payload").body[1..].to_vec()
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(super) struct Bind {
 }
 
 /// The four ports and the sockets bound to them.
-pub(super) struct Bound {
+pub(super) struct BoundSockets {
     pub addresses: Vec<IpAddr>,
     pub client: Vec<TcpListener>,
     /// Listeners of `tls-port`.
@@ -33,7 +33,7 @@ pub(super) struct Bound {
 
 /// The addresses that other nodes and clients are given.
 #[derive(Debug, Clone)]
-pub(super) struct Advertised {
+pub(super) struct AdvertisedAddresses {
     pub client: HostPort,
     pub cluster: HostPort,
     pub peer: HostPort,
@@ -55,8 +55,8 @@ pub(super) struct Unreachable(Arc<Mutex<Vec<String>>>);
 impl Unreachable {
     /// Checks that the node can connect to itself at the addresses that it advertises. This runs as soon as its sockets
     /// listen, before the node has joined a cluster: a wrong peer address may be why it cannot join.
-    pub async fn check(self, advertised: Advertised) {
-        let Advertised { client, cluster, peer } = advertised;
+    pub async fn check(self, advertised: AdvertisedAddresses) {
+        let AdvertisedAddresses { client, cluster, peer } = advertised;
         tokio::join!(
             self.check_one("advertise-client", client),
             self.check_one("advertise-cluster", cluster),
@@ -111,7 +111,7 @@ const OFFSETS: [(SettingName, u16); 3] =
     [(setting!("cluster-port"), 1000), (setting!("peer-port"), 10_000), (setting!("http-port"), 2000)];
 
 /// Binds all ports, and records in the settings which they are.
-pub(super) fn bind(settings: &Settings) -> Result<Bound, (Failure, String)> {
+pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String)> {
     let binds = resolve(&settings.words(setting!("bind"))).map_err(misconfigured)?;
     let (addresses, client) =
         bind_port(&binds, setting!("port"), settings.number(setting!("port")) as u16).map_err(failed)?;
@@ -138,12 +138,12 @@ pub(super) fn bind(settings: &Settings) -> Result<Bound, (Failure, String)> {
         port => bind_port(&binds, setting!("tls-port"), port).map_err(failed)?.1,
     };
     let [cluster, peer, http] = others.try_into().map_err(|_| failed("three other ports"))?;
-    Ok(Bound { addresses, client, secure, cluster, peer, http })
+    Ok(BoundSockets { addresses, client, secure, cluster, peer, http })
 }
 
 fn note(settings: &Settings, name: SettingName, sockets: &[TcpListener]) -> Result<(), String> {
     let port = sockets.first().ok_or("nothing to bind")?.local_addr().map_err(|error| error.to_string())?.port();
-    settings.settle(name, &port.to_string());
+    settings.record_actual(name, &port.to_string());
     Ok(())
 }
 
@@ -226,7 +226,7 @@ fn is_missing(error: &io::Error) -> bool {
 }
 
 /// The addresses to advertise: those that were set, else the first that is bound, else one of this machine.
-pub(super) fn advertise(settings: &Settings, addresses: &[IpAddr]) -> Advertised {
+pub(super) fn advertise(settings: &Settings, addresses: &[IpAddr]) -> AdvertisedAddresses {
     let host = host(addresses);
     let one = |name: SettingName, port: SettingName| {
         let port = settings.number(port) as u16;
@@ -235,7 +235,7 @@ pub(super) fn advertise(settings: &Settings, addresses: &[IpAddr]) -> Advertised
             .and_then(|text| parse_host_port(&text))
             .unwrap_or_else(|| HostPort { host: host.clone(), port })
     };
-    Advertised {
+    AdvertisedAddresses {
         client: one(setting!("advertise-client"), setting!("port")),
         cluster: one(setting!("advertise-cluster"), setting!("cluster-port")),
         peer: one(setting!("advertise-peer"), setting!("peer-port")),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_wins_and_what_does_not_fit_is_refused() {
+    fn explicit_addresses_win_and_invalid_ones_are_refused() {
         let settings = settings(&[("advertise-cluster", "cache.example:7000"), ("port", "7777")]);
         let advertised = advertise(&settings, &["0.0.0.0".parse().unwrap()]);
         assert_eq!(advertised.cluster.to_string(), "cache.example:7000");

@@ -41,14 +41,14 @@ impl CertificateFiles {
                 }
             }
             tokio::time::sleep(RENEWAL_PERIOD).await;
-            if let Err(error) = self.take_over() {
+            if let Err(error) = self.reload() {
                 tracing::warn!(error, "the earlier certificates stay in use");
             }
         }
     }
 
     /// Reloads the configured certificates if they have changed.
-    pub fn take_over(&self) -> Result<(), String> {
+    pub fn reload(&self) -> Result<(), String> {
         let Some(certificates) = &self.loaded else {
             let is_wanted = self.settings.text(setting!("tls-cert-file")).is_some()
                 || self.settings.get(setting!("tls-cluster")) != "no";

@@ -14,7 +14,7 @@ const CLIENTS_MIN: u64 = 1;
 
 /// Raises the soft limit to what the highest `maxclients` needs. Where that is not possible, lowers `maxclients` to
 /// what the limit allows, as Redis does, and has CONFIG SET refuse more.
-pub(super) fn provide(settings: &Settings) {
+pub(super) fn raise_limit(settings: &Settings) {
     let limit = getrlimit(Resource::Nofile);
     let mut current = limit.current.unwrap_or(u64::MAX);
     let raised = WANTED_MAX.min(limit.maximum.unwrap_or(u64::MAX));
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_are_kept_for_the_node_itself() {
+    fn descriptors_are_reserved_for_the_node() {
         assert_eq!(clients(10_448), 10_000);
         assert_eq!(clients(1024), 576);
         assert_eq!(clients(256), 128);

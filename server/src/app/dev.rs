@@ -20,7 +20,7 @@ const GRACE_SECONDS: &str = "1";
 /// How long all nodes may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of the readiness poll.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// The ports of one node.
 #[derive(Debug, Clone, Copy)]
@@ -92,7 +92,7 @@ async fn cluster(ports: &[Ports], replicas: u8, directory: &Path) -> Outcome {
     };
     say("\nstopping");
     for member in &members {
-        tell(member, Signal::TERM);
+        send_signal(member, Signal::TERM);
     }
     let stopped = async {
         for member in &mut members {
@@ -183,7 +183,7 @@ async fn wait_until_ready(members: &mut [Member]) -> Outcome {
                 let port = member.ports.client;
                 return Err(failed(format!("the node at port {port} is not ready: {why}\n{}", tail(&member.log))));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_PERIOD).await;
         }
     }
     Ok(())
@@ -231,7 +231,7 @@ fn introduce(members: &[Member], directory: &Path) {
     ));
 }
 
-fn tell(member: &Member, signal: Signal) {
+fn send_signal(member: &Member, signal: Signal) {
     let pid = member.child.id().and_then(|pid| Pid::from_raw(pid as i32));
     if let Some(pid) = pid {
         let _ = kill_process(pid, signal);

@@ -17,15 +17,15 @@ pub(super) fn forbid() {
 
 /// Allows huge pages, for memory that is used from now on, once there is enough data and the limit (0: none) is not too
 /// low. Forbids them again if the limit has become too low. `allowed` is the state so far; returns the new one.
-pub(super) fn settle(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
-    let worth = are_worth(allowed, data_bytes, limit_bytes);
+pub(super) fn update(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
+    let worth = are_worthwhile(allowed, data_bytes, limit_bytes);
     if worth != allowed {
         set_forbidden(!worth);
     }
     worth
 }
 
-fn are_worth(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
+fn are_worthwhile(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
     (allowed || data_bytes >= WORTH_BYTES) && (limit_bytes == 0 || limit_bytes >= WORTH_LIMIT_BYTES)
 }
 
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn much_data_and_no_small_limit_make_them_worth_it() {
+    fn huge_pages_need_enough_data_and_a_high_limit() {
         for (allowed, data, limit, expected) in [
             (false, 0, 0, false),
             (false, WORTH_BYTES, 0, true),
@@ -49,7 +49,7 @@ mod tests {
             (true, WORTH_BYTES, WORTH_LIMIT_BYTES - 1, false),
             (false, WORTH_BYTES, WORTH_LIMIT_BYTES, true),
         ] {
-            assert_eq!(are_worth(allowed, data, limit), expected, "{allowed} {data} {limit}");
+            assert_eq!(are_worthwhile(allowed, data, limit), expected, "{allowed} {data} {limit}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Scans the items that this node leads for big keys and memory use by prefix ([`Sizes`]).
+//! Scans the items that this node leads for big keys and memory use by prefix ([`SizeScan`]).
 //!
 //! The scan takes less than 1 % of a core, and runs only if the data has changed.
 
@@ -10,7 +10,7 @@ use larder_engine::exec::context::type_name;
 use larder_engine::node::NodePort;
 use larder_keyspace::ValueRef;
 use larder_replication::partition::{Partition, PartitionState, Role};
-use larder_telemetry::{Item, KeyUse, Sizes};
+use larder_telemetry::{KeyUse, ScannedItem, SizeScan};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,11 +28,11 @@ pub(super) async fn run(node: Arc<Node>) {
         let begun = Instant::now();
         let dataset: usize = node.partitions().iter().map(|partition| partition.memory_bytes()).sum();
         let delimiter = node.settings.get(setting!("key-prefix-delimiter"));
-        let state = Some((writes(&node.stats), node.log_position(), node.leadership(), dataset, delimiter));
+        let state = Some((writes(&node.stats), node.log_position(), node.leader_fingerprint(), dataset, delimiter));
         if state != before {
             before = state;
             for partition in node.partitions() {
-                let found = look_through(partition, &node.stats.key_use).await;
+                let found = scan_partition(partition, &node.stats.key_use).await;
                 node.stats.key_use.set_sizes(partition.id().0, found, clock::boot_ns());
                 tokio::time::sleep(PAUSE).await;
             }
@@ -48,14 +48,14 @@ fn leads(state: &PartitionState) -> bool {
 }
 
 /// Scans one partition; `None` if this node does not lead it.
-async fn look_through(partition: &Partition, key_use: &KeyUse) -> Option<Sizes> {
+async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<SizeScan> {
     let mut sizes = key_use.begin_sizes();
     let databases = {
         let state = partition.locked().await;
         if !leads(&state) {
             return None;
         }
-        state.keyspace.figures(state.clock)
+        state.keyspace.stats(state.clock)
     };
     for (database, _) in databases {
         let mut position = Some(0);
@@ -68,7 +68,7 @@ async fn look_through(partition: &Partition, key_use: &KeyUse) -> Option<Sizes> 
                 let now = clock::unix_ms().max(state.clock);
                 state.keyspace.select(database);
                 position = state.keyspace.survey(from, SLICE_ITEMS, now, &mut |key, item, bytes| {
-                    sizes.add(&Item {
+                    sizes.add(&ScannedItem {
                         database: database.0,
                         key,
                         kind: type_name(item.value),
@@ -101,7 +101,7 @@ mod tests {
     use larder_keyspace::{Deadline, HashSeed};
 
     #[tokio::test]
-    async fn what_a_leader_has_is_found() {
+    async fn the_scan_finds_the_items_of_a_leader() {
         let partition = Partition::new(PartitionId(0), HashSeed::default(), Role::Solo);
         {
             let mut state = partition.lock();
@@ -116,12 +116,12 @@ mod tests {
         }
         let key_use = KeyUse::default();
         key_use.configure(":", 1);
-        key_use.set_sizes(0, look_through(&partition, &key_use).await, 0);
+        key_use.set_sizes(0, scan_partition(&partition, &key_use).await, 0);
         let report = key_use.report(0);
         let biggest = &report.big[0];
         assert_eq!((&biggest.name.key[..], biggest.name.database, biggest.elements), (&b"other"[..], 3, 5000));
         assert_eq!((report.prefixes[0].1.keys, report.without.keys), (3 * SLICE_ITEMS as u64, 1));
         partition.lock().role = Role::Follower(None);
-        assert!(look_through(&partition, &key_use).await.is_none());
+        assert!(scan_partition(&partition, &key_use).await.is_none());
     }
 }

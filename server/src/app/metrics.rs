@@ -4,14 +4,14 @@
 use super::node::Node;
 use super::overview;
 use larder_base::clock;
-use larder_cluster::moves::moves;
-use larder_cluster::scaling::advise;
+use larder_cluster::admin::rebalancing::moves;
+use larder_cluster::admin::scaling::advise;
 use larder_commands::cluster::larder::top;
-use larder_engine::node::{DatabaseMemory, FollowState, Followed, NodePort};
+use larder_engine::node::{DatabaseMemory, FollowState, NodePort, ReplicationSource};
 use larder_engine::spec::table;
 use larder_engine::{Family, Handler};
 use larder_replication::partition::{Contention, Role};
-use larder_telemetry::{KeyReport, PrefixFigures};
+use larder_telemetry::{KeyReport, PrefixStats};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -241,7 +241,7 @@ fn slots(page: &mut Page, report: &KeyReport) {
 /// REPLICAOF metrics, on the node that received the command.
 fn following(page: &mut Page, node: &Node) {
     let followed = node.followed().map(|one| (format!("{}:{}", one.host, one.port), one));
-    let mut gauge = |name: &str, help: &str, value: fn(&Followed) -> u64| {
+    let mut gauge = |name: &str, help: &str, value: fn(&ReplicationSource) -> u64| {
         page.about(name, "gauge", help);
         followed.iter().for_each(|(source, one)| page.sample(name, &[("source", source)], value(one)));
     };
@@ -254,12 +254,12 @@ fn following(page: &mut Page, node: &Node) {
     gauge(
         "source_behind_bytes",
         "Bytes received from the REPLICAOF source and not applied yet.",
-        Followed::behind_bytes,
+        ReplicationSource::behind_bytes,
     );
 }
 
 /// Selects one of the stats of a prefix.
-type Figure = fn(&PrefixFigures) -> u64;
+type PrefixStat = fn(&PrefixStats) -> u64;
 
 /// Keys by prefix. There is a bounded number of series, those of the prefixes that take most memory. There are none if
 /// `http-keys` hides key names.
@@ -270,9 +270,9 @@ fn prefixes(page: &mut Page, node: &Node, report: KeyReport) {
     // In Prometheus an empty label equals a missing one, so keys that begin with the delimiter are among those without
     // a prefix.
     let mut without = (Vec::new(), report.without);
-    report.prefixes.extract_if(.., |(prefix, _)| prefix.is_empty()).for_each(|(_, figures)| without.1 += figures);
+    report.prefixes.extract_if(.., |(prefix, _)| prefix.is_empty()).for_each(|(_, stats)| without.1 += stats);
     let all = || report.prefixes.iter().chain(is_shown.then_some(&without));
-    let metrics: [(&str, &str, &str, Figure); 5] = [
+    let metrics: [(&str, &str, &str, PrefixStat); 5] = [
         ("prefix_keys", "gauge", "Keys that the node leads, by prefix, as of the last scan (http-keys).", |one| {
             one.keys
         }),
@@ -285,10 +285,10 @@ fn prefixes(page: &mut Page, node: &Node, report: KeyReport) {
         }),
         ("prefix_evicted_keys_total", "counter", "Keys evicted, by prefix, estimated from samples.", |one| one.evicted),
     ];
-    for (name, kind, help, figure) in metrics {
+    for (name, kind, help, stat) in metrics {
         page.about(name, kind, help);
-        for (prefix, figures) in all() {
-            page.sample(name, &[("prefix", &top::text(prefix))], figure(figures));
+        for (prefix, stats) in all() {
+            page.sample(name, &[("prefix", &top::text(prefix))], stat(stats));
         }
     }
 }
@@ -305,7 +305,7 @@ fn cores(page: &mut Page, node: &Node) {
         page.sample("core_sleeps_total", &[("core", &core)], metrics.worker_park_count(0));
     }
 
-    let Contention { locks, waits, waited, timed_holds, held, shares_kept, shares_crossed } =
+    let Contention { locks, waits, waited, timed_holds, held, sub_batches_kept, sub_batches_crossed } =
         node.cluster.routes().partitions().iter().map(|partition| partition.contention()).sum();
     page.about("partition_locks_total", "counter", "Times that a partition's lock was taken.");
     page.sample("partition_locks_total", &[], locks);
@@ -317,8 +317,8 @@ fn cores(page: &mut Page, node: &Node) {
     page.sample("partition_lock_hold_seconds_count", &[], timed_holds);
     let help = "Sub-batches submitted to Raft groups, by whether they crossed to another core.";
     page.about("group_shares_total", "counter", help);
-    page.sample("group_shares_total", &[("core", "same")], shares_kept);
-    page.sample("group_shares_total", &[("core", "other")], shares_crossed);
+    page.sample("group_shares_total", &[("core", "same")], sub_batches_kept);
+    page.sample("group_shares_total", &[("core", "other")], sub_batches_crossed);
 }
 
 fn cluster(page: &mut Page, node: &Node) {
@@ -348,20 +348,20 @@ fn cluster(page: &mut Page, node: &Node) {
     let away = state.nodes.values().filter(|record| record.away).count();
     let help = "Nodes unreachable for longer than repair-after, whose replicas are rebuilt on others.";
     page.gauge("cluster_nodes_away", help, away);
-    let figures = node.cluster.all_figures();
-    let left = moves(&state, &figures, |_| true).1.unwrap_or_default();
-    page.gauge("copies_moving", "Replicas that rebalancing has yet to transfer.", left.copies);
+    let stats = node.cluster.all_stats();
+    let left = moves(&state, &stats, |_| true).1.unwrap_or_default();
+    page.gauge("copies_moving", "Replicas that rebalancing has yet to transfer.", left.replicas);
     page.gauge(
         "copies_moving_bytes",
         "In-memory size of the data that rebalancing has yet to transfer.",
         left.bytes_left,
     );
-    if let Some(scaling) = advise(&state, &figures) {
+    if let Some(scaling) = advise(&state, &stats) {
         let help = "Recommended number of nodes, by memory and CPU use; absent during rebalancing.";
         page.gauge("cluster_nodes_wanted", help, scaling.wanted);
     }
-    let refilled = &node.stats.copies_refilled;
-    page.counter("copies_refilled_total", "Replicas that were resynced from another replica.", refilled);
+    let resynced = &node.stats.replicas_resynced;
+    page.counter("copies_refilled_total", "Replicas that were resynced from another replica.", resynced);
     page.gauge("cluster_epoch", "Version of the placement.", topology.epoch);
     let losses: u64 = state.partitions.iter().map(|record| u64::from(record.losses)).sum();
     page.about(

@@ -1,33 +1,33 @@
 //! The program: command line, wiring, start and stop. It implements the traits through which lower modules call upward.
 
 mod addresses;
-mod alive;
-mod asking;
 mod backup;
 mod certificates;
+mod checkpointer;
 mod cli;
+mod client_handoff;
 mod descriptors;
 mod dev;
-mod ending;
-mod farewell;
 mod huge_pages;
 mod key_sizes;
-mod keyspace_figures;
+mod keyspace_stats;
+mod liveness;
 mod loading;
 mod metrics;
 mod node;
+mod node_client;
 mod operator;
 mod overview;
 mod pages;
-mod replica;
+mod replicaof;
 mod sampler;
-mod saving;
 mod secret;
-mod sending;
 mod serve;
+mod shutdown;
 mod signals;
 mod slot_sizes;
 mod stop;
+mod sync_sender;
 mod system;
 mod takeover;
 mod unloaded;
@@ -49,7 +49,7 @@ enum Failure {
     /// The node cannot be reached.
     Unreachable = 3,
     /// The cluster is unhealthy (`larder status`).
-    Unwell = 4,
+    Unhealthy = 4,
 }
 
 impl From<Failure> for ExitCode {

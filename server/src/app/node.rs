@@ -1,34 +1,34 @@
 //! The node as commands and the HTTP port see it.
 
-use super::addresses::{Advertised, Unreachable};
-use super::alive::ensure_not_serving;
-use super::asking::{Access, peer_address};
+use super::addresses::{AdvertisedAddresses, Unreachable};
 use super::certificates::CertificateFiles;
+use super::checkpointer::Checkpointer;
+use super::liveness::ensure_not_serving;
 use super::loading::StartupLoad;
-use super::replica::Replica;
-use super::saving::{self, Saver};
-use super::sending::Sending;
+use super::node_client::{Access, peer_address};
+use super::replicaof::ReplicaOf;
 use super::stop::{self, StopSwitch};
-use super::unloaded::Unloaded;
-use super::{keyspace_figures, metrics, overview, slot_sizes, system};
+use super::sync_sender::SyncSender;
+use super::unloaded::UnloadedData;
+use super::{checkpointer, keyspace_stats, metrics, overview, slot_sizes, system};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::clock;
-use larder_base::ids::{CopyId, DatabaseNo, NodeNo, PartitionId};
-use larder_base::layout::{KeyOrder, KeyPlan, Layout};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{DatabaseNo, NodeNo, PartitionId, ReplicaId};
 use larder_base::libraries::Libraries;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, Topology};
 use larder_base::users::Users;
-use larder_cluster::directory::PartitionRecord;
-use larder_cluster::figures::{Figures, partition_bytes};
-use larder_cluster::keeping::Pace;
-use larder_cluster::moves::moves;
+use larder_cluster::admin::planning::plan;
+use larder_cluster::admin::rebalancing::moves;
+use larder_cluster::admin::scaling::advise;
+use larder_cluster::health::stats::{PeerStats, partition_bytes};
+use larder_cluster::metadata::PartitionRecord;
 use larder_cluster::node::ClusterNode;
-use larder_cluster::planning::plan;
-use larder_cluster::reconciler::outlook;
-use larder_cluster::scaling::advise;
+use larder_cluster::reconciler::repair_status;
+use larder_cluster::recovery::checkpoint::Pace;
 use larder_commands::cluster::larder::top;
 use larder_config::key_events::Classes;
 use larder_config::{DatabaseLimit, Settings, database_limits, setting};
@@ -36,12 +36,13 @@ use larder_engine::client::session::{Client, Clients, PortKind};
 use larder_engine::exec::observers::Observers;
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
-    ClusterStatus, DatabaseMemory, Followed, KeysUnmoved, KeyspaceFigures, Link, MemoryFigures, News, NodeFacts,
-    NodePort, SaveFigures, SaveOrder, SentKeys, SettingsStatus, ShutdownMode, SlotKeys, SlotSize, Unset, resolve_node,
+    CheckpointRequest, ClusterStatus, DatabaseMemory, KeyspaceStats, Link, MemoryStats, MergeError, NodeFacts,
+    NodePort, NodeReport, PersistenceStats, ReplicationSource, SentKeys, SettingsStatus, ShutdownMode, SlotKeys,
+    SlotSize, UpdateError, resolve_node,
 };
 use larder_keyspace::collections::limits::Limits;
 use larder_keyspace::{EvictionPolicy, LfuParameters};
-use larder_replication::partition::upkeep::Upkeep;
+use larder_replication::partition::maintenance::Maintenance;
 use larder_replication::partition::{Partition, Quota, Role};
 use larder_telemetry::{Probe, Stats, set_level};
 use rustls::ServerConfig;
@@ -63,18 +64,18 @@ pub(super) struct Node {
     pub facts: NodeFacts,
     pub cluster: Arc<ClusterNode>,
     /// Expiry and eviction.
-    pub upkeep: Arc<Upkeep>,
-    pub advertised: Advertised,
+    pub maintenance: Arc<Maintenance>,
+    pub advertised: AdvertisedAddresses,
     pub stop: Arc<StopSwitch>,
     /// Its cores; the cluster's tasks live on the first.
     pub cores: Vec<Handle>,
     pub startup_bytes: u64,
     pub peak_bytes: AtomicU64,
-    pub saver: Saver,
-    pub replica: Replica,
-    pub sending: Sending,
+    pub saver: Checkpointer,
+    pub replica: ReplicaOf,
+    pub sending: SyncSender,
     pub startup_load: StartupLoad,
-    pub unloaded: Arc<Unloaded>,
+    pub unloaded: Arc<UnloadedData>,
     /// The TLS certificates, if any.
     pub certificates: CertificateFiles,
     /// Advertised addresses at which the node cannot reach itself.
@@ -106,8 +107,8 @@ impl Node {
             limit_bytes: limit.bytes as usize,
             policy: policy_of(limit.policy),
         };
-        self.upkeep.allot(&limits.iter().map(quota).collect::<Vec<_>>());
-        self.upkeep.configure(live.maxmemory() as usize, policy, lfu);
+        self.maintenance.set_quotas(&limits.iter().map(quota).collect::<Vec<_>>());
+        self.maintenance.configure(live.maxmemory() as usize, policy, lfu);
         self.clients.scripts.limit_memory(live.maxmemory() as usize);
     }
 
@@ -119,7 +120,7 @@ impl Node {
     pub fn apply_limits(&self) {
         let limits = Limits::of(|name| self.settings.find(name));
         for partition in self.partitions() {
-            partition.soon(move |state| {
+            partition.run_or_defer(move |state| {
                 let level = state.level;
                 state.keyspace.set_limits(limits.at(level));
             });
@@ -144,8 +145,8 @@ impl Node {
         let observers = Observers::wanted(self);
         self.partitions().iter().for_each(|partition| partition.observe(observers.clone()));
         let live = self.settings.live();
-        let tells = live.key_events().are_wanted() || live.keeps_key_events();
-        self.upkeep.expire_promptly(tells && live.key_events().has(Classes::EXPIRED));
+        let tells = live.key_events().are_wanted() || live.stores_notifications();
+        self.maintenance.expire_promptly(tells && live.key_events().has(Classes::EXPIRED));
     }
 
     /// The number of the node that `name` means.
@@ -192,11 +193,11 @@ impl Node {
         if self.cluster.room().is_disk_full() {
             return Some("its disk is full, and it refuses writes until there is room".to_owned());
         }
-        let copies = self.cluster.copies();
-        if let Some(reason) = copies.kept().and_then(|kept| kept.failure()) {
+        let replicas = self.cluster.replicas();
+        if let Some(reason) = replicas.kept().and_then(|kept| kept.failure()) {
             return Some(format!("partitions wait for its checkpoint, which cannot be loaded now: {reason}"));
         }
-        if copies.journal().is_some_and(|log| log.is_full()) {
+        if replicas.wal().is_some_and(|log| log.is_full()) {
             return Some("its disk is full, so its replicas acknowledge no writes until there is room".to_owned());
         }
         let is_held_back = |partition: &Arc<Partition>| partition.is_rebuilding() && partition.role() == Role::Leader;
@@ -207,23 +208,23 @@ impl Node {
                     .to_owned(),
             );
         }
-        let has_failed = self.saver.figures(self).has_failed;
+        let has_failed = self.saver.stats(self).has_failed;
         has_failed.then(|| "its last checkpoint could not be saved; its log says why".to_owned())
     }
 
     /// Updates the status that this node reports to its peers.
-    pub(super) fn tell_news(&self) {
+    pub(super) fn publish_status(&self) {
         let databases = self.settings.live().databases();
         let highest = self.keyspace().databases.into_keys().next_back();
         let hidden_database = highest.map(|database| database.0).filter(|database| *database >= databases);
         self.unloaded.set_hidden_database(hidden_database, databases);
         self.replica.resume_release(self);
-        let trouble = self.disk_trouble().or_else(|| super::replica::abandoned_ttls(self));
+        let trouble = self.disk_trouble().or_else(|| super::replicaof::abandoned_ttls(self));
         let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
         let maxmemory = Some(self.settings.live().maxmemory());
-        self.cluster.member().set_news(News { follows, trouble, unloaded, hidden_database, maxmemory });
-        let is_limited = |(no, figures): (NodeNo, Figures)| no != self.cluster.no() && figures.news.maxmemory > Some(0);
-        self.settings.set_limited_elsewhere(self.cluster.all_figures().into_iter().any(is_limited));
+        self.cluster.member().set_news(NodeReport { follows, trouble, unloaded, hidden_database, maxmemory });
+        let is_limited = |(no, stats): (NodeNo, PeerStats)| no != self.cluster.no() && stats.news.maxmemory > Some(0);
+        self.settings.set_limited_elsewhere(self.cluster.all_stats().into_iter().any(is_limited));
     }
 }
 
@@ -246,12 +247,12 @@ impl NodePort for Node {
         self.apply_limits();
         self.apply_observers();
         self.apply_timing();
-        saving::apply(self);
+        checkpointer::apply(self);
         self.apply_key_use();
     }
 
-    fn take_certificates(&self) -> Result<(), String> {
-        self.certificates.take_over()
+    fn reload_certificates(&self) -> Result<(), String> {
+        self.certificates.reload()
     }
 
     fn stats(&self) -> &Stats {
@@ -262,21 +263,21 @@ impl NodePort for Node {
         &self.facts
     }
 
-    fn keyspace(&self) -> KeyspaceFigures {
+    fn keyspace(&self) -> KeyspaceStats {
         let now = clock::unix_ms();
-        let mut sum = KeyspaceFigures::default();
+        let mut sum = KeyspaceStats::default();
         for partition in self.partitions() {
             sum.bytes += partition.memory_bytes() as u64;
-            let databases = partition.see(|state| state.figures(now), |seen| seen.databases.clone());
-            for (database, figures) in databases {
-                sum.databases.entry(database).or_default().add(&figures);
+            let databases = partition.read_or_summary(|state| state.database_stats(now), |seen| seen.databases.clone());
+            for (database, stats) in databases {
+                sum.databases.entry(database).or_default().add(&stats);
             }
         }
         sum
     }
 
-    fn keyspace_of(&self, port: PortKind) -> BoxFuture<'static, KeyspaceFigures> {
-        keyspace_figures::figures(self.cluster.routes(), port, self.settings.live().databases())
+    fn keyspace_of(&self, port: PortKind) -> BoxFuture<'static, KeyspaceStats> {
+        keyspace_stats::stats(self.cluster.routes(), port, self.settings.live().databases())
     }
 
     fn blocking_keys(&self) -> (usize, usize) {
@@ -296,13 +297,13 @@ impl NodePort for Node {
     fn overdue_items(&self) -> usize {
         let now = clock::unix_ms();
         let states = self.partitions().iter().filter_map(|partition| partition.enter());
-        states.map(|mut state| state.keyspace.due(now, SLICE_ITEMS).len()).sum()
+        states.map(|mut state| state.keyspace.expired_keys(now, SLICE_ITEMS).len()).sum()
     }
 
-    fn memory(&self) -> MemoryFigures {
+    fn memory(&self) -> MemoryStats {
         let dataset: u64 = self.partitions().iter().map(|partition| partition.memory_bytes() as u64).sum();
-        let logs: u64 = self.cluster.copies().groups().iter().map(|group| group.log_bytes() as u64).sum();
-        let little = |client: &Arc<Client>| client.memory.little() + size_of::<Client>() as u64;
+        let logs: u64 = self.cluster.replicas().groups().iter().map(|group| group.log_bytes() as u64).sum();
+        let little = |client: &Arc<Client>| client.memory.small_bytes() + size_of::<Client>() as u64;
         let waiting: u64 = self.partitions().iter().map(|partition| partition.waiting().1 as u64).sum();
         let messages = self.clients.subscriptions.bytes() as u64
             + self.clients.other_nodes.bytes() as u64
@@ -310,10 +311,10 @@ impl NodePort for Node {
             + self.clients.tracking.bytes() as u64;
         let little: u64 = messages + waiting + self.clients.list().iter().map(little).sum::<u64>();
         self.cluster.room().set_overhead_bytes(little as usize);
-        let clients = little + self.clients.much() as u64;
+        let clients = little + self.clients.large_bytes() as u64;
         let used = dataset + logs + clients;
         let peak = self.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
-        MemoryFigures {
+        MemoryStats {
             used,
             peak,
             dataset,
@@ -326,7 +327,7 @@ impl NodePort for Node {
     }
 
     fn database_memory(&self) -> Vec<DatabaseMemory> {
-        let used = self.upkeep.used_of_quotas();
+        let used = self.maintenance.used_of_quotas();
         let limits = self.database_limits().into_iter();
         let memory = limits.map(|DatabaseLimit { database, bytes, policy }| DatabaseMemory {
             database: database.0,
@@ -351,16 +352,16 @@ impl NodePort for Node {
         stop::outcome(stage).boxed()
     }
 
-    fn save(&self, order: SaveOrder, everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
+    fn save(&self, order: CheckpointRequest, everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
         let Some(node) = self.me.upgrade() else {
             return futures::future::ready(Err("ERR this node is stopping".into())).boxed();
         };
-        let wait = order == SaveOrder::Wait;
+        let wait = order == CheckpointRequest::Wait;
         self.on_core(async move {
-            Saver::make_way(&node).await;
+            Checkpointer::abort_throttled(&node).await;
             let begun = match order {
-                SaveOrder::Queue => Ok(Saver::queue(&node)),
-                _ => Saver::begin(&node, Pace::Fast).map(Some),
+                CheckpointRequest::Queue => Ok(Checkpointer::queue(&node)),
+                _ => Checkpointer::begin(&node, Pace::Fast).map(Some),
             };
             let here = async {
                 match begun? {
@@ -373,7 +374,7 @@ impl NodePort for Node {
             };
             let elsewhere = async {
                 match everywhere {
-                    true => node.cluster.save_elsewhere(wait).await.map_err(|error| format!("ERR {error}")),
+                    true => node.cluster.checkpoint_peers(wait).await.map_err(|error| format!("ERR {error}")),
                     false => Ok(()),
                 }
             };
@@ -384,24 +385,24 @@ impl NodePort for Node {
     }
 
     fn persist_flush(&self, everywhere: bool) -> BoxFuture<'static, ()> {
-        let saving = self.me.upgrade().map(|node| self.cores[0].spawn(saving::persist_flush(node, everywhere)));
+        let saving = self.me.upgrade().map(|node| self.cores[0].spawn(checkpointer::persist_flush(node, everywhere)));
         futures::future::OptionFuture::from(saving).map(drop).boxed()
     }
 
-    fn saves(&self) -> SaveFigures {
-        self.saver.figures(self)
+    fn saves(&self) -> PersistenceStats {
+        self.saver.stats(self)
     }
 
     fn follow(&self, source: Option<(String, u16)>, user: &[u8]) -> Result<(), String> {
         self.replica.follow(self, source, user)
     }
 
-    fn followed(&self) -> Option<Followed> {
+    fn followed(&self) -> Option<ReplicationSource> {
         self.replica.followed()
     }
 
     fn abort_shutdown(&self) -> bool {
-        self.stop.call_off()
+        self.stop.cancel()
     }
 
     fn slot_keys(&self, database: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
@@ -422,27 +423,29 @@ impl NodePort for Node {
     }
 
     fn status(&self) -> BoxFuture<'static, ClusterStatus> {
-        self.tell_news();
+        self.publish_status();
         let state = self.cluster.state();
-        let figures = self.cluster.all_figures();
+        let stats = self.cluster.all_stats();
         let topology = self.topology();
         let is_reached = |no| topology.node(no).is_some_and(|node| node.connected);
-        let ((moves, moving), scaling) = (moves(&state, &figures, is_reached), advise(&state, &figures));
-        let loads = figures.iter().map(|(no, figures)| (no.0, figures.load())).collect();
+        let ((moves, moving), scaling) = (moves(&state, &stats, is_reached), advise(&state, &stats));
+        let loads = stats.iter().map(|(no, stats)| (no.0, stats.load())).collect();
         let ids = (0..state.partitions.len() as u16).map(PartitionId);
-        let partition_bytes = ids.map(|id| partition_bytes(&figures, id)).collect();
+        let partition_bytes = ids.map(|id| partition_bytes(&stats, id)).collect();
         let lacks_majority = |record: &PartitionRecord| {
-            let works = |copy: &&CopyId| is_reached(copy.node) && !state.is_dead(record, **copy);
+            let works = |replica: &&ReplicaId| is_reached(replica.node) && !state.is_dead(record, **replica);
             record.voters.iter().filter(works).count() <= record.voters.len() / 2
         };
         let stalled = (0..).zip(&state.partitions).filter(|(_, record)| lacks_majority(record));
-        let stalled = stalled.map(|(id, record)| (id, record.copies().map(|copy| copy.node.0).collect())).collect();
+        let stalled =
+            stalled.map(|(id, record)| (id, record.replicas().map(|replica| replica.node.0).collect())).collect();
         let members = state.nodes.keys();
-        let repairs = members.filter_map(|no| Some((no.0, outlook(self.cluster.member(), &state, *no)?))).collect();
+        let repairs =
+            members.filter_map(|no| Some((no.0, repair_status(self.cluster.member(), &state, *no)?))).collect();
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
         let trouble = self.unreachable.reason().or_else(|| self.disk_trouble());
-        let trouble = trouble.or_else(|| super::replica::abandoned_ttls(self));
-        let together = self.cluster.routes().is_together();
+        let trouble = trouble.or_else(|| super::replicaof::abandoned_ttls(self));
+        let together = self.cluster.routes().is_merged();
         let (stay_spread, gathering) = (state.keys.stay_spread, state.keys.gathering);
         let (level, databases) = (Some(state.level), self.database_memory());
         let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
@@ -473,7 +476,7 @@ impl NodePort for Node {
             Change::Drain { node } => Some(self.number_of(node)?),
             Change::Join { .. } => None,
         };
-        plan(&self.cluster.state(), &self.cluster.all_figures(), &change, drained)
+        plan(&self.cluster.state(), &self.cluster.all_stats(), &change, drained)
     }
 
     fn drain(&self, node: String, cancel: bool) -> BoxFuture<'static, Result<(), String>> {
@@ -492,7 +495,7 @@ impl NodePort for Node {
         self.on_core(async move {
             let no = no?;
             // `ClusterNode::remove` itself refuses nodes that are reachable.
-            if let Some(record) = topology.node(no).filter(|_| !cluster.is_heard(no)) {
+            if let Some(record) = topology.node(no).filter(|_| !cluster.is_responsive(no)) {
                 ensure_not_serving(&topology, record.name, &access).await?;
             }
             cluster.remove(no, force_quorum).await
@@ -503,8 +506,8 @@ impl NodePort for Node {
         self.cluster.member().messages.ask_others(request)
     }
 
-    fn leadership(&self) -> u64 {
-        self.cluster.routes().leadership()
+    fn leader_fingerprint(&self) -> u64 {
+        self.cluster.routes().leader_fingerprint()
     }
 
     fn link_changes(&self) -> u64 {
@@ -515,7 +518,7 @@ impl NodePort for Node {
         self.cluster.state().libraries.clone()
     }
 
-    fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
         let cluster = Arc::clone(&self.cluster);
         self.on_core(async move { cluster.set_libraries(libraries).await })
     }
@@ -528,7 +531,7 @@ impl NodePort for Node {
         self.cluster.serving_peers()
     }
 
-    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
         let cluster = Arc::clone(&self.cluster);
         self.on_core(async move { cluster.set_users(users).await })
     }
@@ -538,7 +541,7 @@ impl NodePort for Node {
         self.sending.begin(node, client, user, keys)
     }
 
-    fn level(&self) -> Level {
+    fn level(&self) -> FeatureLevel {
         self.cluster.state().level
     }
 
@@ -546,19 +549,19 @@ impl NodePort for Node {
         self.cluster.state().keys
     }
 
-    fn order_keys(&self, order: KeyOrder) -> BoxFuture<'static, Result<Layout, KeysUnmoved>> {
+    fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
         let cluster = Arc::clone(&self.cluster);
-        self.on_core(async move { cluster.order_keys(order).await })
+        self.on_core(async move { cluster.request_key_plan(order).await })
     }
 
-    fn gather_keys(&self) -> BoxFuture<'static, Result<(), KeysUnmoved>> {
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
         let cluster = Arc::clone(&self.cluster);
-        self.on_core(async move { cluster.gather_keys().await })
+        self.on_core(async move { cluster.colocate_partitions().await })
     }
 
-    fn share_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_cluster_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
         let cluster = Arc::clone(&self.cluster);
-        self.on_core(async move { cluster.share_settings(settings).await })
+        self.on_core(async move { cluster.set_cluster_settings(settings).await })
     }
 
     fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {

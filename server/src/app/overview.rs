@@ -7,7 +7,7 @@
 use larder_base::clock;
 use larder_commands::cluster::larder::Status;
 use larder_config::{SavePoints, Settings, setting};
-use larder_engine::node::{KeyspaceFigures, MemoryFigures, NodePort, SaveFigures};
+use larder_engine::node::{KeyspaceStats, MemoryStats, NodePort, PersistenceStats};
 use larder_engine::spec::table;
 use larder_telemetry::CommandCounters;
 use serde_json::{Value, json};
@@ -51,13 +51,13 @@ pub(super) fn names_keys(settings: &Settings) -> bool {
     }
 }
 
-fn databases(keyspace: &KeyspaceFigures) -> Value {
+fn databases(keyspace: &KeyspaceStats) -> Value {
     let each = keyspace.databases.iter();
-    each.map(|(no, figures)| json!({ "database": no.0, "keys": figures.keys, "expires": figures.expires })).collect()
+    each.map(|(no, stats)| json!({ "database": no.0, "keys": stats.keys, "expires": stats.expires })).collect()
 }
 
 fn memory(node: &dyn NodePort) -> Value {
-    let MemoryFigures { used, peak, resident, machine, .. } = node.memory();
+    let MemoryStats { used, peak, resident, machine, .. } = node.memory();
     let live = node.settings().live();
     json!({
         "used": used,
@@ -70,7 +70,7 @@ fn memory(node: &dyn NodePort) -> Value {
 }
 
 fn saves(node: &dyn NodePort) -> Value {
-    let SaveFigures { since_ms, last_ms, has_failed, bytes, count, changes, loading, .. } = node.saves();
+    let PersistenceStats { since_ms, last_ms, has_failed, bytes, count, changes, loading, .. } = node.saves();
     let points = SavePoints::parse(&node.settings().get(setting!("save"))).unwrap_or_default();
     json!({
         "on": !points.is_empty(),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn it_has_the_status_and_the_figures_of_the_node() {
+    fn it_has_the_status_and_the_stats_of_the_node() {
         let node = StubNode::new();
         let mut alone = topology(2, &[1, 2, 2]);
         alone.nodes[1].connected = false;
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_named_to_who_has_the_token() {
+    fn key_names_are_shown_only_with_a_token() {
         let settings = Settings::default();
         let set = |name: &str, value: &str| settings.set(&[(name.into(), value.into())]).unwrap();
         assert!(!names_keys(&settings));

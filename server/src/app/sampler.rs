@@ -3,7 +3,7 @@
 use super::node::Node;
 use super::{huge_pages, system};
 use larder_base::clock;
-use larder_engine::node::figures::Figures;
+use larder_engine::node::cached_stats::CachedStats;
 use larder_keyspace::reclaim;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(super) async fn watch_resident(node: Arc<Node>) {
         let limit = room.limit_bytes();
         let near = limit != 0 && room.used_bytes() > limit / 4 * 3;
         let resident = if near { system::own_resident_bytes().unwrap_or(0) } else { 0 };
-        if room.hear_resident_bytes(resident.saturating_sub(at_start + node.clients.passing())) {
+        if room.record_resident_bytes(resident.saturating_sub(at_start + node.clients.running_command_bytes())) {
             for core in &node.cores {
                 core.spawn(async { reclaim::give_back() });
             }
@@ -48,10 +48,10 @@ pub(super) async fn run(node: Arc<Node>) {
     loop {
         node.stats.sample(clock::boot_ns() / 1_000_000);
         // This also records the peak.
-        let figures = Figures::of(&*node);
-        huge_pages = huge_pages::settle(huge_pages, figures.memory.used, node.cluster.room().limit_bytes() as u64);
-        *node.clients.scripts.figures.write() = figures;
-        node.tell_news();
+        let stats = CachedStats::of(&*node);
+        huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.room().limit_bytes() as u64);
+        *node.clients.scripts.cached_stats.write() = stats;
+        node.publish_status();
         // Notices the end of the load even if no client asks, so that a later outage does not look like one.
         node.startup_load.is_under_way(&node.cluster);
         clock::beat(PERIOD).await;

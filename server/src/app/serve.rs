@@ -6,20 +6,20 @@
 //! every core:  connections, Raft groups
 //! ```
 
-use super::addresses::{self, Advertised, Bound, Unreachable};
+use super::addresses::{self, AdvertisedAddresses, BoundSockets, Unreachable};
 use super::certificates::CertificateFiles;
+use super::checkpointer::Checkpointer;
 use super::loading::StartupLoad;
 use super::node::Node;
-use super::replica::Replica;
-use super::saving::{self, Saver};
-use super::sending::Sending;
+use super::replicaof::ReplicaOf;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
-use super::unloaded::{self, DEFAULT_DIRECTORY, Unloaded};
+use super::sync_sender::SyncSender;
+use super::unloaded::{self, DEFAULT_DIRECTORY, UnloadedData};
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, ending, failed, huge_pages, key_sizes, misconfigured, overview, sampler, secret, system,
-    unlock,
+    Outcome, checkpointer, descriptors, failed, huge_pages, key_sizes, misconfigured, overview, sampler, secret,
+    shutdown, system, unlock,
 };
 use crate::dispatch::Dispatcher;
 use crate::net::{Certificates, Cores, Listener, Server};
@@ -29,25 +29,25 @@ use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_cluster::Waiting;
-use larder_cluster::directory::Directory;
-use larder_cluster::identity::DataDir;
-use larder_cluster::keeping::Pace;
+use larder_cluster::membership::identity::DataDir;
+use larder_cluster::metadata::MetadataGroup;
 use larder_cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
-use larder_cluster::routes::Forward;
+use larder_cluster::recovery::checkpoint::Pace;
+use larder_cluster::routing::routes::Forward;
 use larder_commands::server::acl;
 use larder_config::{SettingName, Settings, explicit, parse_host_port, setting};
 use larder_engine::client::session::{Clients, PortKind};
 use larder_engine::client::{busy, pause};
-use larder_engine::node::{NodeFacts, NodePort, SaveOrder};
-use larder_engine::scripting::sharing;
+use larder_engine::node::{CheckpointRequest, NodeFacts, NodePort};
+use larder_engine::scripting::propagation;
 use larder_engine::spec::table;
-use larder_engine::tracking::vigil;
+use larder_engine::tracking::watchdog;
 use larder_keyspace::{HashSeed, Keyspace, configure_allocator};
 use larder_peer::{ClusterSecret, PeerCertificates};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
-use larder_replication::partition::ShareOutcome;
-use larder_replication::partition::upkeep::Upkeep;
+use larder_replication::partition::SubBatchOutcome;
+use larder_replication::partition::maintenance::Maintenance;
 use larder_telemetry::{Probe, Stats, init_logs, serve_http};
 use rustls::ServerConfig;
 use std::net::{IpAddr, TcpListener as StdListener};
@@ -90,7 +90,7 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     }
     // Reports wrong addresses before any port is bound.
     seeds(&settings).map_err(misconfigured)?;
-    descriptors::provide(&settings);
+    descriptors::raise_limit(&settings);
     let secret = secret::from(&settings).map_err(failed)?;
     let bound = addresses::bind(&settings)?;
     if secret.is_empty() && !bound.addresses.iter().all(IpAddr::is_loopback) {
@@ -114,13 +114,14 @@ pub(super) fn ignore_hangup(runtime: &Runtime) -> std::io::Result<()> {
 
 fn data_dir(settings: &Settings) -> Result<DataDir, String> {
     if settings.text(setting!("data-dir")).is_none() {
-        settings.settle(setting!("data-dir"), &format!("./{DEFAULT_DIRECTORY}{}", settings.get(setting!("port"))));
+        settings
+            .record_actual(setting!("data-dir"), &format!("./{DEFAULT_DIRECTORY}{}", settings.get(setting!("port"))));
     }
     let path = settings.get(setting!("data-dir"));
     let mut directory = DataDir::open(Path::new(&path)).map_err(|error| error.to_string())?;
     // Clients that ask for `dir` do not know where the node was started.
     if let Ok(absolute) = std::path::absolute(&path) {
-        settings.settle(setting!("data-dir"), &absolute.to_string_lossy());
+        settings.record_actual(setting!("data-dir"), &absolute.to_string_lossy());
     }
     if std::env::var_os(REJOIN).is_some() && directory.identity().membership.is_some() {
         // This process replaces one that has given up its cluster of one node to join another.
@@ -134,14 +135,14 @@ fn data_dir(settings: &Settings) -> Result<DataDir, String> {
 fn forget_cluster(directory: &mut DataDir) -> Result<(), Box<dyn std::error::Error>> {
     directory.set_membership(None)?;
     let _ = std::fs::remove_file(directory.path().join(SAVED_ITEMS));
-    Ok(Directory::forget(directory.path())?)
+    Ok(MetadataGroup::forget(directory.path())?)
 }
 
 async fn serve(
     settings: Arc<Settings>,
     secret: ClusterSecret,
-    bound: Bound,
-    advertised: Advertised,
+    bound: BoundSockets,
+    advertised: AdvertisedAddresses,
     data_dir: DataDir,
     cores: Arc<Cores>,
 ) -> Outcome {
@@ -172,7 +173,7 @@ async fn serve(
         listeners.extend(bound.secure.into_iter().map(secure));
     }
     let identity = data_dir.identity();
-    let unloaded = Unloaded::find(&settings, identity.membership.is_none(), &advertised.client);
+    let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();
     let has_data = unloaded::has_data(data_dir.path());
     let place = Arc::<Waiting>::default();
@@ -214,11 +215,12 @@ async fn serve(
     };
     let cluster = cluster.map_err(failed)?;
     join_settings(&cluster, &settings, &core).await;
-    let upkeep = Upkeep::new(Arc::clone(cluster.routes().partitions()), Arc::clone(cluster.room()), Arc::clone(&stats));
+    let maintenance =
+        Maintenance::new(Arc::clone(cluster.routes().partitions()), Arc::clone(cluster.room()), Arc::clone(&stats));
     // Memory of the empty partitions' tables, before any item is stored.
     let startup_bytes =
         (cluster.routes().partitions().len() * Keyspace::new(HashSeed::default()).memory_bytes()) as u64;
-    let saver = Saver::new(Path::new(&settings.get(setting!("data-dir"))));
+    let saver = Checkpointer::new(Path::new(&settings.get(setting!("data-dir"))));
     let node = Arc::new_cyclic(|me| Node {
         me: Weak::clone(me),
         settings,
@@ -226,21 +228,21 @@ async fn serve(
         stats: Arc::clone(&stats),
         facts,
         cluster: Arc::clone(&cluster),
-        upkeep: Arc::clone(&upkeep),
+        maintenance: Arc::clone(&maintenance),
         advertised,
         stop: Arc::clone(&stop),
         cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
         startup_bytes,
         peak_bytes: Default::default(),
         saver,
-        replica: Replica::default(),
-        sending: Sending::default(),
+        replica: ReplicaOf::default(),
+        sending: SyncSender::default(),
         startup_load: StartupLoad::new(has_data),
         unloaded,
         certificates: files,
         unreachable,
     });
-    saving::warn_of_old_items(&node);
+    checkpointer::warn_of_old_items(&node);
     // The start may have set files aside.
     node.unloaded.scan();
     core.spawn(Arc::clone(&node.unloaded).watch());
@@ -248,29 +250,29 @@ async fn serve(
     node.apply_limits();
     node.apply_observers();
     node.apply_timing();
-    saving::apply(&node);
+    checkpointer::apply(&node);
     node.apply_key_use();
-    upkeep.obey(&node.clients.pause);
+    maintenance.set_pause(&node.clients.pause);
     // This node may lead already, and must not expire keys while the cluster is paused.
     pause::synchronize(&*node).await;
-    core.spawn(Arc::clone(&upkeep).run());
+    core.spawn(Arc::clone(&maintenance).run());
     let port = Arc::clone(&node) as Arc<dyn NodePort>;
     core.spawn(pause::follow(Arc::downgrade(&port)));
     core.spawn(busy::announce(Arc::downgrade(&port)));
-    core.spawn(sharing::relay(Arc::downgrade(&port)));
-    core.spawn(sharing::learn(Arc::downgrade(&port)));
-    core.spawn(vigil::run(Arc::downgrade(&port)));
+    core.spawn(propagation::relay(Arc::downgrade(&port)));
+    core.spawn(propagation::learn(Arc::downgrade(&port)));
+    core.spawn(watchdog::run(Arc::downgrade(&port)));
     let scripts = Arc::clone(&node.clients.scripts);
     // Before any client is let in.
-    larder_engine::acl::hear(&*port, &port.users());
+    larder_engine::acl::install(&*port, &port.users());
     acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
     acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
     acl::administrators::warn_if_none(&*port);
     let hearing = Arc::downgrade(&port);
-    core.spawn(Arc::clone(&cluster).follow_shared(move |state| {
-        scripts.hear(&state.libraries);
+    core.spawn(Arc::clone(&cluster).follow_metadata(move |state| {
+        scripts.install(&state.libraries);
         if let Some(node) = hearing.upgrade() {
-            larder_engine::acl::hear(&*node, &state.users);
+            larder_engine::acl::install(&*node, &state.users);
             if node.settings().adopt(&state.shared_settings) {
                 node.settings_changed();
             }
@@ -278,15 +280,15 @@ async fn serve(
     }));
     core.spawn(Arc::clone(&cluster).keep_settings_declared(Arc::clone(&node.settings)));
     let routes = Arc::clone(cluster.routes());
-    let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, upkeep, stats);
+    let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, maintenance, stats);
     core.spawn(cluster.member().messages.serve(&port));
     // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;
-    cluster.set_forward_server(Arc::new(Forwarded(Arc::clone(&dispatcher), Arc::clone(&node))));
+    cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(&node))));
     let (rejoin, rejoined) = watch::channel(None);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
     if node.settings.get(setting!("keys")) == "together" {
-        core.spawn(join_keys(Arc::clone(&node), Arc::clone(&dispatcher)));
+        core.spawn(merge_keys(Arc::clone(&node), Arc::clone(&dispatcher)));
     }
     let server = Server::start(dispatcher, Arc::clone(&cores), listeners).map_err(failed)?;
     let _ = probe.node.set(Arc::clone(&node));
@@ -294,11 +296,11 @@ async fn serve(
     core.spawn(sampler::watch_resident(Arc::clone(&node)));
     // Connections gather on the first cores.
     cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(&node)));
-    core.spawn(Saver::run(Arc::clone(&node)));
+    core.spawn(Checkpointer::run(Arc::clone(&node)));
     core.spawn(unlock::watch(Arc::clone(&node)));
     tracing::info!(node = %cluster.no(), client = %node.advertised.client, "ready to accept connections");
     system::notify_ready("serving");
-    ending::run(&node, &server, &cores, signals, rejoined).await
+    shutdown::run(&node, &server, &cores, signals, rejoined).await
 }
 
 /// Applies the cluster-wide settings, including edits in this node's file, before the node serves or evicts.
@@ -317,13 +319,13 @@ async fn join_settings(cluster: &Arc<ClusterNode>, settings: &Arc<Settings>, cor
 }
 
 /// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.
-async fn join_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
-    while !node.key_plan().stay_spread && dispatcher.arrange_keys(true).await.is_err() {
+async fn merge_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
+    while !node.key_plan().stay_spread && dispatcher.merge_or_split_keys(true).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-fn facts(settings: &Settings, bound: &Bound) -> std::io::Result<NodeFacts> {
+fn facts(settings: &Settings, bound: &BoundSockets) -> std::io::Result<NodeFacts> {
     Ok(NodeFacts {
         run_id: system::random_hex(20)?,
         started_ms: clock::unix_ms(),
@@ -336,7 +338,7 @@ fn facts(settings: &Settings, bound: &Bound) -> std::io::Result<NodeFacts> {
 
 /// Logs where the node listens. Prints it to standard output, too, where the system picked a port, so that scripts can
 /// read it.
-fn announce(settings: &Settings, bound: &Bound) {
+fn announce(settings: &Settings, bound: &BoundSockets) {
     let [client, cluster, peer, http] = PORTS.map(|name| settings.get(name));
     let bind: Vec<String> = bound.addresses.iter().map(ToString::to_string).collect();
     tracing::info!(
@@ -374,7 +376,7 @@ fn start_cluster(
     settings: &Settings,
     join: Vec<HostPort>,
     links: Links,
-    advertised: &Advertised,
+    advertised: &AdvertisedAddresses,
     data_dir: DataDir,
     listeners: Vec<StdListener>,
     cores: &Cores,
@@ -387,7 +389,7 @@ fn start_cluster(
     let weight = if limit > 0 { limit } else { WEIGHT_BYTES };
     let sync = SyncMode::parse(&settings.get(setting!("appendfsync")));
     let log = (settings.get(setting!("appendonly")) == "yes").then_some(sync);
-    let Advertised { client, cluster, peer } = advertised.clone();
+    let AdvertisedAddresses { client, cluster, peer } = advertised.clone();
     let handles = (0..group_cores(cores.len())).map(|number| cores.handle(number).clone()).collect();
     let starting = cores.handle(0).spawn(async move {
         let listeners = listeners.into_iter().map(TcpListener::from_std).collect::<Result<_, _>>();
@@ -456,15 +458,15 @@ impl Probe for StartingProbe {
 }
 
 /// Runs commands that other nodes forward.
-struct Forwarded(Arc<Dispatcher>, Arc<Node>);
+struct ForwardHandler(Arc<Dispatcher>, Arc<Node>);
 
-impl ForwardServer for Forwarded {
-    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, ShareOutcome> {
+impl ForwardServer for ForwardHandler {
+    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome> {
         let dispatcher = Arc::clone(&self.0);
         Box::pin(async move { dispatcher.serve_forward(request, from).await })
     }
 
-    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<ShareOutcome>> {
+    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>> {
         let dispatcher = Arc::clone(&self.0);
         Box::pin(async move { dispatcher.serve_reads(requests, from).await })
     }
@@ -473,8 +475,8 @@ impl ForwardServer for Forwarded {
         let node = Arc::clone(&self.1);
         Box::pin(async move {
             match wait {
-                true => Saver::save_now(&node, Pace::Fast).await,
-                false => node.save(SaveOrder::Queue, false).await.map(drop),
+                true => Checkpointer::save_now(&node, Pace::Fast).await,
+                false => node.save(CheckpointRequest::Queue, false).await.map(drop),
             }
         })
     }

@@ -36,7 +36,7 @@ impl StopSignals {
 
     /// Waits for a repeated SIGINT during shutdown, which requests an immediate exit without a checkpoint. A repeated
     /// SIGTERM is ignored.
-    pub async fn insistence(&mut self) {
+    pub async fn repeated_interrupt(&mut self) {
         let begun = *self.begun.get_or_insert_with(Instant::now);
         loop {
             tokio::select! {

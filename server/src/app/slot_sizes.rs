@@ -2,7 +2,7 @@
 
 use larder_base::clock;
 use larder_base::ids::DatabaseNo;
-use larder_cluster::routes::Routes;
+use larder_cluster::routing::routes::Routes;
 use larder_engine::node::{SlotKeys, SlotSize};
 use larder_protocol::{SLOTS, slot_of};
 use larder_replication::partition::Partition;
@@ -27,7 +27,7 @@ pub(super) async fn keys(partition: Arc<Partition>, database: DatabaseNo, slot: 
     loop {
         {
             let mut state = partition.locked().await;
-            if let Some(entry) = state.early_entry() {
+            if let Some(entry) = state.speculative_entry() {
                 speculative.get_or_insert((entry, entry)).1 = entry;
             }
             state.keyspace.select(database);
@@ -50,7 +50,7 @@ pub(super) async fn keys(partition: Arc<Partition>, database: DatabaseNo, slot: 
         loop {
             {
                 let state = partition.locked().await;
-                if state.early_entry() != Some(last) {
+                if state.speculative_entry() != Some(last) {
                     // Entries are lost only when another leader takes over.
                     return state.applied().is_some_and(|id| id.leader_id == first.leader_id);
                 }

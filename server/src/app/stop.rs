@@ -11,7 +11,7 @@ pub(super) enum Stage {
     /// Requested: the node waits for its permit and hands leaderships over.
     Asked(ShutdownMode),
     /// Cancelled while it waited.
-    CalledOff,
+    Cancelled,
     /// The point of no return has passed: connections are being closed.
     Closing,
 }
@@ -40,11 +40,11 @@ impl StopSwitch {
     }
 
     /// Cancels a shutdown that still waits. False if there is none.
-    pub fn call_off(&self) -> bool {
+    pub fn cancel(&self) -> bool {
         self.stage.send_if_modified(|stage| {
             let waits = matches!(stage, Stage::Asked(_));
             if waits {
-                *stage = Stage::CalledOff;
+                *stage = Stage::Cancelled;
             }
             waits
         })
@@ -75,7 +75,7 @@ impl StopSwitch {
     /// The main task calls this after a shutdown was cancelled.
     pub fn resume(&self) {
         self.stage.send_modify(|stage| {
-            if *stage == Stage::CalledOff {
+            if *stage == Stage::Cancelled {
                 *stage = Stage::Running;
             }
         });
@@ -86,7 +86,7 @@ impl StopSwitch {
 pub(super) async fn outcome(mut stage: watch::Receiver<Stage>) -> Result<(), String> {
     let ended = stage.wait_for(|stage| !matches!(stage, Stage::Asked(_))).await;
     match ended.map(|stage| *stage) {
-        Ok(Stage::CalledOff | Stage::Running) => Err("ERR Errors trying to SHUTDOWN. Check logs.".into()),
+        Ok(Stage::Cancelled | Stage::Running) => Err("ERR Errors trying to SHUTDOWN. Check logs.".into()),
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -108,20 +108,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stop_is_called_off_only_while_it_waits() {
+    async fn a_shutdown_is_cancelled_only_while_it_waits() {
         let switch = StopSwitch::new();
-        assert!(!switch.call_off());
+        assert!(!switch.cancel());
         switch.ask(ShutdownMode::default());
         let waiting = outcome(switch.subscribe());
         assert!(switch.is_under_way());
-        assert!(switch.call_off() && !switch.is_under_way());
+        assert!(switch.cancel() && !switch.is_under_way());
         assert!(waiting.await.is_err());
         switch.resume();
         let now = ShutdownMode { now: true, ..ShutdownMode::default() };
         switch.ask(now);
         let waiting = outcome(switch.subscribe());
         assert!(!switch.close(ShutdownMode::default()), "that request was replaced");
-        assert!(switch.close(now) && !switch.call_off());
+        assert!(switch.close(now) && !switch.cancel());
         assert_eq!(waiting.await, Ok(()));
     }
 }

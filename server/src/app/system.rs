@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_there_on_linux() {
+    fn stats_are_there_on_linux() {
         assert!(resident_bytes().unwrap() > 100_000);
         assert!(machine_bytes().unwrap() >= resident_bytes().unwrap());
         assert!((10_000..resident_bytes().unwrap()).contains(&(own_resident_bytes().unwrap() as u64)));

@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 20;
 /// Followed by the client port, the name of the data directory if none is configured.
 pub(super) const DEFAULT_DIRECTORY: &str = "larder-data-";
 
-pub(super) struct Unloaded {
+pub(super) struct UnloadedData {
     data_dir: PathBuf,
     /// Where Redis would have its files with the same settings.
     redis_files: BTreeSet<PathBuf>,
@@ -30,16 +30,16 @@ pub(super) struct Unloaded {
     is_new_default: bool,
     /// The node's client address, for the commands.
     address: String,
-    found: Mutex<Found>,
+    found: Mutex<Findings>,
 }
 
 #[derive(Default)]
-struct Found {
+struct Findings {
     files: Vec<String>,
     databases: Option<String>,
 }
 
-impl Unloaded {
+impl UnloadedData {
     /// Runs the first scan. From now on `dbfilename` names the checkpoint, so that a backup script written for Redis
     /// copies that, and not a dump that Redis has left.
     pub fn find(settings: &Settings, is_first_start: bool, address: &HostPort) -> Arc<Self> {
@@ -47,7 +47,7 @@ impl Unloaded {
         let mut names = vec!["dump.rdb".to_owned(), "appendonly.aof".to_owned(), "appendonlydir".to_owned()];
         let configured = [setting!("dbfilename"), setting!("appendfilename"), setting!("appenddirname")];
         names.extend(configured.into_iter().filter_map(|name| settings.text(name)).filter(|name| name != FILE_NAME));
-        settings.settle(setting!("dbfilename"), FILE_NAME);
+        settings.record_actual(setting!("dbfilename"), FILE_NAME);
         let directories = [Some(data_dir.as_path()), settings.redis_directory()];
         let directories = directories.into_iter().flatten().filter_map(|path| path.canonicalize().ok());
         let unloaded = Self {

@@ -30,11 +30,11 @@ const REQUEST: &str = "unlock.request";
 const ANSWER: &str = "unlock.answer";
 const REQUEST_BYTES_MAX: u64 = 4096;
 /// How often a node looks for a request.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// How long the command waits for the answer. The node refuses older requests, since the command has given up.
 const LIMIT: Duration = Duration::from_secs(30);
 /// Delay before the command checks whether the node is running.
-const SILENCE: Duration = Duration::from_secs(3);
+const LIVENESS_CHECK_DELAY: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Hexadecimal digits of a password: 256 bits.
 const PASSWORD_DIGITS: usize = 64;
@@ -47,7 +47,7 @@ struct Request {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Answer {
+struct UnlockResponse {
     /// The digest from the request.
     digest: String,
     /// Why it was refused.
@@ -58,7 +58,7 @@ struct Answer {
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(directory) = node.settings.text(setting!("data-dir")).map(PathBuf::from) else { return };
     loop {
-        clock::beat(LOOK_PERIOD).await;
+        clock::beat(CHECK_PERIOD).await;
         let request = match take(&directory.join(REQUEST)) {
             Ok(Some(request)) => request,
             Ok(None) => continue,
@@ -76,7 +76,7 @@ pub(super) async fn watch(node: Arc<Node>) {
             ),
             Err(error) => tracing::warn!(user, error, "larder unlock has failed"),
         }
-        let answer = serde_json::to_vec(&Answer { digest, error: made.err() }).unwrap_or_default();
+        let answer = serde_json::to_vec(&UnlockResponse { digest, error: made.err() }).unwrap_or_default();
         if let Err(error) = std::fs::write(directory.join(ANSWER), answer) {
             tracing::warn!(%error, "cannot write the answer to larder unlock");
         }
@@ -162,12 +162,12 @@ fn wait(directory: &Path, request: &Request) -> Outcome {
     let path = directory.join(ANSWER);
     while begun.elapsed() < LIMIT {
         std::thread::sleep(POLL_PERIOD);
-        let answer = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice::<Answer>(&text).ok());
+        let answer = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice::<UnlockResponse>(&text).ok());
         if let Some(answer) = answer.filter(|answer| answer.digest == request.digest) {
             let _ = std::fs::remove_file(&path);
             return answer.error.map_or(Ok(()), |error| Err(failed(error)));
         }
-        if begun.elapsed() > SILENCE && !is_running {
+        if begun.elapsed() > LIVENESS_CHECK_DELAY && !is_running {
             if !is_locked(directory).unwrap_or(true) {
                 let text = format!("no node runs with {}: start it first", directory.display());
                 return Err((Failure::Unreachable, text));

@@ -4,11 +4,11 @@
 //! It has its own dispatcher and server, which those of the complete node replace. Its connections close once they are
 //! idle. No new client is lost meanwhile, since both servers accept from the same listening sockets.
 
-use super::addresses::{Advertised, Unreachable};
-use super::alive::ensure_not_serving;
-use super::asking::Access;
+use super::addresses::{AdvertisedAddresses, Unreachable};
 use super::certificates::CertificateFiles;
-use super::ending::CONNECTIONS_GRACE;
+use super::liveness::ensure_not_serving;
+use super::node_client::Access;
+use super::shutdown::CONNECTIONS_GRACE;
 use super::stop::{self, StopSwitch};
 use super::system;
 use crate::dispatch::{Dispatcher, Unlimited};
@@ -20,13 +20,13 @@ use larder_base::libraries::Libraries;
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_cluster::Waiting;
-use larder_cluster::routes::Routes;
+use larder_cluster::routing::routes::Routes;
 use larder_commands::server::acl;
 use larder_config::{Settings, setting};
 use larder_engine::client::session::Clients;
 use larder_engine::node::{
-    ClusterStatus, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder, ShutdownMode,
-    SlotKeys, Unset, resolve_node,
+    CheckpointRequest, ClusterStatus, KeyspaceStats, Link, MemoryStats, NodeFacts, NodePort, PersistenceStats,
+    ShutdownMode, SlotKeys, UpdateError, resolve_node,
 };
 use larder_keyspace::HashSeed;
 use larder_replication::partition::{Partition, Role};
@@ -45,7 +45,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// an answer, but take a refusal as final.
 const REGISTERED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the node checks whether it still only awaits registration.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) struct WaitingNode {
     pub waiting: Arc<Waiting>,
@@ -67,10 +67,10 @@ pub(super) struct WaitingNode {
 pub(super) fn myself(
     name: NodeName,
     incarnation: Incarnation,
-    advertised: &Advertised,
+    advertised: &AdvertisedAddresses,
     zone: Option<String>,
 ) -> NodeInfo {
-    let Advertised { client, cluster, peer } = advertised.clone();
+    let AdvertisedAddresses { client, cluster, peer } = advertised.clone();
     let (no, state) = (NodeNo(0), NodeState::Joining);
     NodeInfo {
         no,
@@ -91,7 +91,7 @@ impl WaitingNode {
     fn serve(self: &Arc<Self>, cores: &Arc<Cores>, listeners: &[Listener]) -> io::Result<Server> {
         // One partition without a replica. No command gets far enough to use it.
         let absent = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Absent));
-        let owners = vec![Owners { leader: None, copies: Vec::new() }];
+        let owners = vec![Owners { leader: None, replicas: Vec::new() }];
         let routes = Routes::new(vec![absent], Topology { owners, ..self.topology().as_ref().clone() });
         let node = Arc::clone(self) as Arc<dyn NodePort>;
         let dispatcher = Dispatcher::new(Arc::new(routes), node, Arc::new(Unlimited), Arc::clone(&self.stats));
@@ -102,12 +102,12 @@ impl WaitingNode {
     /// Resolves when joining has taken so long that clients should get errors instead of waiting.
     async fn takes_long(&self) {
         tokio::time::sleep(TIMEOUT).await;
-        let looks = (REGISTERED_TIMEOUT - TIMEOUT).as_millis() / LOOK_PERIOD.as_millis();
-        for _ in 0..looks {
+        let polls = (REGISTERED_TIMEOUT - TIMEOUT).as_millis() / CHECK_PERIOD.as_millis();
+        for _ in 0..polls {
             if !self.waiting.has_majority() {
                 return;
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(CHECK_PERIOD).await;
         }
     }
 
@@ -169,8 +169,8 @@ impl NodePort for WaitingNode {
         set_level(&self.settings.get(setting!("loglevel")));
     }
 
-    fn take_certificates(&self) -> Result<(), String> {
-        self.certificates.take_over()
+    fn reload_certificates(&self) -> Result<(), String> {
+        self.certificates.reload()
     }
 
     fn stats(&self) -> &Stats {
@@ -181,13 +181,13 @@ impl NodePort for WaitingNode {
         &self.facts
     }
 
-    fn keyspace(&self) -> KeyspaceFigures {
-        KeyspaceFigures::default()
+    fn keyspace(&self) -> KeyspaceStats {
+        KeyspaceStats::default()
     }
 
-    fn memory(&self) -> MemoryFigures {
+    fn memory(&self) -> MemoryStats {
         let (resident, machine) = (system::resident_bytes(), system::machine_bytes());
-        MemoryFigures { resident, machine, ..MemoryFigures::default() }
+        MemoryStats { resident, machine, ..MemoryStats::default() }
     }
 
     fn is_waiting(&self) -> bool {
@@ -209,17 +209,17 @@ impl NodePort for WaitingNode {
         stop::outcome(stage).boxed()
     }
 
-    fn save(&self, _: SaveOrder, _: bool) -> BoxFuture<'static, Result<bool, String>> {
+    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
         self.refuse()
     }
 
-    fn saves(&self) -> SaveFigures {
+    fn saves(&self) -> PersistenceStats {
         let (last_ms, loading) = (self.facts.started_ms, self.waiting.loading.now());
-        SaveFigures { last_ms, loading, ..SaveFigures::default() }
+        PersistenceStats { last_ms, loading, ..PersistenceStats::default() }
     }
 
     fn abort_shutdown(&self) -> bool {
-        self.stop.call_off()
+        self.stop.cancel()
     }
 
     fn slot_keys(&self, _: DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
@@ -239,16 +239,16 @@ impl NodePort for WaitingNode {
         futures::future::ready(ClusterStatus { unready, ..ClusterStatus::default() }).boxed()
     }
 
-    fn set_users(&self, _: Users) -> BoxFuture<'static, Result<(), Unset>> {
-        futures::future::ready(Err(Unset::Refused(self.waiting.reason()))).boxed()
+    fn set_users(&self, _: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
+        futures::future::ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
     }
 
-    fn share_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
-        futures::future::ready(Err(Unset::Refused(self.waiting.reason()))).boxed()
+    fn set_cluster_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        futures::future::ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
     }
 
-    fn set_libraries(&self, _: Libraries) -> BoxFuture<'static, Result<(), Unset>> {
-        futures::future::ready(Err(Unset::Refused(self.waiting.reason()))).boxed()
+    fn set_libraries(&self, _: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
+        futures::future::ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
     }
 
     fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {

@@ -2,24 +2,25 @@
 //! them to the next leader when it changes.
 //!
 //! A wait that ends with a refusal has certainly done nothing, so it begins again at the next leader with the time that
-//! is left. If the leader is lost, the local replica knows whether the command was served ([`Dispatcher::recall`]).
+//! is left. If the leader is lost, the local replica knows whether the command was served ([`Dispatcher::recover_outcome`]).
 //! Where it does not, the answer is `-UNCERTAIN`: an element may have been taken.
 
 use super::Dispatcher;
 use super::followers::FollowerQuery;
-use super::route::{Failure, LeaderSearch, RoutedBlock, Settled};
-use super::run::Block;
+use super::route::{Delivery, Failure, LeaderSearch, RoutedBatch};
+use super::run::EncodedBatch;
 use super::serve::unreadable;
 use bytes::Bytes;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{NodeNo, PartitionId};
-use larder_cluster::routes::{Forward, ForwardKind};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::client::session::{Client, PortKind, Unblock};
-use larder_engine::exec::block;
+use larder_engine::exec::encoded_batch;
 use larder_engine::spec::blocking;
 use larder_engine::spec::blocking::WaitFor;
 use larder_replication::partition::{
-    AskNode, Begun, Fate, Partition, Refusal, Replies, Role, ShareOutcome, Trace, Wanted,
+    BlockedCommand, NodeProbe, OutcomeTracker, Partition, RecoveredOutcome, Refusal, Replies, Role, SubBatchOutcome,
+    WaitStart,
 };
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -35,12 +36,12 @@ const UNWAIT_PERIOD: Duration = Duration::from_secs(1);
 const WAITED_NS: u64 = 1_000_000_000;
 
 /// The result of a wait, and what ended it early, if anything did.
-pub(crate) type Waited = (Settled, Option<Unblock>);
+pub(crate) type WaitResult = (Delivery, Option<Unblock>);
 
 /// A blocking command, wherever it waits.
 pub(crate) struct Wait {
     pub(crate) partition: Arc<Partition>,
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: BlockedCommand,
     pub(crate) port: PortKind,
     /// In boot time.
     pub(crate) deadline_ns: Option<u64>,
@@ -64,28 +65,28 @@ impl Dispatcher {
 
     /// Tries a command at the leader of its partition, lets it wait there, and moves on to the next leader when that
     /// changes.
-    pub(crate) async fn run_waiting(self: Arc<Self>, mut wait: Wait) -> Waited {
+    pub(crate) async fn run_waiting(self: Arc<Self>, mut wait: Wait) -> WaitResult {
         let mut search = LeaderSearch::new(wait.port, &self, &wait.partition);
         let mut hint = None;
         let me = self.routes.topology().me;
         wait.wanted.came_at(self.moment().wall());
         loop {
-            if self.is_outdated(&wait.partition, block::scope(wait.wanted.block())) {
+            if self.is_outdated(&wait.partition, encoded_batch::scope(wait.wanted.block())) {
                 let Some((partition, block)) = self.destination(wait.wanted.block()) else {
-                    return (Settled::Failed(Failure::KeysSpread), None);
+                    return (Delivery::Failed(Failure::KeysSpread), None);
                 };
                 wait.partition = partition;
                 wait.wanted.set_block(block);
             }
             let moment = self.moment();
             let (outcome, why) = match wait.partition.wait_in_turn(&mut wait.wanted, || self.instant()).await {
-                Begun::Later => (ShareOutcome::Refused(Refusal::Unreachable), None),
-                Begun::Done(replies) => (ShareOutcome::Applied(replies), None),
-                Begun::Waits(ticket) => {
-                    let over = self.world.until(wait.deadline_ns);
+                WaitStart::Later => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
+                WaitStart::Done(replies) => (SubBatchOutcome::Applied(replies), None),
+                WaitStart::Waits(ticket) => {
+                    let over = self.env.until(wait.deadline_ns);
                     ticket.outcome(over, wait.client.until_unblocked()).await
                 }
-                Begun::Refused(refusal) => {
+                WaitStart::Refused(refusal) => {
                     let role = match refusal {
                         Refusal::NotLeader(leader) => Role::Follower(leader),
                         _ => Role::Absent,
@@ -94,41 +95,41 @@ impl Dispatcher {
                     match (leader.or_else(|| self.leader_elsewhere(&wait.partition, role)), wait.port) {
                         (Some(leader), PortKind::Client) => match self.resolve_arguments(&mut wait).await {
                             Ok(()) => self.wait_there(leader, &wait).await,
-                            Err(failure) => return (Settled::Failed(failure), None),
+                            Err(failure) => return (Delivery::Failed(failure), None),
                         },
-                        (leader, _) => (ShareOutcome::Refused(Refusal::NotLeader(leader)), None),
+                        (leader, _) => (SubBatchOutcome::Refused(Refusal::NotLeader(leader)), None),
                     }
                 }
             };
             let refusal = match outcome {
-                ShareOutcome::Applied(replies) if replies.len() == 1 => return (Settled::Applied(replies), why),
+                SubBatchOutcome::Applied(replies) if replies.len() == 1 => return (Delivery::Applied(replies), why),
                 // Reads have no effect, so they are repeated if the link or the leader was lost.
-                ShareOutcome::Uncertain if !wait.wanted.writes() => Refusal::Unreachable,
-                ShareOutcome::Applied(_) | ShareOutcome::Dirty | ShareOutcome::Uncertain => {
-                    return (Settled::Failed(Failure::Uncertain), why);
+                SubBatchOutcome::Uncertain if !wait.wanted.writes() => Refusal::Unreachable,
+                SubBatchOutcome::Applied(_) | SubBatchOutcome::Dirty | SubBatchOutcome::Uncertain => {
+                    return (Delivery::Failed(Failure::Uncertain), why);
                 }
-                ShareOutcome::Refused(refusal) => refusal,
+                SubBatchOutcome::Refused(refusal) => refusal,
             };
             if why.is_some() {
-                return (Settled::Applied(wait.wanted.nothing()), why);
+                return (Delivery::Applied(wait.wanted.nothing()), why);
             }
             hint = match (refusal, wait.port) {
-                (Refusal::OutOfMemory, _) => return (Settled::Failed(Failure::OutOfMemory), None),
-                (Refusal::DiskFull, _) => return (Settled::Failed(Failure::DiskFull), None),
+                (Refusal::OutOfMemory, _) => return (Delivery::Failed(Failure::OutOfMemory), None),
+                (Refusal::DiskFull, _) => return (Delivery::Failed(Failure::DiskFull), None),
                 (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != me => {
-                    return (Settled::Failed(Failure::Elsewhere(leader)), None);
+                    return (Delivery::Failed(Failure::Elsewhere(leader)), None);
                 }
                 (Refusal::NotLeader(leader), _) => leader,
-                (Refusal::NoCopy | Refusal::Unreachable, _) => None,
+                (Refusal::NoReplica | Refusal::Unreachable, _) => None,
             };
             if self.moment().boot_ns.saturating_sub(moment.boot_ns) >= WAITED_NS {
                 search = LeaderSearch::new(wait.port, &self, &wait.partition);
             }
-            if wait.partition.extent().is_between() {
-                self.complete_arrangement().await;
+            if wait.partition.extent().is_in_transit() {
+                self.complete_merge_or_split().await;
             }
             if !search.pause(&self).await {
-                return (Settled::Failed(Failure::Down), None);
+                return (Delivery::Failed(Failure::Down), None);
             }
         }
     }
@@ -137,18 +138,18 @@ impl Dispatcher {
     /// for their values, once, so that they stay the same at later leaders.
     async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
         let Some(query) = wait.wanted.question() else { return Ok(()) };
-        let Ok(block) = Block::inspect(query, wait.partition.seed()) else { return Ok(()) };
-        let routed = RoutedBlock { partition: Arc::clone(&wait.partition), block, port: wait.port, whole: true };
+        let Ok(block) = EncodedBatch::inspect(query, wait.partition.seed()) else { return Ok(()) };
+        let routed = RoutedBatch { partition: Arc::clone(&wait.partition), block, port: wait.port, whole: true };
         match self.deliver(&routed, self.moment()).await {
-            Settled::Applied(replies) => wait.wanted.answered(replies.get(0), self.moment().wall()),
-            Settled::Failed(failure) => return Err(failure),
-            Settled::Dirty => {}
+            Delivery::Applied(replies) => wait.wanted.answered(replies.get(0), self.moment().wall()),
+            Delivery::Failed(failure) => return Err(failure),
+            Delivery::Dirty => {}
         }
         Ok(())
     }
 
     /// Waits at another node.
-    async fn wait_there(self: &Arc<Self>, leader: NodeNo, wait: &Wait) -> (ShareOutcome, Option<Unblock>) {
+    async fn wait_there(self: &Arc<Self>, leader: NodeNo, wait: &Wait) -> (SubBatchOutcome, Option<Unblock>) {
         let kind = |session, timeout_ms| ForwardKind::Wait { session, timeout_ms };
         let block = (wait.wanted.block().clone(), 1);
         self.node.stats().forwarded_commands.fetch_add(1, Ordering::Relaxed);
@@ -175,7 +176,7 @@ impl Dispatcher {
                     there.ended = true;
                     return (self.find_outcome(outcome, trace).await, Some(why));
                 }
-                () = (self.world.sleep)(UNWAIT_PERIOD) => {}
+                () = (self.env.sleep)(UNWAIT_PERIOD) => {}
             }
         }
     }
@@ -183,16 +184,20 @@ impl Dispatcher {
 
 impl Dispatcher {
     /// Resolves the outcome of a remote wait. If it was lost, the local replica knows whether the command was served.
-    async fn find_outcome(&self, outcome: Result<ShareOutcome, RecvError>, trace: Option<Trace>) -> ShareOutcome {
+    async fn find_outcome(
+        &self,
+        outcome: Result<SubBatchOutcome, RecvError>,
+        trace: Option<OutcomeTracker>,
+    ) -> SubBatchOutcome {
         match outcome {
-            Ok(ShareOutcome::Uncertain) | Err(_) => {}
+            Ok(SubBatchOutcome::Uncertain) | Err(_) => {}
             Ok(outcome) => return outcome,
         }
         let is_served = |replies: &Replies| replies.len() == 1 && !blocking::is_null(replies.get(0));
-        match self.recall(trace, is_served).await {
-            Fate::Applied(replies) => ShareOutcome::Applied(replies),
-            Fate::Lost => ShareOutcome::Refused(Refusal::Unreachable),
-            Fate::Open | Fate::Unknown => ShareOutcome::Uncertain,
+        match self.recover_outcome(trace, is_served).await {
+            RecoveredOutcome::Applied(replies) => SubBatchOutcome::Applied(replies),
+            RecoveredOutcome::Lost => SubBatchOutcome::Refused(Refusal::Unreachable),
+            RecoveredOutcome::Open | RecoveredOutcome::Unknown => SubBatchOutcome::Uncertain,
         }
     }
 
@@ -201,14 +206,14 @@ impl Dispatcher {
     pub(crate) fn begin_remote_wait(
         self: &Arc<Self>,
         leader: NodeNo,
-        (partition, (block, count), trace): (PartitionId, (Bytes, u32), Option<&Trace>),
+        (partition, (block, count), trace): (PartitionId, (Bytes, u32), Option<&OutcomeTracker>),
         timeout_ms: Option<u64>,
         kind: impl FnOnce(u64, Option<u64>) -> ForwardKind,
-    ) -> (RemoteWaitHandle, oneshot::Receiver<ShareOutcome>) {
+    ) -> (RemoteWaitHandle, oneshot::Receiver<SubBatchOutcome>) {
         let session = self.waits.fetch_add(1, Ordering::Relaxed);
         let mut request = Forward::new(partition, kind(session, timeout_ms), block, count);
         if let Some(trace) = trace {
-            request = Forward { receipt: Some(trace.receipt), term_max: trace.term, ..request };
+            request = Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request };
         }
         let outcome = self.routes.forward(leader, request);
         (RemoteWaitHandle { dispatcher: Arc::clone(self), leader, partition, session, ended: false }, outcome)
@@ -274,52 +279,54 @@ impl Dispatcher {
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        block: &Block,
+        block: &EncodedBatch,
         timeout_ms: Option<u64>,
-    ) -> ShareOutcome {
+    ) -> SubBatchOutcome {
         let deadline_ns = timeout_ms.and_then(|ms| self.deadline_ns(WaitFor::Ms(ms)));
         if block.denyoom && !self.has_memory_for(partition, block) {
-            return ShareOutcome::Refused(Refusal::OutOfMemory);
+            return SubBatchOutcome::Refused(Refusal::OutOfMemory);
         }
-        let Ok(Some(mut wanted)) = Wanted::read(block.bytes.clone()) else {
+        let Ok(Some(mut wanted)) = BlockedCommand::read(block.bytes.clone()) else {
             return unreadable(block.count, "a command that does not wait is to wait");
         };
         wanted.came_from(who.0, self.asking(who.0, partition.id()));
         let open = self.remote_waits.open(who);
         match partition.wait_in_turn(&mut wanted, || self.instant()).await {
-            Begun::Later => ShareOutcome::Refused(Refusal::Unreachable),
-            Begun::Done(replies) => ShareOutcome::Applied(replies),
-            Begun::Refused(refusal) => ShareOutcome::Refused(refusal),
-            Begun::Waits(ticket) => ticket.outcome(self.world.until(deadline_ns), open.end.notified()).await.0,
+            WaitStart::Later => SubBatchOutcome::Refused(Refusal::Unreachable),
+            WaitStart::Done(replies) => SubBatchOutcome::Applied(replies),
+            WaitStart::Refused(refusal) => SubBatchOutcome::Refused(refusal),
+            WaitStart::Waits(ticket) => ticket.outcome(self.env.until(deadline_ns), open.end.notified()).await.0,
         }
     }
 
     /// A liveness probe for a node. Every version answers a request to end a wait, even an unknown wait.
-    fn asking(self: &Arc<Self>, node: NodeNo, partition: PartitionId) -> AskNode {
+    fn asking(self: &Arc<Self>, node: NodeNo, partition: PartitionId) -> NodeProbe {
         let routes = Arc::clone(&self.routes);
         Arc::new(move || {
             let request = Forward::new(partition, ForwardKind::Unwait { session: u64::MAX }, Bytes::new(), 0);
             let answer = routes.forward(node, request);
-            let is_none =
-                |outcome: &_| matches!(outcome, ShareOutcome::Uncertain | ShareOutcome::Refused(Refusal::Unreachable));
+            let is_none = |outcome: &_| {
+                matches!(outcome, SubBatchOutcome::Uncertain | SubBatchOutcome::Refused(Refusal::Unreachable))
+            };
             Box::pin(async move { answer.await.is_ok_and(|outcome| !is_none(&outcome)) })
         })
     }
 
     /// Answers WAIT for a connection of another node.
-    pub(crate) async fn serve_copies(
+    pub(crate) async fn serve_replicas(
         &self,
         partition: &Partition,
         who: (NodeNo, u64),
-        copies: u32,
+        replicas: u32,
         timeout_ms: Option<u64>,
-    ) -> ShareOutcome {
-        let query = FollowerQuery { copies, deadline_ns: timeout_ms.and_then(|ms| self.deadline_ns(WaitFor::Ms(ms))) };
+    ) -> SubBatchOutcome {
+        let query =
+            FollowerQuery { replicas, deadline_ns: timeout_ms.and_then(|ms| self.deadline_ns(WaitFor::Ms(ms))) };
         let open = self.remote_waits.open(who);
         tokio::select! {
             biased;
             outcome = self.count_here(partition, query) => outcome,
-            () = open.end.notified() => self.count_here(partition, FollowerQuery { copies: 0, ..query }).await,
+            () = open.end.notified() => self.count_here(partition, FollowerQuery { replicas: 0, ..query }).await,
         }
     }
 

@@ -8,21 +8,21 @@ use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 
 /// How often waiting commands check the script's running time.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 /// A script has been running for longer than `busy-reply-threshold`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ScriptRuns;
+pub(crate) struct ScriptBusy;
 
 impl Dispatcher {
     /// [`Partition::turn`], but fails once a script has exceeded `busy-reply-threshold`.
-    pub(super) async fn turn<'a>(&self, partition: &'a Partition) -> Result<Option<SemaphorePermit<'a>>, ScriptRuns> {
+    pub(super) async fn turn<'a>(&self, partition: &'a Partition) -> Result<Option<SemaphorePermit<'a>>, ScriptBusy> {
         let mut turn = Box::pin(partition.turn());
         loop {
-            let look = (self.world.sleep)(LOOK_PERIOD);
+            let look = (self.env.sleep)(CHECK_PERIOD);
             match futures::future::select(&mut turn, look).await {
                 futures::future::Either::Left((permit, _)) => return Ok(permit),
-                futures::future::Either::Right(_) if self.is_busy(partition) => return Err(ScriptRuns),
+                futures::future::Either::Right(_) if self.is_busy(partition) => return Err(ScriptBusy),
                 futures::future::Either::Right(_) => {}
             }
         }

@@ -8,12 +8,12 @@
 //! replies at the same time need only one fence request per partition.
 
 use super::Dispatcher;
-use super::progress::Progress;
+use super::progress::LeaderPosition;
 use bytes::{Bytes, BytesMut};
-use larder_cluster::routes::{Forward, ForwardKind};
-use larder_engine::internal::receipt::{Answer, Receipt};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_keyspace::Scope;
-use larder_replication::partition::{Fence, Partition, Refusal, Role, Share, ShareOutcome, Trace};
+use larder_replication::partition::{Fence, OutcomeTracker, Partition, Refusal, Role, SubBatch, SubBatchOutcome};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,20 +27,20 @@ pub(super) struct Fencing {
     /// The first request id of this process.
     first: u64,
     /// One for each partition.
-    questions: Vec<Arc<Mutex<Question>>>,
+    questions: Vec<Arc<Mutex<FenceRequest>>>,
 }
 
 #[derive(Default)]
-struct Question {
+struct FenceRequest {
     /// The highest request id whose reply was lost.
     last_lost: u64,
     is_under_way: bool,
-    answer: Option<Fenced>,
+    answer: Option<ConfirmedFence>,
 }
 
 /// A confirmed fence: requests with ids up to `last` are in the log before this entry, or never will be.
 #[derive(Debug, Clone, Copy)]
-struct Fenced {
+struct ConfirmedFence {
     last: u64,
     term: u64,
     index: u64,
@@ -55,15 +55,16 @@ impl Fencing {
 impl Dispatcher {
     /// The term and index of a log entry after which the traced sub-batch can no longer appear. If there is none yet,
     /// requests a fence from the leader, if one is known.
-    pub(super) fn fence(&self, partition: &Partition, trace: &Trace) -> Option<(u64, u64)> {
+    pub(super) fn fence(&self, partition: &Partition, trace: &OutcomeTracker) -> Option<(u64, u64)> {
         let shared = &self.fencing.questions[partition.id().index()];
         let mut question = shared.lock();
         // The fence of an earlier term does not bind a later leader.
-        let covers = |fenced: &Fenced| fenced.last >= trace.receipt.number && fenced.term >= u64::from(trace.term);
+        let covers =
+            |fenced: &ConfirmedFence| fenced.last >= trace.request_id.number && fenced.term >= u64::from(trace.term);
         if let Some(fenced) = question.answer.filter(covers) {
             return Some((fenced.term, fenced.index));
         }
-        question.last_lost = question.last_lost.max(trace.receipt.number);
+        question.last_lost = question.last_lost.max(trace.request_id.number);
         if question.is_under_way {
             return None;
         }
@@ -72,14 +73,14 @@ impl Dispatcher {
         let last = question.last_lost;
         let kind = ForwardKind::Fence { first: self.fencing.first, last };
         let answer = self.routes.forward(leader, Forward::new(partition.id(), kind, Bytes::new(), 0));
-        let (shared, sleep) = (Arc::clone(shared), self.world.sleep);
-        (self.world.spawn)(Box::pin(async move {
+        let (shared, sleep) = (Arc::clone(shared), self.env.sleep);
+        (self.env.spawn)(Box::pin(async move {
             let progress = match answer.await {
-                Ok(ShareOutcome::Applied(replies)) => Progress::read(&replies),
+                Ok(SubBatchOutcome::Applied(replies)) => LeaderPosition::read(&replies),
                 _ => None,
             };
-            if let Some(Progress::At { term, index }) = progress {
-                shared.lock().answer = Some(Fenced { last, term, index });
+            if let Some(LeaderPosition::At { term, index }) = progress {
+                shared.lock().answer = Some(ConfirmedFence { last, term, index });
             } else {
                 sleep(PAUSE).await;
             }
@@ -90,24 +91,24 @@ impl Dispatcher {
 }
 
 /// Installs a fence if the local replica leads, and reports the log position that it takes effect at.
-pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) -> ShareOutcome {
-    let standing = partition.see(|state| (state.role, state.term), |seen| (seen.role, seen.term));
+pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) -> SubBatchOutcome {
+    let standing = partition.read_or_summary(|state| (state.role, state.term), |seen| (seen.role, seen.term));
     if standing.0 != Role::Leader {
-        return ShareOutcome::Refused(Refusal::NotLeader(None));
+        return SubBatchOutcome::Refused(Refusal::NotLeader(None));
     }
     partition.put_fence(fence).await;
     // Sub-batches that the proposer took earlier precede this empty one in the log. Later ones meet the fence.
     let mut block = BytesMut::new();
-    Receipt::NOBODYS.encode(&mut block, Scope::Nothing, Answer::Follows);
+    RequestId::UNTRACKED.encode(&mut block, Scope::Nothing, Answer::Follows);
     let (done, outcome) = oneshot::channel();
     let block = block.freeze();
-    partition.propose(Share { block, count: 0, grows: false, scripts: false, watch: None, by: 0, term_max, done });
-    let outcome = outcome.await.unwrap_or(ShareOutcome::Uncertain);
-    let ShareOutcome::Applied(_) = outcome else { return outcome };
+    partition.propose(SubBatch { block, count: 0, grows: false, scripts: false, watch: None, by: 0, term_max, done });
+    let outcome = outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
+    let SubBatchOutcome::Applied(_) = outcome else { return outcome };
     let state = partition.locked().await;
     match (state.role, state.term) == standing {
-        true => ShareOutcome::Applied(Progress::applied(&state).reply()),
+        true => SubBatchOutcome::Applied(LeaderPosition::applied(&state).reply()),
         // Another leader may have accepted some of the fenced requests meanwhile.
-        false => ShareOutcome::Refused(Refusal::NotLeader(None)),
+        false => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
     }
 }

@@ -12,22 +12,22 @@ use super::route::{Failure, LeaderSearch};
 use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::ids::{NodeNo, PartitionId};
-use larder_cluster::routes::ForwardKind;
+use larder_cluster::routing::routes::ForwardKind;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::number::parse_i64;
 use larder_protocol::ReplyBuffer;
-use larder_replication::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
+use larder_replication::partition::{Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// First and longest pause between checks of what followers have acknowledged.
-const LOOK: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(20));
+const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(20));
 
 /// A request to a partition's leader for the number of followers that hold its current log. It is answered once there
-/// are `copies` of them, or at the deadline.
+/// are `replicas` of them, or at the deadline.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FollowerQuery {
-    pub copies: u32,
+    pub replicas: u32,
     /// In boot time.
     pub deadline_ns: Option<u64>,
 }
@@ -53,9 +53,9 @@ impl Dispatcher {
             return Ok(least);
         }
         // Nothing was written, so every follower counts.
-        let all = self.routes.topology().owners.first().map_or(0, |owners| owners.copies.len().saturating_sub(1));
-        if all < query.copies as usize {
-            self.world.until(query.deadline_ns).await;
+        let all = self.routes.topology().owners.first().map_or(0, |owners| owners.replicas.len().saturating_sub(1));
+        if all < query.replicas as usize {
+            self.env.until(query.deadline_ns).await;
         }
         Ok(all as i64)
     }
@@ -70,16 +70,16 @@ impl Dispatcher {
             let outcome = match (role, leader) {
                 (Role::Solo | Role::Leader, _) => self.count_here(partition, query).await,
                 (_, Some(leader)) => self.count_there(leader, partition.id(), query).await,
-                (_, None) => ShareOutcome::Refused(Refusal::NotLeader(None)),
+                (_, None) => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
             };
             hint = match outcome {
-                ShareOutcome::Applied(replies) => {
+                SubBatchOutcome::Applied(replies) => {
                     let digits = replies.bytes.strip_prefix(b":").and_then(|rest| rest.strip_suffix(b"\r\n"));
                     return digits.and_then(parse_i64).ok_or(Failure::Uncertain);
                 }
-                ShareOutcome::Refused(Refusal::NotLeader(leader)) => leader,
+                SubBatchOutcome::Refused(Refusal::NotLeader(leader)) => leader,
                 // The question has no effect, so it is repeated.
-                ShareOutcome::Refused(_) | ShareOutcome::Uncertain | ShareOutcome::Dirty => None,
+                SubBatchOutcome::Refused(_) | SubBatchOutcome::Uncertain | SubBatchOutcome::Dirty => None,
             };
             if !search.pause(self).await {
                 return Err(Failure::Down);
@@ -92,36 +92,36 @@ impl Dispatcher {
         leader: NodeNo,
         partition: PartitionId,
         query: FollowerQuery,
-    ) -> ShareOutcome {
-        let kind = |session, timeout_ms| ForwardKind::Copies { session, copies: query.copies, timeout_ms };
+    ) -> SubBatchOutcome {
+        let kind = |session, timeout_ms| ForwardKind::ReplicaManager { session, replicas: query.replicas, timeout_ms };
         // Rounded up, so that the answer does not come early.
-        let left_ns = query.deadline_ns.map(|deadline_ns| deadline_ns.saturating_sub((self.world.boot_ns)()));
+        let left_ns = query.deadline_ns.map(|deadline_ns| deadline_ns.saturating_sub((self.env.boot_ns)()));
         let timeout_ms = left_ns.map(|left_ns| left_ns.div_ceil(1_000_000));
         let (_there, outcome) = self.begin_remote_wait(leader, (partition, (Bytes::new(), 0), None), timeout_ms, kind);
-        outcome.await.unwrap_or(ShareOutcome::Uncertain)
+        outcome.await.unwrap_or(SubBatchOutcome::Uncertain)
     }
 }
 
 impl Dispatcher {
     /// Answers the question for a partition that this node leads.
-    pub(crate) async fn count_here(&self, partition: &Partition, query: FollowerQuery) -> ShareOutcome {
-        let mut pause = LOOK.0;
+    pub(crate) async fn count_here(&self, partition: &Partition, query: FollowerQuery) -> SubBatchOutcome {
+        let mut pause = POLL_PAUSES.0;
         let mut target = None;
         loop {
             let Some((last, followers)) = partition.followers() else {
-                return ShareOutcome::Refused(Refusal::NotLeader(None));
+                return SubBatchOutcome::Refused(Refusal::NotLeader(None));
             };
             let target = *target.get_or_insert(last);
             let count = followers.into_iter().filter(|matched| *matched >= target).count();
-            let over = query.deadline_ns.is_some_and(|deadline_ns| (self.world.boot_ns)() >= deadline_ns);
-            if over || count >= query.copies as usize {
+            let over = query.deadline_ns.is_some_and(|deadline_ns| (self.env.boot_ns)() >= deadline_ns);
+            if over || count >= query.replicas as usize {
                 let mut out = ReplyBuffer::default();
                 out.integer(count as i64);
-                return ShareOutcome::Applied(one_reply(out));
+                return SubBatchOutcome::Applied(one_reply(out));
             }
-            let next_ns = (self.world.boot_ns)() + pause.as_nanos() as u64;
-            self.world.until(Some(query.deadline_ns.map_or(next_ns, |deadline_ns| deadline_ns.min(next_ns)))).await;
-            pause = (pause * 2).min(LOOK.1);
+            let next_ns = (self.env.boot_ns)() + pause.as_nanos() as u64;
+            self.env.until(Some(query.deadline_ns.map_or(next_ns, |deadline_ns| deadline_ns.min(next_ns)))).await;
+            pause = (pause * 2).min(POLL_PAUSES.1);
         }
     }
 }

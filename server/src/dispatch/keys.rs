@@ -3,24 +3,24 @@
 //! As with SCAN, keys that exist from beginning to end are found, here exactly once. Keys that come or go meanwhile may
 //! be found.
 
-use super::Moment;
+use super::ClockReading;
 use larder_commands::generic::keys::KeyFilter;
 use larder_engine::CommandError;
-use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_protocol::ReplyBuffer;
-use larder_replication::partition::{Partition, Refusal, Replies, Role, ShareOutcome};
+use larder_replication::partition::{Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::sync::Arc;
 
 /// Items that are visited under one lock hold: some tens of microseconds.
 const SLICE_ITEMS: usize = 256;
 
 /// The arguments of a KEYS command.
-pub(crate) struct Keys {
+pub(crate) struct KeysScan {
     options: CommandOptions,
     pattern: Vec<u8>,
 }
 
-impl Keys {
+impl KeysScan {
     pub fn new(options: CommandOptions, pattern: &[u8]) -> Self {
         Self { options, pattern: pattern.to_vec() }
     }
@@ -30,7 +30,7 @@ impl Keys {
     ///
     /// This runs as a task on a core, between other tasks. A thread of its own would hold the lock nearly all the time,
     /// and every access to the partition would wait until the scheduler runs both threads.
-    pub async fn find(self, partition: Arc<Partition>, standing: (Role, u64), moment: Moment) -> ShareOutcome {
+    pub async fn find(self, partition: Arc<Partition>, standing: (Role, u64), moment: ClockReading) -> SubBatchOutcome {
         let filter = KeyFilter::new(&self.pattern);
         let mut keys = ReplyBuffer::new(self.options.version);
         let (mut count, mut position) = (0, 0);
@@ -39,7 +39,7 @@ impl Keys {
             {
                 let mut state = partition.locked().await;
                 if (state.role, state.term) != standing {
-                    return ShareOutcome::Refused(Refusal::NotLeader(None));
+                    return SubBatchOutcome::Refused(Refusal::NotLeader(None));
                 }
                 state.keyspace.select(self.options.database);
                 let now = moment.wall().max(state.clock);
@@ -63,6 +63,10 @@ impl Keys {
             out.append(keys);
         }
         let bytes = out.take();
-        ShareOutcome::Applied(Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() })
+        SubBatchOutcome::Applied(Replies {
+            ends: [bytes.len() as u32].into_iter().collect(),
+            bytes,
+            ..Replies::default()
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! Admission of commands by memory and disk space.
 
 use larder_base::ids::DatabaseNo;
-use larder_replication::partition::upkeep::{Admission, Upkeep};
+use larder_replication::partition::maintenance::{Admission, Maintenance};
 use larder_replication::partition::{Partition, Role};
 
 /// Decides whether there is memory for a command.
@@ -75,7 +75,7 @@ impl MemoryGate for Unlimited {
     }
 }
 
-impl MemoryGate for Upkeep {
+impl MemoryGate for Maintenance {
     fn admit(&self, partition: &Partition) -> bool {
         // While evictions are under way the write is admitted; it waits for them before it enters the log. Where
         // another node leads the partition, that node decides.

@@ -7,7 +7,7 @@ use larder_protocol::{ReplyBuffer, scan};
 
 /// The reply of one partition.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct PartitionReply {
     /// Positions of its keys among all keys of the command.
     pub keys: Vec<usize>,
     /// The encoded reply.
@@ -15,7 +15,7 @@ pub(super) struct Part {
 }
 
 /// Writes the merged reply. If a part is an error, that error is the reply.
-pub(super) fn merge(fanout: Fanout, parts: &[Part], out: &mut ReplyBuffer) -> Result<(), Rejection> {
+pub(super) fn merge(fanout: Fanout, parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection> {
     if let Some(error) = parts.iter().find(|part| part.reply.first() == Some(&b'-')) {
         out.raw(&error.reply);
         return Ok(());
@@ -43,7 +43,7 @@ pub(crate) fn is_null(reply: &[u8]) -> bool {
     matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n")
 }
 
-fn per_key(parts: &[Part], out: &mut ReplyBuffer) -> Result<(), Rejection> {
+fn per_key(parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection> {
     let count = parts.iter().map(|part| part.keys.len()).sum();
     let mut elements: Vec<&[u8]> = vec![b""; count];
     for part in parts {
@@ -57,7 +57,7 @@ fn per_key(parts: &[Part], out: &mut ReplyBuffer) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn sum(parts: &[Part], out: &mut ReplyBuffer) -> Result<(), Rejection> {
+fn sum(parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection> {
     let numbers = parts.iter().map(|part| integer(&part.reply).ok_or(Rejection::Malformed));
     let sum: i64 = numbers.sum::<Result<i64, Rejection>>()?;
     out.integer(sum);
@@ -69,7 +69,7 @@ fn integer(reply: &[u8]) -> Option<i64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-fn concat(parts: &[Part], out: &mut ReplyBuffer) -> Result<(), Rejection> {
+fn concat(parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection> {
     let mut count = 0;
     let mut bodies = Vec::with_capacity(parts.len());
     for part in parts {
@@ -92,8 +92,10 @@ mod tests {
     use super::*;
 
     fn merged(fanout: Fanout, parts: &[(&[usize], &[u8])]) -> Result<Vec<u8>, Rejection> {
-        let parts: Vec<Part> =
-            parts.iter().map(|(keys, reply)| Part { keys: keys.to_vec(), reply: reply.to_vec().into() }).collect();
+        let parts: Vec<PartitionReply> = parts
+            .iter()
+            .map(|(keys, reply)| PartitionReply { keys: keys.to_vec(), reply: reply.to_vec().into() })
+            .collect();
         let mut out = ReplyBuffer::default();
         merge(fanout, &parts, &mut out)?;
         Ok(out.as_slice().to_vec())

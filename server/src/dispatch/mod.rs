@@ -9,36 +9,36 @@
 //! A *sub-batch* is the commands of one connection's batch for one partition; it is applied atomically.
 
 pub(crate) mod arguments;
-mod arranging;
 pub(crate) mod blocking;
 pub(crate) mod busy;
 mod fencing;
 pub(crate) mod followers;
-mod following;
+mod key_merge;
 mod keys;
 mod memory_gate;
 pub(crate) mod merge;
+mod outcome_recovery;
 pub(crate) mod pieces;
 mod progress;
-mod readdress;
-mod recall;
 pub(crate) mod rejection;
+mod reroute;
 pub(crate) mod route;
 pub(crate) mod run;
 mod serve;
 pub(crate) mod watch;
+mod watch_failover;
 
 pub(crate) use larder_engine::spec::key_positions::key_positions;
-pub use larder_engine::spec::lookup::{Entry, Lookup, Unknown};
+pub use larder_engine::spec::lookup::{CommandEntry, Lookup, Unknown};
 pub use memory_gate::{MemoryGate, Unlimited};
 pub use rejection::Rejection;
 
 use blocking::RemoteWaits;
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
-use larder_base::world::World;
-use larder_cluster::routes::Routes;
-use larder_engine::exec::effort;
+use larder_base::env::Env;
+use larder_cluster::routing::routes::Routes;
+use larder_engine::exec::cost;
 use larder_engine::node::NodePort;
 use larder_protocol::ReplyBuffer;
 use larder_telemetry::Stats;
@@ -58,14 +58,14 @@ pub struct Dispatcher {
     /// Held for reading by a command on all partitions, and for writing while their keys are merged or split again.
     pub(crate) arranging: tokio::sync::RwLock<()>,
     /// Boot time until which keys are not merged just to store keyspace notifications.
-    no_key_events_until_ns: AtomicU64,
+    notifications_suspended_until_ns: AtomicU64,
     /// Number of the next wait at another node.
     waits: AtomicU64,
     seeds: AtomicU64,
     /// The next request id.
-    receipts: AtomicU64,
+    tracked_requests: AtomicU64,
     fencing: fencing::Fencing,
-    pub(crate) world: World,
+    pub(crate) env: Env,
 }
 
 impl Dispatcher {
@@ -75,12 +75,12 @@ impl Dispatcher {
         memory: Arc<dyn MemoryGate>,
         stats: Arc<Stats>,
     ) -> Arc<Self> {
-        Self::within(World::default(), routes, node, memory, stats)
+        Self::within(Env::default(), routes, node, memory, stats)
     }
 
     /// Like `new`, with the given env (clocks, timers, RNG).
     pub fn within(
-        world: World,
+        env: Env,
         routes: Arc<Routes>,
         node: Arc<dyn NodePort>,
         memory: Arc<dyn MemoryGate>,
@@ -90,12 +90,12 @@ impl Dispatcher {
         scripts.connect(&node, &stats);
         for partition in routes.partitions().iter() {
             partition.count_into(&stats);
-            partition.know_scripts(scripts);
+            partition.set_scripts(scripts);
         }
         // Greater than any request id that this node used before its restart, unless its clock was set back.
-        let receipts_from = clock::ms_of((world.tick)()) << 20;
+        let request_ids_from = clock::ms_of((env.tick)()) << 20;
         Arc::new(Self {
-            fencing: fencing::Fencing::new(receipts_from, routes.partitions().len()),
+            fencing: fencing::Fencing::new(request_ids_from, routes.partitions().len()),
             routes,
             node,
             memory,
@@ -103,11 +103,11 @@ impl Dispatcher {
             remote_watches: RemoteWatches::default(),
             remote_waits: RemoteWaits::default(),
             arranging: tokio::sync::RwLock::default(),
-            no_key_events_until_ns: AtomicU64::new(0),
+            notifications_suspended_until_ns: AtomicU64::new(0),
             waits: AtomicU64::new(0),
-            seeds: AtomicU64::new((world.random)()),
-            receipts: AtomicU64::new(receipts_from),
-            world,
+            seeds: AtomicU64::new((env.random)()),
+            tracked_requests: AtomicU64::new(request_ids_from),
+            env,
         })
     }
 
@@ -126,12 +126,12 @@ impl Dispatcher {
         out: &mut ReplyBuffer,
         write: impl FnOnce(&mut ReplyBuffer) -> T + Send + 'static,
     ) -> T {
-        let Some(partition) = self.routes.partitions().first().filter(|_| bytes > effort::REPLY_BYTES_MAX) else {
+        let Some(partition) = self.routes.partitions().first().filter(|_| bytes > cost::REPLY_BYTES_MAX) else {
             return write(out);
         };
         let (done, written) = oneshot::channel();
         let mut taken = std::mem::take(out);
-        partition.run_off_core(move || {
+        partition.offload(move || {
             let result = write(&mut taken);
             let _ = done.send((taken, result));
         });
@@ -160,7 +160,7 @@ pub(crate) fn splitmix(mut z: u64) -> u64 {
 
 /// The clocks as read for one batch, after all of its bytes had arrived.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct ClockReading {
     /// Wall clock, for the deadlines of items.
     pub(crate) wall: UnixMs,
     /// For recency. Each command advances it by a lower bound of its running time, so that the commands of a batch have
@@ -172,15 +172,15 @@ pub(crate) struct Moment {
 
 impl Dispatcher {
     /// Reads the clocks.
-    pub(crate) fn moment(&self) -> Moment {
-        let boot_ns = (self.world.boot_ns)();
-        let tick = (self.world.tick_at)(boot_ns);
-        Moment { wall: clock::ms_of(tick), tick, boot_ns }
+    pub(crate) fn moment(&self) -> ClockReading {
+        let boot_ns = (self.env.boot_ns)();
+        let tick = (self.env.tick_at)(boot_ns);
+        ClockReading { wall: clock::ms_of(tick), tick, boot_ns }
     }
 }
 
-impl Moment {
-    /// The wall clock, for deadlines. [`Moment::pass`] does not advance it, so nothing expires early in a long batch.
+impl ClockReading {
+    /// The wall clock, for deadlines. [`ClockReading::pass`] does not advance it, so nothing expires early in a long batch.
     pub(crate) fn wall(&self) -> UnixMs {
         self.wall
     }

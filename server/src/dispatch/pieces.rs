@@ -1,8 +1,8 @@
 //! Splits a command with keys in several partitions, such as MGET, and merges the replies of its pieces.
 
 use super::arguments::Commands;
-use super::merge::{Part, merge};
-use super::route::{Failure, Settled};
+use super::merge::{PartitionReply, merge};
+use super::route::{Delivery, Failure};
 use super::{Dispatcher, Rejection, key_positions};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
@@ -23,12 +23,12 @@ pub(crate) struct Piece {
 /// The encoded reply to a piece, or why there is none.
 pub(crate) type PieceResult = Result<Bytes, Failure>;
 
-impl From<Settled> for PieceResult {
-    fn from(settled: Settled) -> Self {
+impl From<Delivery> for PieceResult {
+    fn from(settled: Delivery) -> Self {
         match settled {
-            Settled::Applied(replies) => Ok(replies.bytes),
-            Settled::Dirty => Err(Failure::Uncertain),
-            Settled::Failed(failure) => Err(failure),
+            Delivery::Applied(replies) => Ok(replies.bytes),
+            Delivery::Dirty => Err(Failure::Uncertain),
+            Delivery::Failed(failure) => Err(failure),
         }
     }
 }
@@ -93,8 +93,8 @@ impl Dispatcher {
             return Err(Rejection::UncertainIn(failed.iter().map(|(at, _)| pieces[*at].partition.0).collect()));
         }
         let replies = results.into_iter().flatten();
-        let parts: Vec<Part> =
-            pieces.into_iter().zip(replies).map(|(piece, reply)| Part { keys: piece.keys, reply }).collect();
+        let parts: Vec<PartitionReply> =
+            pieces.into_iter().zip(replies).map(|(piece, reply)| PartitionReply { keys: piece.keys, reply }).collect();
         let bytes = parts.iter().map(|part| part.reply.len()).sum();
         self.write_off_core(bytes, out, move |out| merge(fanout, &parts, out)).await
     }

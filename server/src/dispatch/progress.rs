@@ -4,17 +4,18 @@ use larder_replication::partition::{Partition, PartitionState, Replies};
 
 /// A leader's position at the time of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum LeaderPosition {
     /// It had applied the entry with this index, in this term.
     At { term: u64, index: u64 },
     /// It had speculative, uncommitted changes. The request has to be repeated.
     Unsettled,
 }
 
-impl Progress {
+impl LeaderPosition {
     /// The current position of the local replica, which leads.
     pub fn of(partition: &Partition) -> Self {
-        let settled = partition.see(|state| (!state.has_uncommitted()).then(|| Self::applied(state)), |_| None);
+        let settled =
+            partition.read_or_summary(|state| (!state.has_uncommitted()).then(|| Self::applied(state)), |_| None);
         settled.unwrap_or(Self::Unsettled)
     }
 
@@ -49,11 +50,11 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn replies_between_nodes_come_back() {
-        for progress in [Progress::At { term: 7, index: u64::MAX }, Progress::Unsettled] {
-            assert_eq!(Progress::read(&progress.reply()), Some(progress));
+    fn positions_round_trip() {
+        for progress in [LeaderPosition::At { term: 7, index: u64::MAX }, LeaderPosition::Unsettled] {
+            assert_eq!(LeaderPosition::read(&progress.reply()), Some(progress));
         }
         let ok = Replies { bytes: Bytes::from_static(b"+OK\r\n"), ends: smallvec::smallvec![5], ..Replies::default() };
-        assert_eq!(Progress::read(&ok), None, "version 0.1 does not say how far it is");
+        assert_eq!(LeaderPosition::read(&ok), None, "version 0.1 does not say how far it is");
     }
 }

@@ -2,22 +2,22 @@
 //!
 //! A refused batch was certainly not appended to a log, so it is routed again, whole and in order, until a deadline. A
 //! batch with writes that was or may have been appended is sent again only if outcome recovery shows that it was lost
-//! ([`Dispatcher::recall`]). A read-only batch is always sent again.
+//! ([`Dispatcher::recover_outcome`]). A read-only batch is always sent again.
 
 use super::busy::busy;
 use super::rejection::Rejection;
-use super::run::{Block, Sent};
-use super::{Dispatcher, Moment};
+use super::run::{EncodedBatch, Submission};
+use super::{ClockReading, Dispatcher};
 use bytes::BytesMut;
 use futures::future::join_all;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_cluster::routes::{Forward, ForwardKind};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::client::session::PortKind;
-use larder_engine::exec::block;
-use larder_engine::exec::block::BlockReader;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::BatchReader;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
-use larder_replication::partition::{Fate, Partition, Refusal, Replies, Role, ShareOutcome};
+use larder_replication::partition::{Partition, RecoveredOutcome, Refusal, Replies, Role, SubBatchOutcome};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -64,8 +64,8 @@ impl LeaderSearch {
     }
 
     /// Notes that the leader was found, so that other commands look for it with the full timeout again.
-    pub fn rewarded(&self) {
-        self.partition.found();
+    pub fn note_found(&self) {
+        self.partition.note_leader_found();
     }
 
     /// Waits before a retry, longer each time. Returns false if the deadline has passed.
@@ -75,7 +75,7 @@ impl LeaderSearch {
             self.partition.note_leader_search_failed(now_ns);
             return false;
         }
-        (dispatcher.world.sleep)(self.backoff).await;
+        (dispatcher.env.sleep)(self.backoff).await;
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         self.retries += 1;
         true
@@ -83,9 +83,9 @@ impl LeaderSearch {
 }
 
 /// An encoded batch, its partition, and the port on which its commands arrived.
-pub(crate) struct RoutedBlock {
+pub(crate) struct RoutedBatch {
     pub partition: Arc<Partition>,
-    pub block: Block,
+    pub block: EncodedBatch,
     pub port: PortKind,
     /// Whether its commands are atomic, so that they must not be divided among partitions.
     pub whole: bool,
@@ -93,7 +93,7 @@ pub(crate) struct RoutedBlock {
 
 /// The final result of an encoded batch.
 #[derive(Debug)]
-pub(crate) enum Settled {
+pub(crate) enum Delivery {
     /// One reply for each command.
     Applied(Replies),
     /// A watched key had changed.
@@ -123,46 +123,51 @@ pub(crate) enum Failure {
 
 impl Dispatcher {
     /// Runs an encoded batch here, or sends it to the leader. `hint` overrides this node's knowledge of the leader.
-    pub(crate) fn send(&self, routed: &RoutedBlock, hint: Option<NodeNo>, moment: Moment) -> Sent {
+    pub(crate) fn send(&self, routed: &RoutedBatch, hint: Option<NodeNo>, moment: ClockReading) -> Submission {
         match self.run_or_find(routed, hint, moment) {
             Ok(sent) => sent,
-            Err(leader) => self.send_away(routed, leader),
+            Err(leader) => self.forward_batch(routed, leader),
         }
     }
 
     /// Forwards an encoded batch to another node.
-    fn send_away(&self, routed: &RoutedBlock, leader: NodeNo) -> Sent {
+    fn forward_batch(&self, routed: &RoutedBatch, leader: NodeNo) -> Submission {
         let request = self.request(routed);
         match self.trace(routed) {
             Some(trace) => {
-                let request = Forward { receipt: Some(trace.receipt), term_max: trace.term, ..request };
-                Sent::Traced(self.routes.forward(leader, request), trace)
+                let request = Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request };
+                Submission::Traced(self.routes.forward(leader, request), trace)
             }
-            None => Sent::Later(self.routes.forward(leader, request)),
+            None => Submission::Later(self.routes.forward(leader, request)),
         }
     }
 
     /// Runs an encoded batch here. The error is the node to forward it to.
-    fn run_or_find(&self, routed: &RoutedBlock, hint: Option<NodeNo>, moment: Moment) -> Result<Sent, NodeNo> {
+    fn run_or_find(
+        &self,
+        routed: &RoutedBatch,
+        hint: Option<NodeNo>,
+        moment: ClockReading,
+    ) -> Result<Submission, NodeNo> {
         let partition = &routed.partition;
         let sent = self.run_here(partition, &routed.block, None, moment);
         let role = match sent {
-            Sent::Now(ShareOutcome::Refused(Refusal::NotLeader(leader))) => Role::Follower(leader),
-            Sent::Now(ShareOutcome::Refused(Refusal::NoCopy)) => Role::Absent,
+            Submission::Now(SubBatchOutcome::Refused(Refusal::NotLeader(leader))) => Role::Follower(leader),
+            Submission::Now(SubBatchOutcome::Refused(Refusal::NoReplica)) => Role::Absent,
             sent => return Ok(sent),
         };
         let me = self.routes.topology().me;
         let leader = hint.filter(|hint| *hint != me).or_else(|| self.leader_elsewhere(partition, role));
         match (leader, routed.port) {
             (Some(leader), PortKind::Client) => Err(leader),
-            (leader, _) => Ok(Sent::refused(Refusal::NotLeader(leader))),
+            (leader, _) => Ok(Submission::refused(Refusal::NotLeader(leader))),
         }
     }
 
     /// The request for the leader's node. Counts the forwarded commands.
-    fn request(&self, routed: &RoutedBlock) -> Forward {
+    fn request(&self, routed: &RoutedBatch) -> Forward {
         self.node.stats().forwarded_commands.fetch_add(u64::from(routed.block.count), Ordering::Relaxed);
-        let Block { bytes, count, by, .. } = &routed.block;
+        let EncodedBatch { bytes, count, by, .. } = &routed.block;
         // Strip the node number: the receiver knows the sender.
         let by = by & ((1 << 40) - 1);
         Forward { by, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) }
@@ -170,12 +175,12 @@ impl Dispatcher {
 
     /// [`Dispatcher::send`] for several batches. Read-only batches for the same node travel in one message, unless they
     /// are long.
-    fn send_all(&self, routed_blocks: &[RoutedBlock], moment: Moment) -> Vec<Sent> {
+    fn send_all(&self, routed_batches: &[RoutedBatch], moment: ClockReading) -> Vec<Submission> {
         /// Maximum bytes of commands in one message.
         const TOGETHER_BYTES_MAX: usize = 256 * 1024;
-        let mut sent: Vec<Option<Sent>> = Vec::with_capacity(routed_blocks.len());
+        let mut sent: Vec<Option<Submission>> = Vec::with_capacity(routed_batches.len());
         let mut together: SmallVec<[(NodeNo, Vec<usize>, usize); 4]> = SmallVec::new();
-        for (number, routed) in routed_blocks.iter().enumerate() {
+        for (number, routed) in routed_batches.iter().enumerate() {
             let leader = match self.run_or_find(routed, None, moment) {
                 Ok(here) => {
                     sent.push(Some(here));
@@ -186,7 +191,7 @@ impl Dispatcher {
             let bytes = routed.block.bytes.len();
             // Batches that may be expensive are sent alone too, since their replies may be long.
             if routed.block.writes || routed.block.needs_estimate || bytes > TOGETHER_BYTES_MAX {
-                sent.push(Some(self.send_away(routed, leader)));
+                sent.push(Some(self.forward_batch(routed, leader)));
                 continue;
             }
             sent.push(None);
@@ -201,46 +206,51 @@ impl Dispatcher {
         }
         for (leader, numbers, _) in together {
             if let [number] = numbers[..] {
-                sent[number] = Some(Sent::Later(self.routes.forward(leader, self.request(&routed_blocks[number]))));
+                sent[number] =
+                    Some(Submission::Later(self.routes.forward(leader, self.request(&routed_batches[number]))));
                 continue;
             }
-            let requests = numbers.iter().map(|number| self.request(&routed_blocks[*number])).collect();
+            let requests = numbers.iter().map(|number| self.request(&routed_batches[*number])).collect();
             for (number, outcome) in numbers.into_iter().zip(self.routes.forward_reads(leader, requests)) {
-                sent[number] = Some(Sent::Later(outcome));
+                sent[number] = Some(Submission::Later(outcome));
             }
         }
         sent.into_iter().flatten().collect()
     }
 
     /// Sends an encoded batch, and retries until there is a final result.
-    pub(crate) async fn deliver(&self, routed: &RoutedBlock, moment: Moment) -> Settled {
+    pub(crate) async fn deliver(&self, routed: &RoutedBatch, moment: ClockReading) -> Delivery {
         let sent = self.send(routed, None, moment);
-        self.settle(routed, sent, moment).await
+        self.await_delivery(routed, sent, moment).await
     }
 
     /// [`Dispatcher::deliver`] for several batches concurrently.
-    pub(crate) async fn deliver_all(&self, routed_blocks: &[RoutedBlock], moment: Moment) -> Vec<Settled> {
-        let sent = self.send_all(routed_blocks, moment);
-        join_all(routed_blocks.iter().zip(sent).map(|(routed, sent)| self.settle(routed, sent, moment))).await
+    pub(crate) async fn deliver_all(&self, routed_batches: &[RoutedBatch], moment: ClockReading) -> Vec<Delivery> {
+        let sent = self.send_all(routed_batches, moment);
+        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_delivery(routed, sent, moment))).await
     }
 
     /// [`Dispatcher::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
     /// need none are run all the same.
-    pub(crate) async fn deliver_independent(&self, routed_blocks: &[RoutedBlock], moment: Moment) -> Vec<Settled> {
-        if let [routed] = routed_blocks {
+    pub(crate) async fn deliver_independent(
+        &self,
+        routed_batches: &[RoutedBatch],
+        moment: ClockReading,
+    ) -> Vec<Delivery> {
+        if let [routed] = routed_batches {
             let sent = self.send(routed, None, moment);
-            return vec![self.settle_independent(routed, sent, moment).await];
+            return vec![self.await_independent(routed, sent, moment).await];
         }
-        let sent = self.send_all(routed_blocks, moment);
-        join_all(routed_blocks.iter().zip(sent).map(|(routed, sent)| self.settle_independent(routed, sent, moment)))
+        let sent = self.send_all(routed_batches, moment);
+        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, moment)))
             .await
     }
 
-    async fn settle_independent(&self, routed: &RoutedBlock, sent: Sent, moment: Moment) -> Settled {
-        let settled = self.settle(routed, sent, moment).await;
+    async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, moment: ClockReading) -> Delivery {
+        let settled = self.await_delivery(routed, sent, moment).await;
         let (flag, rejection) = match settled {
-            Settled::Failed(Failure::OutOfMemory) if !routed.whole => (Flags::DENYOOM, Rejection::OutOfMemory),
-            Settled::Failed(Failure::DiskFull) if !routed.whole => (Flags::WRITE, Rejection::DiskFull),
+            Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (Flags::DENYOOM, Rejection::OutOfMemory),
+            Delivery::Failed(Failure::DiskFull) if !routed.whole => (Flags::WRITE, Rejection::DiskFull),
             settled => return settled,
         };
         let Ok((rest, refused)) = routed.block.without(flag) else { return settled };
@@ -249,22 +259,22 @@ impl Dispatcher {
         }
         let partition = Arc::clone(&routed.partition);
         match self
-            .deliver(&RoutedBlock { partition, block: rest, port: routed.port, whole: routed.whole }, self.moment())
+            .deliver(&RoutedBatch { partition, block: rest, port: routed.port, whole: routed.whole }, self.moment())
             .await
         {
-            Settled::Applied(replies) => Settled::Applied(fill_in(&replies, &refused, &rejection)),
+            Delivery::Applied(replies) => Delivery::Applied(fill_in(&replies, &refused, &rejection)),
             settled => settled,
         }
     }
 
     /// Waits for the outcome of an encoded batch that was sent, and routes it again while it is refused and time is
     /// left.
-    async fn settle(&self, routed: &RoutedBlock, mut sent: Sent, moment: Moment) -> Settled {
+    async fn await_delivery(&self, routed: &RoutedBatch, mut sent: Submission, moment: ClockReading) -> Delivery {
         let mut search = LeaderSearch::from(moment.boot_ns, routed.port, &routed.partition);
         loop {
-            if let Sent::Busy = sent {
+            if let Submission::Busy = sent {
                 let Ok(_turn) = self.turn(&routed.partition).await else {
-                    return Settled::Applied(busy(routed.block.count));
+                    return Delivery::Applied(busy(routed.block.count));
                 };
                 let moment = self.moment();
                 // The search for a leader begins only now, so it has its full time.
@@ -274,47 +284,47 @@ impl Dispatcher {
             }
             let (outcome, trace) = sent.traced_outcome().await;
             let refusal = match outcome {
-                ShareOutcome::Applied(replies) if replies.len() == routed.block.count as usize => {
-                    search.rewarded();
+                SubBatchOutcome::Applied(replies) if replies.len() == routed.block.count as usize => {
+                    search.note_found();
                     replies.lookups.count_into(&self.stats);
-                    return Settled::Applied(replies);
+                    return Delivery::Applied(replies);
                 }
                 // With fewer replies than commands, the batch was executed but its results are lost.
-                ShareOutcome::Applied(_) => return Settled::Failed(Failure::Uncertain),
-                ShareOutcome::Uncertain if routed.block.writes && !planted(Bug::UncertainIsSentAgain) => {
-                    match self.recall(trace, |_| true).await {
-                        Fate::Applied(replies) if replies.len() == routed.block.count as usize => {
-                            return Settled::Applied(replies);
+                SubBatchOutcome::Applied(_) => return Delivery::Failed(Failure::Uncertain),
+                SubBatchOutcome::Uncertain if routed.block.writes && !planted(Bug::UncertainIsSentAgain) => {
+                    match self.recover_outcome(trace, |_| true).await {
+                        RecoveredOutcome::Applied(replies) if replies.len() == routed.block.count as usize => {
+                            return Delivery::Applied(replies);
                         }
-                        Fate::Lost => Refusal::Unreachable,
-                        _ => return Settled::Failed(Failure::Uncertain),
+                        RecoveredOutcome::Lost => Refusal::Unreachable,
+                        _ => return Delivery::Failed(Failure::Uncertain),
                     }
                 }
                 // Reads have no effect, so they are repeated if the link or the leader was lost.
-                ShareOutcome::Uncertain => Refusal::Unreachable,
-                ShareOutcome::Dirty => return Settled::Dirty,
-                ShareOutcome::Refused(refusal) => refusal,
+                SubBatchOutcome::Uncertain => Refusal::Unreachable,
+                SubBatchOutcome::Dirty => return Delivery::Dirty,
+                SubBatchOutcome::Refused(refusal) => refusal,
             };
             let hint = match (refusal, routed.port) {
-                (Refusal::OutOfMemory, _) => return Settled::Failed(Failure::OutOfMemory),
-                (Refusal::DiskFull, _) => return Settled::Failed(Failure::DiskFull),
+                (Refusal::OutOfMemory, _) => return Delivery::Failed(Failure::OutOfMemory),
+                (Refusal::DiskFull, _) => return Delivery::Failed(Failure::DiskFull),
                 (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != self.routes.topology().me => {
-                    return Settled::Failed(Failure::Elsewhere(leader));
+                    return Delivery::Failed(Failure::Elsewhere(leader));
                 }
                 (Refusal::NotLeader(leader), _) => leader,
-                (Refusal::NoCopy | Refusal::Unreachable, _) => None,
+                (Refusal::NoReplica | Refusal::Unreachable, _) => None,
             };
             if self.is_outdated(&routed.partition, routed.block.scope()) {
                 return match routed.block.keyed {
-                    true => Box::pin(self.deliver_anew(routed)).await,
-                    false => Settled::Failed(Failure::KeysMoved),
+                    true => Box::pin(self.reroute_batch(routed)).await,
+                    false => Delivery::Failed(Failure::KeysMoved),
                 };
             }
-            if routed.block.keyed && routed.partition.extent().is_between() {
-                self.complete_arrangement().await;
+            if routed.block.keyed && routed.partition.extent().is_in_transit() {
+                self.complete_merge_or_split().await;
             }
             if !search.pause(self).await {
-                return Settled::Failed(Failure::Down);
+                return Delivery::Failed(Failure::Down);
             }
             if planted(Bug::ReroutedOvertakes) && routed.block.count > 1 {
                 return self.deliver_one_by_one(routed, true).await;
@@ -326,23 +336,23 @@ impl Dispatcher {
 
     /// Sends the commands of an encoded batch one by one, as planted bugs do: [`Bug::ExecInParts`], and from last to
     /// first [`Bug::ReroutedOvertakes`].
-    pub(crate) async fn deliver_one_by_one(&self, routed: &RoutedBlock, backwards: bool) -> Settled {
+    pub(crate) async fn deliver_one_by_one(&self, routed: &RoutedBatch, backwards: bool) -> Delivery {
         let (mut blocks, mut replies) = (Vec::new(), Vec::new());
-        let mut reader = BlockReader::new(&routed.block.bytes);
+        let mut reader = BatchReader::new(&routed.block.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             let mut bytes = BytesMut::new();
-            block::encode(&mut bytes, command.spec, command.options, command.args);
-            blocks.extend(Block::inspect(bytes.freeze(), routed.partition.seed()));
+            encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
+            blocks.extend(EncodedBatch::inspect(bytes.freeze(), routed.partition.seed()));
         }
         if backwards {
             blocks.reverse();
         }
         for block in blocks {
             let routed =
-                RoutedBlock { partition: Arc::clone(&routed.partition), block, port: routed.port, whole: true };
+                RoutedBatch { partition: Arc::clone(&routed.partition), block, port: routed.port, whole: true };
             match Box::pin(self.deliver(&routed, self.moment())).await {
-                Settled::Applied(one) => replies.push(one),
-                _ => return Settled::Failed(Failure::Uncertain),
+                Delivery::Applied(one) => replies.push(one),
+                _ => return Delivery::Failed(Failure::Uncertain),
             }
         }
         if backwards {
@@ -355,37 +365,37 @@ impl Dispatcher {
             all.ends.push(out.len() as u32);
         }
         all.bytes = out.take();
-        Settled::Applied(all)
+        Delivery::Applied(all)
     }
 
     /// Sends an encoded batch, but answers its leading reads from the state before it, as [`Bug::ReadsGoAhead`] does.
-    pub(crate) async fn deliver_reads_first(&self, routed: &RoutedBlock) -> Settled {
-        let (mut bytes, mut reader) = (BytesMut::new(), BlockReader::new(&routed.block.bytes));
+    pub(crate) async fn deliver_reads_first(&self, routed: &RoutedBatch) -> Delivery {
+        let (mut bytes, mut reader) = (BytesMut::new(), BatchReader::new(&routed.block.bytes));
         while let Ok(Some(command)) = reader.next_command()
             && command.spec.handler.data().is_some_and(|(_, writes)| !writes)
         {
-            block::encode(&mut bytes, command.spec, command.options, command.args);
+            encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
         }
-        let Ok(block) = Block::inspect(bytes.freeze(), routed.partition.seed()) else {
-            return Settled::Failed(Failure::Uncertain);
+        let Ok(block) = EncodedBatch::inspect(bytes.freeze(), routed.partition.seed()) else {
+            return Delivery::Failed(Failure::Uncertain);
         };
         if block.count == 0 || block.count == routed.block.count {
             return self.deliver(routed, self.moment()).await;
         }
-        let reads = RoutedBlock { partition: Arc::clone(&routed.partition), block, port: routed.port, whole: true };
+        let reads = RoutedBatch { partition: Arc::clone(&routed.partition), block, port: routed.port, whole: true };
         let reads = match self.deliver(&reads, self.moment()).await {
-            Settled::Applied(reads) => reads,
+            Delivery::Applied(reads) => reads,
             settled => return settled,
         };
         let settled = self.deliver(routed, self.moment()).await;
-        let Settled::Applied(replies) = &settled else { return settled };
+        let Delivery::Applied(replies) = &settled else { return settled };
         let (mut all, mut out) = (Replies::default(), ReplyBuffer::default());
         for at in 0..replies.len() {
             out.raw(if at < reads.len() { reads.get(at) } else { replies.get(at) });
             all.ends.push(out.len() as u32);
         }
         all.bytes = out.take();
-        Settled::Applied(all)
+        Delivery::Applied(all)
     }
 
     /// The error reply for a command on `slot`.
@@ -407,7 +417,7 @@ impl Dispatcher {
 
     /// The partition that holds the keys of `partition` now.
     pub(crate) fn home<'a>(&'a self, partition: &'a Arc<Partition>) -> &'a Arc<Partition> {
-        if self.routes.is_together() { &self.routes.partitions()[0] } else { partition }
+        if self.routes.is_merged() { &self.routes.partitions()[0] } else { partition }
     }
 
     pub(crate) fn partition(&self, id: PartitionId) -> &Arc<Partition> {

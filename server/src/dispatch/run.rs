@@ -1,26 +1,27 @@
 //! Runs commands on the local replica of a partition: at once under its lock, or through its proposer.
 
-use super::busy::{ScriptRuns, busy};
-use super::keys::Keys;
-use super::watch::Watched;
-use super::{Dispatcher, Moment, splitmix};
+use super::busy::{ScriptBusy, busy};
+use super::keys::KeysScan;
+use super::watch::WatchedKeys;
+use super::{ClockReading, Dispatcher, splitmix};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::NodeNo;
-use larder_base::layout::Layout;
 use larder_base::limits::REPLY_BYTES_MAX;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
-use larder_engine::exec::block::{BlockError, BlockReader, CommandOptions};
 use larder_engine::exec::budget::ReplyBudget;
-use larder_engine::exec::effort::{Effort, LONG};
-use larder_engine::exec::run::{Ran, run_one};
-use larder_engine::exec::{block, effort};
-use larder_engine::internal::arrange::layout_of;
-use larder_engine::internal::receipt::Receipt;
+use larder_engine::exec::cost::{Cost, OFFLOAD_COST};
+use larder_engine::exec::encoded_batch::{BatchError, BatchReader, CommandOptions};
+use larder_engine::exec::run::{RunOutcome, run_one};
+use larder_engine::exec::{cost, encoded_batch};
+use larder_engine::internal::merge::layout_of;
+use larder_engine::internal::request_id::RequestId;
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
 use larder_replication::partition::{
-    ANY_TERM, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, Share, ShareOutcome, Trace,
+    ANY_TERM, OutcomeTracker, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
+    SubBatchOutcome,
 };
 use larder_telemetry::Timing;
 use smallvec::SmallVec;
@@ -28,40 +29,40 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// The outcome of an encoded batch that was sent to a replica, or a channel for it.
-pub(crate) enum Sent {
-    Now(ShareOutcome),
+pub(crate) enum Submission {
+    Now(SubBatchOutcome),
     /// The outcome will arrive here. If the sender is dropped, it is unknown.
-    Later(oneshot::Receiver<ShareOutcome>),
-    /// The outcome will arrive from another node. If it is lost, this node can recover it ([`Dispatcher::recall`]).
-    Traced(oneshot::Receiver<ShareOutcome>, Trace),
+    Later(oneshot::Receiver<SubBatchOutcome>),
+    /// The outcome will arrive from another node. If it is lost, this node can recover it ([`Dispatcher::recover_outcome`]).
+    Traced(oneshot::Receiver<SubBatchOutcome>, OutcomeTracker),
     /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
     /// again.
     Busy,
 }
 
-impl Sent {
+impl Submission {
     pub fn refused(refusal: Refusal) -> Self {
-        Self::Now(ShareOutcome::Refused(refusal))
+        Self::Now(SubBatchOutcome::Refused(refusal))
     }
 
-    pub async fn outcome(self) -> ShareOutcome {
+    pub async fn outcome(self) -> SubBatchOutcome {
         self.traced_outcome().await.0
     }
 
     /// The outcome, and the trace for recovering it if it is unknown.
-    pub async fn traced_outcome(self) -> (ShareOutcome, Option<Trace>) {
+    pub async fn traced_outcome(self) -> (SubBatchOutcome, Option<OutcomeTracker>) {
         match self {
             Self::Now(outcome) => (outcome, None),
-            Self::Later(outcome) => (outcome.await.unwrap_or(ShareOutcome::Uncertain), None),
-            Self::Traced(outcome, trace) => (outcome.await.unwrap_or(ShareOutcome::Uncertain), Some(trace)),
-            Self::Busy => (ShareOutcome::Refused(Refusal::Unreachable), None),
+            Self::Later(outcome) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), None),
+            Self::Traced(outcome, trace) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), Some(trace)),
+            Self::Busy => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
         }
     }
 }
 
 /// An encoded batch of commands for one partition, with a summary of their properties.
 #[derive(Debug, Clone)]
-pub(crate) struct Block {
+pub(crate) struct EncodedBatch {
     pub bytes: Bytes,
     pub count: u32,
     /// Whether one of them may change data.
@@ -76,20 +77,20 @@ pub(crate) struct Block {
     pub needs_estimate: bool,
     /// The client that has sent them ([`Context::by`](larder_engine::Context::by)).
     pub by: u64,
-    /// The last term in which they may be appended to the log ([`Share::term_max`]).
+    /// The last term in which they may be appended to the log ([`SubBatch::term_max`]).
     pub term_max: u64,
     /// Whether its commands name their keys, so that the partition must hold those. Other commands apply to whichever
     /// keys the partition has.
     pub keyed: bool,
     /// The partition map epoch that it brings its partition to, if it is a merge or split command.
-    pub arranges: Option<Layout>,
-    /// Slot and hash of the key of each command that has exactly one. Empty unless [`Block::inspect`] built the batch.
+    pub arranges: Option<PartitionMapEpoch>,
+    /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the batch.
     pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
 }
 
-impl Block {
-    /// Builds a `Block` by inspecting each of the encoded commands. `seed` is the seed of the key hash.
-    pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BlockError> {
+impl EncodedBatch {
+    /// Builds a `EncodedBatch` by inspecting each of the encoded commands. `seed` is the seed of the key hash.
+    pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
         let mut block = Self {
             bytes: bytes.clone(),
             count: 0,
@@ -104,9 +105,9 @@ impl Block {
             arranges: None,
             keys: SmallVec::new(),
         };
-        let mut reader = BlockReader::new(&bytes);
+        let mut reader = BatchReader::new(&bytes);
         while let Some(command) = reader.next_command()? {
-            if Receipt::read(command.spec, command.args).is_some() {
+            if RequestId::read(command.spec, command.args).is_some() {
                 continue;
             }
             let key_at = command.spec.keys.single();
@@ -118,24 +119,23 @@ impl Block {
             block.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
             block.scripts |= command.spec.runs_scripts;
             block.denyoom |= command.spec.flags.contains(Flags::DENYOOM);
-            block.needs_estimate |=
-                effort::depends_on_keys(command.spec) || command.args.len() > effort::ARGUMENTS_MANY;
+            block.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
         }
         Ok(block)
     }
 }
 
-impl Block {
+impl EncodedBatch {
     /// The scope of keys that it needs in its partition.
     pub fn scope(&self) -> Scope {
-        block::scope(&self.bytes)
+        encoded_batch::scope(&self.bytes)
     }
 
     /// Estimates the cost of its commands. Stops once that exceeds [`LONG`].
-    fn effort(&self, state: &mut PartitionState) -> Effort {
-        let mut sum = Effort::from(self.count) * effort::COMMAND;
-        let mut reader = BlockReader::new(&self.bytes);
-        while self.needs_estimate && sum <= LONG {
+    fn effort(&self, state: &mut PartitionState) -> Cost {
+        let mut sum = Cost::from(self.count) * cost::COMMAND;
+        let mut reader = BatchReader::new(&self.bytes);
+        while self.needs_estimate && sum <= OFFLOAD_COST {
             let Ok(Some(command)) = reader.next_command() else { break };
             sum = sum.saturating_add(effort(state, command.spec, command.options, command.args));
         }
@@ -149,16 +149,16 @@ impl Block {
     fn run(
         &self,
         state: &mut PartitionState,
-        mut moment: Moment,
+        mut moment: ClockReading,
         mut seed: u64,
         (reply_max, timing): (usize, &Timing),
-    ) -> Option<(Replies, Ran)> {
-        let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), Ran::default());
-        let mut reader = BlockReader::new(&self.bytes);
+    ) -> Option<(Replies, RunOutcome)> {
+        let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
+        let mut reader = BatchReader::new(&self.bytes);
         let mut keys = self.keys.iter().copied();
         let mut budget = ReplyBudget::new(state.reply_bytes_max());
         while let Ok(Some(command)) = reader.next_command() {
-            if Receipt::read(command.spec, command.args).is_some() {
+            if RequestId::read(command.spec, command.args).is_some() {
                 continue;
             }
             let key_hash = keys.next().flatten().map(|(_, hash)| hash);
@@ -173,8 +173,8 @@ impl Block {
                     let mark = out.len();
                     budget.begin(command.continues);
                     let room = reply_max.saturating_sub(mark).min(budget.bytes_for(command.spec, run.1));
-                    let may_take_long = command.spec.runs_scripts || effort::depends_on_keys(command.spec);
-                    let begun = timing.begin(may_take_long || command.args.len() > effort::ARGUMENTS_MANY);
+                    let may_take_long = command.spec.runs_scripts || cost::depends_on_keys(command.spec);
+                    let begun = timing.begin(may_take_long || command.args.len() > cost::ARGUMENTS_MANY);
                     let one = run_one(command.spec, run, context, command.args, &mut out, room);
                     ran += one;
                     budget.spend(out.len() - mark);
@@ -194,23 +194,23 @@ impl Block {
     }
 
     /// The arguments of KEYS, if that is the batch's only command.
-    fn keys_alone(&self) -> Option<Keys> {
-        let mut reader = BlockReader::new(&self.bytes);
+    fn keys_alone(&self) -> Option<KeysScan> {
+        let mut reader = BatchReader::new(&self.bytes);
         let command = reader.next_command().ok()??;
-        (self.count == 1 && command.spec.lists_keys).then(|| Keys::new(command.options, &command.args[1]))
+        (self.count == 1 && command.spec.lists_keys).then(|| KeysScan::new(command.options, &command.args[1]))
     }
 
     /// The batch without the commands that have this flag, and for each command whether it was left out.
-    pub fn without(&self, flag: Flags) -> Result<(Self, Vec<bool>), BlockError> {
+    pub fn without(&self, flag: Flags) -> Result<(Self, Vec<bool>), BatchError> {
         let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
         let mut rest =
             Self { bytes: Bytes::new(), count: 0, writes: false, denyoom: false, keys: SmallVec::new(), ..*self };
-        let mut reader = BlockReader::new(&self.bytes);
+        let mut reader = BatchReader::new(&self.bytes);
         while let Some(command) = reader.next_command()? {
             let needs = command.spec.flags.contains(flag);
             refused.push(needs);
             if !needs {
-                block::encode(&mut bytes, command.spec, command.options, command.args);
+                encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
                 rest.count += 1;
                 rest.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
             }
@@ -223,11 +223,11 @@ impl Block {
 /// Whether the local replica, whose state the caller has locked, may answer locally, without a log entry. Keys may have
 /// moved since the caller chose the partition.
 #[inline]
-pub(crate) fn answers_alone(
+pub(crate) fn answers_locally(
     state: &PartitionState,
     partition: &Partition,
     (scope, writes): (Scope, bool),
-    moment: Moment,
+    moment: ClockReading,
 ) -> bool {
     match state.role {
         _ if !state.keyspace.serves(scope) && !planted(Bug::EmptiedAnswers) => false,
@@ -242,17 +242,12 @@ pub(crate) fn answers_alone(
 }
 
 /// Estimates the cost of a command.
-pub(crate) fn effort(
-    state: &mut PartitionState,
-    spec: &CommandSpec,
-    options: CommandOptions,
-    args: Args<'_>,
-) -> Effort {
+pub(crate) fn effort(state: &mut PartitionState, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> Cost {
     if spec.runs_scripts {
-        return if state.is_slow_script(args) { Effort::MAX } else { effort::COMMAND };
+        return if state.is_slow_script(args) { Cost::MAX } else { cost::COMMAND };
     }
     state.keyspace.select(options.database);
-    effort::of(spec, args, &state.keyspace)
+    cost::of(spec, args, &state.keyspace)
 }
 
 impl Dispatcher {
@@ -262,48 +257,48 @@ impl Dispatcher {
     pub(crate) fn run_here(
         &self,
         partition: &Arc<Partition>,
-        block: &Block,
-        watched: Option<&Watched>,
-        moment: Moment,
-    ) -> Sent {
-        let Some(mut guard) = partition.enter() else { return Sent::Busy };
+        block: &EncodedBatch,
+        watched: Option<&WatchedKeys>,
+        moment: ClockReading,
+    ) -> Submission {
+        let Some(mut guard) = partition.enter() else { return Submission::Busy };
         // Check the watch before the role, since a change of role makes EXEC nil.
         if watched.is_some_and(|watched| watched.is_dirty(&guard, moment.wall())) {
-            return Sent::Now(ShareOutcome::Dirty);
+            return Submission::Now(SubBatchOutcome::Dirty);
         }
         match guard.role {
-            Role::Absent => return Sent::refused(Refusal::NoCopy),
-            Role::Follower(leader) => return Sent::refused(Refusal::NotLeader(leader)),
+            Role::Absent => return Submission::refused(Refusal::NoReplica),
+            Role::Follower(leader) => return Submission::refused(Refusal::NotLeader(leader)),
             Role::Solo | Role::Leader => {}
         }
         if block.count == 0 {
-            return Sent::Now(ShareOutcome::Applied(Replies::default()));
+            return Submission::Now(SubBatchOutcome::Applied(Replies::default()));
         }
         if let Some(layout) = block.arranges {
             let (is_alone, is_done) = (guard.role == Role::Solo, guard.keyspace.layout() >= layout);
             if is_done || is_alone {
                 drop(guard);
                 if !is_done && !partition.arrange_now(None, layout) {
-                    return Sent::refused(Refusal::NotLeader(None));
+                    return Submission::refused(Refusal::NotLeader(None));
                 }
                 let bytes = Bytes::from_static(b"+OK\r\n");
                 let ends = [bytes.len() as u32].into_iter().collect();
-                return Sent::Now(ShareOutcome::Applied(Replies { bytes, ends, ..Replies::default() }));
+                return Submission::Now(SubBatchOutcome::Applied(Replies { bytes, ends, ..Replies::default() }));
             }
         }
         if !guard.keyspace.serves(block.scope()) {
-            return Sent::refused(Refusal::NotLeader(None));
+            return Submission::refused(Refusal::NotLeader(None));
         }
-        if answers_alone(&guard, partition, (block.scope(), block.writes), moment) {
+        if answers_locally(&guard, partition, (block.scope(), block.writes), moment) {
             let seed = self.next_seed();
-            if block.effort(&mut guard) <= LONG {
-                let reply_max = if block.writes { REPLY_BYTES_MAX } else { effort::REPLY_BYTES_MAX };
+            if block.effort(&mut guard) <= OFFLOAD_COST {
+                let reply_max = if block.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
                 if let Some((replies, ran)) = block.run(&mut guard, moment, seed, (reply_max, &self.stats.timing)) {
                     ran.count_changes(&self.stats);
-                    return Sent::Now(ShareOutcome::Applied(replies));
+                    return Submission::Now(SubBatchOutcome::Applied(replies));
                 }
             }
-            return self.run_long(partition, guard, block, moment, seed);
+            return self.run_offloaded(partition, guard, block, moment, seed);
         }
         drop(guard);
         let (done, outcome) = oneshot::channel();
@@ -312,62 +307,62 @@ impl Dispatcher {
         let watch = watched.map(|watched| watched.token.clone()).or_else(|| block.arranges.map(|_| Arc::default()));
         let (by, term_max, grows, scripts) = (block.by, block.term_max, block.denyoom, block.scripts);
         let (block, count) = (block.bytes.clone(), block.count);
-        partition.propose(Share { block, count, grows, scripts, watch, by, term_max, done });
-        Sent::Later(outcome)
+        partition.propose(SubBatch { block, count, grows, scripts, watch, by, term_max, done });
+        Submission::Later(outcome)
     }
 
     /// [`Dispatcher::run_here`], which waits for offloaded work on the partition to end, and for the outcome.
     pub(crate) async fn run_in_turn(
         &self,
         partition: &Arc<Partition>,
-        block: &Block,
-        watched: Option<&Watched>,
-        mut moment: Moment,
-    ) -> ShareOutcome {
+        block: &EncodedBatch,
+        watched: Option<&WatchedKeys>,
+        mut moment: ClockReading,
+    ) -> SubBatchOutcome {
         let mut turn = None;
         loop {
             let sent = self.run_here(partition, block, watched, moment);
             drop(turn.take());
             match sent {
-                Sent::Now(outcome) => return outcome,
-                Sent::Later(outcome) | Sent::Traced(outcome, _) => {
-                    return outcome.await.unwrap_or(ShareOutcome::Uncertain);
+                Submission::Now(outcome) => return outcome,
+                Submission::Later(outcome) | Submission::Traced(outcome, _) => {
+                    return outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
                 }
-                Sent::Busy => match self.turn(partition).await {
+                Submission::Busy => match self.turn(partition).await {
                     Ok(permit) => turn = permit,
-                    Err(ScriptRuns) => return ShareOutcome::Applied(busy(block.count)),
+                    Err(ScriptBusy) => return SubBatchOutcome::Applied(busy(block.count)),
                 },
             }
             moment = self.moment();
         }
     }
 
-    fn run_long(
+    fn run_offloaded(
         &self,
         partition: &Arc<Partition>,
         guard: PartitionGuard<'_>,
-        block: &Block,
-        moment: Moment,
+        block: &EncodedBatch,
+        moment: ClockReading,
         seed: u64,
-    ) -> Sent {
+    ) -> Submission {
         let (block, stats) = (block.clone(), Arc::clone(&self.stats));
         let (done, outcome) = oneshot::channel();
         if let Some(keys) = block.keys_alone() {
             let standing = (guard.role, guard.term);
             drop(guard);
             let found = keys.find(Arc::clone(partition), standing, moment);
-            partition.go_on(async move { drop(done.send(found.await)) });
-            return Sent::Later(outcome);
+            partition.spawn_task(async move { drop(done.send(found.await)) });
+            return Submission::Later(outcome);
         }
-        let work = partition.begin_long(guard);
-        partition.run_off_core(move || {
+        let work = partition.begin_offload(guard);
+        partition.offload(move || {
             let ran = work.run(|state| block.run(state, moment, seed, (REPLY_BYTES_MAX, &stats.timing)));
             drop(work);
             let (replies, ran) = ran.unwrap_or_default();
             ran.count_changes(&stats);
-            let _ = done.send(ShareOutcome::Applied(replies));
+            let _ = done.send(SubBatchOutcome::Applied(replies));
         });
-        Sent::Later(outcome)
+        Submission::Later(outcome)
     }
 
     /// The other node that is thought to lead a partition, if one is known.
@@ -385,21 +380,21 @@ impl Dispatcher {
 mod tests {
     use super::*;
     use larder_commands::string;
-    use larder_engine::exec::block::CommandOptions;
+    use larder_engine::exec::encoded_batch::CommandOptions;
 
     #[test]
-    fn what_needs_no_memory_is_told_apart() {
+    fn commands_that_need_no_memory_are_separated() {
         let mut bytes = BytesMut::new();
         let ranges = [(0, 3), (3, 4), (4, 5)];
         for argc in [2, 3, 2] {
             let spec = if argc == 3 { &string::set::SET } else { &string::get::GET };
-            block::encode(&mut bytes, spec, CommandOptions::default(), Args::new(b"SETkv", &ranges[..argc]));
+            encoded_batch::encode(&mut bytes, spec, CommandOptions::default(), Args::new(b"SETkv", &ranges[..argc]));
         }
-        let all = Block::inspect(bytes.freeze(), HashSeed::default()).unwrap();
+        let all = EncodedBatch::inspect(bytes.freeze(), HashSeed::default()).unwrap();
         assert_eq!((all.count, all.writes, all.denyoom), (3, true, true));
         let (rest, refused) = all.without(Flags::DENYOOM).unwrap();
         assert_eq!(refused, [false, true, false]);
-        let rest = Block::inspect(rest.bytes, HashSeed::default()).unwrap();
+        let rest = EncodedBatch::inspect(rest.bytes, HashSeed::default()).unwrap();
         assert_eq!((rest.count, rest.writes, rest.denyoom), (2, false, false));
     }
 }

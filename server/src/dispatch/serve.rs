@@ -1,24 +1,24 @@
 //! Serves requests that other nodes forward for their connections, since this node leads the partition.
 
-use super::progress::Progress;
-use super::run::Block;
-use super::watch::{REAP_PAUSE, REAP_PAUSES_MAX, WatchRefusal, Watched};
-use super::{Dispatcher, Moment, fencing};
+use super::progress::LeaderPosition;
+use super::run::EncodedBatch;
+use super::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, WatchRefusal, WatchedKeys};
+use super::{ClockReading, Dispatcher, fencing};
 use futures::future::join_all;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
-use larder_base::level::Level;
 use larder_base::limits;
-use larder_cluster::routes::{Forward, ForwardKind};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::scripting::eval::unknown_digest;
-use larder_engine::exec::block::BlockReader;
+use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal;
 use larder_engine::pubsub::transactional::has_message;
-use larder_engine::scripting::sharing;
+use larder_engine::scripting::propagation;
 use larder_engine::spec::read_only_scripts;
 use larder_keyspace::Keyspace;
 use larder_protocol::Slot;
 use larder_replication::partition::{
-    Fence, Lookups, Partition, Refusal, Replies, Role, ShareOutcome, growing_databases,
+    Fence, Lookups, Partition, Refusal, Replies, Role, SubBatchOutcome, growing_databases,
 };
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -32,18 +32,18 @@ pub(crate) struct RemoteWatches {
 
 struct RemoteWatch {
     partition: Arc<Partition>,
-    watched: Watched,
+    watched: WatchedKeys,
 }
 
 /// A request that passed [`Dispatcher::accept`].
-type Accepted = (Arc<Partition>, ForwardKind, Block);
+type AcceptedRequest = (Arc<Partition>, ForwardKind, EncodedBatch);
 
 impl Dispatcher {
     /// Executes a request of node `from` on the local replica of a partition. Refuses if the replica does not lead, so
     /// that the sender looks for the leader elsewhere.
     ///
     /// Call it right after the request was read: the lease for its reads is checked against the clock as read here.
-    pub async fn serve_forward(self: &Arc<Self>, request: Forward, from: NodeNo) -> ShareOutcome {
+    pub async fn serve_forward(self: &Arc<Self>, request: Forward, from: NodeNo) -> SubBatchOutcome {
         let moment = self.moment();
         let outcome = match self.accept(request, from) {
             Ok(accepted) => self.serve_accepted(accepted, from, moment).await,
@@ -55,7 +55,7 @@ impl Dispatcher {
 
     /// [`Dispatcher::serve_forward`] for several requests that came in one message. Prefetches the memory for all of
     /// their lookups before the first one runs. The outcomes are in the order of the requests.
-    pub async fn serve_reads(self: &Arc<Self>, requests: Vec<Forward>, from: NodeNo) -> Vec<ShareOutcome> {
+    pub async fn serve_reads(self: &Arc<Self>, requests: Vec<Forward>, from: NodeNo) -> Vec<SubBatchOutcome> {
         let moment = self.moment();
         let accepted: Vec<_> = requests.into_iter().map(|request| self.accept(request, from)).collect();
         let each = |ask: fn(&Keyspace, Slot, u64)| {
@@ -78,20 +78,20 @@ impl Dispatcher {
     }
 
     /// Checks and decodes a request. The error is the outcome of a request that must not run.
-    fn accept(&self, request: Forward, from: NodeNo) -> Result<Accepted, ShareOutcome> {
-        let Forward { partition, kind, block, count, by, term_max, receipt: _ } = request;
+    fn accept(&self, request: Forward, from: NodeNo) -> Result<AcceptedRequest, SubBatchOutcome> {
+        let Forward { partition, kind, block, count, by, term_max, request_id: _ } = request;
         let Some(partition) = self.routes.partitions().get(partition.index()).cloned() else {
-            return Err(ShareOutcome::Refused(Refusal::NoCopy));
+            return Err(SubBatchOutcome::Refused(Refusal::NoReplica));
         };
-        let (role, term) = partition.see(|state| (state.role, state.term), |seen| (seen.role, seen.term));
+        let (role, term) = partition.read_or_summary(|state| (state.role, state.term), |seen| (seen.role, seen.term));
         if role == Role::Leader && term > u64::from(term_max) {
-            return Err(ShareOutcome::Refused(Refusal::NotLeader(None)));
+            return Err(SubBatchOutcome::Refused(Refusal::NotLeader(None)));
         }
-        match Block::inspect(block, partition.seed()) {
+        match EncodedBatch::inspect(block, partition.seed()) {
             Ok(block) if block.count == count => {
                 // A request that was forwarded twice already carries the number of its origin node.
                 let by = if by == 0 || by >> 40 != 0 { by } else { u64::from(from.0) << 40 | by };
-                Ok((partition, kind, Block { by, term_max: u64::from(term_max), ..block }))
+                Ok((partition, kind, EncodedBatch { by, term_max: u64::from(term_max), ..block }))
             }
             Ok(_) => Err(unreadable(count, "the number of commands is not the one announced")),
             Err(error) => Err(unreadable(count, &error.to_string())),
@@ -100,33 +100,33 @@ impl Dispatcher {
 
     async fn serve_accepted(
         self: &Arc<Self>,
-        (partition, kind, block): Accepted,
+        (partition, kind, block): AcceptedRequest,
         from: NodeNo,
-        moment: Moment,
-    ) -> ShareOutcome {
+        moment: ClockReading,
+    ) -> SubBatchOutcome {
         if matches!(kind, ForwardKind::Run | ForwardKind::Exec { .. })
             && self.node.clients().pause.refuses_forwarded()
             && self.is_held_by_pause(&block)
         {
             // The sender has missed the pause, or has already seen its end. It will retry.
-            return ShareOutcome::Refused(Refusal::NotLeader(None));
+            return SubBatchOutcome::Refused(Refusal::NotLeader(None));
         }
         let mut outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &block, None, moment).await,
             ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &block).await,
             ForwardKind::Unwatch { session } => {
                 self.drop_remote_watch((from, session));
-                ShareOutcome::Applied(Replies::default())
+                SubBatchOutcome::Applied(Replies::default())
             }
             ForwardKind::Wait { session, timeout_ms } => {
                 self.serve_wait(&partition, (from, session), &block, timeout_ms).await
             }
-            ForwardKind::Copies { session, copies, timeout_ms } => {
-                self.serve_copies(&partition, (from, session), copies, timeout_ms).await
+            ForwardKind::ReplicaManager { session, replicas, timeout_ms } => {
+                self.serve_replicas(&partition, (from, session), replicas, timeout_ms).await
             }
             ForwardKind::Unwait { session } => {
                 self.end_remote_wait((from, session));
-                ShareOutcome::Applied(Replies::default())
+                SubBatchOutcome::Applied(Replies::default())
             }
             ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &block, moment).await,
             ForwardKind::Fence { first, last } => {
@@ -138,9 +138,9 @@ impl Dispatcher {
             // here.
             self.node.clients().other_nodes.committed_messages().arrived().await;
         }
-        if let ShareOutcome::Applied(replies) = &mut outcome
+        if let SubBatchOutcome::Applied(replies) = &mut outcome
             && (replies.lookups != Lookups::default() || replies.calls.is_some())
-            && self.node.level() < Level::FORWARDED_STATS
+            && self.node.level() < FeatureLevel::FORWARDED_STATS
         {
             // A node below this feature level cannot decode these stats.
             std::mem::take(&mut replies.lookups).count_into(&self.stats);
@@ -151,9 +151,9 @@ impl Dispatcher {
     }
 
     /// Whether CLIENT PAUSE for writes holds back an encoded batch.
-    pub(crate) fn is_held_by_pause(&self, block: &Block) -> bool {
+    pub(crate) fn is_held_by_pause(&self, block: &EncodedBatch) -> bool {
         let clients = self.node.clients();
-        let mut reader = BlockReader::new(&block.bytes);
+        let mut reader = BatchReader::new(&block.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             let writes = command.spec.handler.data().is_some_and(|(_, writes)| writes);
             if writes
@@ -169,57 +169,62 @@ impl Dispatcher {
     async fn admit_and_run(
         &self,
         partition: &Arc<Partition>,
-        block: &Block,
-        watched: Option<&Watched>,
-        moment: Moment,
-    ) -> ShareOutcome {
+        block: &EncodedBatch,
+        watched: Option<&WatchedKeys>,
+        moment: ClockReading,
+    ) -> SubBatchOutcome {
         let admitted = !(block.denyoom || block.scripts) || self.has_memory_for(partition, block);
         if block.denyoom && !admitted {
-            return ShareOutcome::Refused(Refusal::OutOfMemory);
+            return SubBatchOutcome::Refused(Refusal::OutOfMemory);
         }
         if !block.scripts {
             return self.run_in_turn(partition, block, watched, moment).await;
         }
-        self.seek_scripts(block).await;
-        let block = Block { is_full: !admitted, ..block.clone() };
+        self.fetch_scripts(block).await;
+        let block = EncodedBatch { is_full: !admitted, ..block.clone() };
         self.run_in_turn(partition, &block, watched, self.moment()).await
     }
 
     /// Whether there is memory for the writes of an encoded batch.
-    pub(super) fn has_memory_for(&self, partition: &Partition, block: &Block) -> bool {
+    pub(super) fn has_memory_for(&self, partition: &Partition, block: &EncodedBatch) -> bool {
         self.memory.admit(partition)
             && (!self.memory.limits_databases()
                 || growing_databases(&block.bytes).all(|database| self.memory.may_grow(database, 0)))
     }
 
     /// Asks the other nodes for scripts that the batch names and this node does not know.
-    async fn seek_scripts(&self, block: &Block) {
+    async fn fetch_scripts(&self, block: &EncodedBatch) {
         let scripts = &self.node.clients().scripts;
         let mut digests = Vec::new();
-        let mut reader = BlockReader::new(&block.bytes);
+        let mut reader = BatchReader::new(&block.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             digests.extend(unknown_digest(scripts, command.spec, command.args).map(<[u8]>::to_vec));
         }
         for digest in digests {
-            sharing::find(&self.node, &digest).await;
+            propagation::find(&self.node, &digest).await;
         }
     }
 
-    async fn serve_watch(&self, partition: &Arc<Partition>, who: (NodeNo, u64), block: &Block) -> ShareOutcome {
-        let mut reader = BlockReader::new(&block.bytes);
+    async fn serve_watch(
+        &self,
+        partition: &Arc<Partition>,
+        who: (NodeNo, u64),
+        block: &EncodedBatch,
+    ) -> SubBatchOutcome {
+        let mut reader = BatchReader::new(&block.bytes);
         let Ok(Some(command)) = reader.next_command() else { return unreadable(block.count, "nothing to watch") };
         let mut pauses = 0;
         loop {
-            match self.try_serve_watch(partition, who, &command, pauses >= REAP_PAUSES_MAX) {
-                Ok(()) => return ShareOutcome::Applied(Progress::of(partition).reply()),
+            match self.try_serve_watch(partition, who, &command, pauses >= EXPIRY_PAUSES_MAX) {
+                Ok(()) => return SubBatchOutcome::Applied(LeaderPosition::of(partition).reply()),
                 Err(WatchRefusal::Role(Role::Follower(leader))) => {
-                    return ShareOutcome::Refused(Refusal::NotLeader(leader));
+                    return SubBatchOutcome::Refused(Refusal::NotLeader(leader));
                 }
-                Err(WatchRefusal::Role(_)) => return ShareOutcome::Refused(Refusal::NoCopy),
+                Err(WatchRefusal::Role(_)) => return SubBatchOutcome::Refused(Refusal::NoReplica),
                 Err(WatchRefusal::Busy) => drop(partition.turn().await),
                 Err(WatchRefusal::Due) => {
                     pauses += 1;
-                    (self.world.sleep)(REAP_PAUSE).await;
+                    (self.env.sleep)(EXPIRY_PAUSE).await;
                 }
             }
         }
@@ -229,7 +234,7 @@ impl Dispatcher {
         &self,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        command: &larder_engine::exec::block::BlockCommand<'_>,
+        command: &larder_engine::exec::encoded_batch::BatchCommand<'_>,
         even_due: bool,
     ) -> Result<(), WatchRefusal> {
         let mut open = self.remote_watches.open.lock();
@@ -266,23 +271,23 @@ impl Dispatcher {
         &self,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        block: &Block,
-        moment: Moment,
-    ) -> ShareOutcome {
+        block: &EncodedBatch,
+        moment: ClockReading,
+    ) -> SubBatchOutcome {
         // The watch is unknown if the link was lost since WATCH, or the node that it was made at was restarted: EXEC
         // answers nil.
-        let Some(watch) = self.remote_watches.open.lock().remove(&who) else { return ShareOutcome::Dirty };
-        let mut outcome = ShareOutcome::Refused(Refusal::NotLeader(None));
+        let Some(watch) = self.remote_watches.open.lock().remove(&who) else { return SubBatchOutcome::Dirty };
+        let mut outcome = SubBatchOutcome::Refused(Refusal::NotLeader(None));
         // If they differ, one of the two nodes has not learned of a merge or split yet.
         if Arc::ptr_eq(self.home(&watch.partition), partition) {
             outcome = self.admit_and_run(partition, block, Some(&watch.watched), moment).await;
-            if let ShareOutcome::Refused(Refusal::NotLeader(_)) = outcome {
+            if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {
                 let (node, session) = who;
                 let session = if session >> 40 == 0 { u64::from(node.0) << 40 | session } else { session };
                 outcome = self.exec_at_leader(partition, block, &watch.watched, session).await;
             }
         }
-        if let ShareOutcome::Refused(Refusal::NotLeader(_)) = outcome {
+        if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {
             // The other node tries again.
             self.remote_watches.open.lock().insert(who, watch);
         } else {
@@ -320,7 +325,7 @@ pub(super) fn every_reply(count: u32, line: &str) -> Replies {
 }
 
 /// Answers every command of an encoded batch that this node cannot read with an error. Nothing was done.
-pub(crate) fn unreadable(count: u32, why: &str) -> ShareOutcome {
+pub(crate) fn unreadable(count: u32, why: &str) -> SubBatchOutcome {
     let line = format!("-ERR the node that leads the partition cannot read the request: {why}\r\n");
-    ShareOutcome::Applied(every_reply(count, &line))
+    SubBatchOutcome::Applied(every_reply(count, &line))
 }

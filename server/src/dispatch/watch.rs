@@ -4,9 +4,9 @@ use super::Dispatcher;
 use bytes::Bytes;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, NodeNo, PartitionId};
-use larder_cluster::routes::{Forward, ForwardKind};
-use larder_engine::exec::block::CommandOptions;
-use larder_engine::internal::reap::REAP;
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::internal::expire::REAP;
 use larder_keyspace::{Keyspace, WatchToken};
 use larder_protocol::{Args, Slot};
 use larder_replication::partition::{Partition, PartitionGuard, Role};
@@ -16,19 +16,19 @@ use std::time::Duration;
 
 /// Keys watched on the local replica of their partition.
 #[derive(Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct WatchedKeys {
     /// Set once one of the keys has changed, or the replica's items were replaced, so that changes may have been
     /// missed.
     pub token: WatchToken,
     keys: BTreeSet<(DatabaseNo, Box<[u8]>)>,
 }
 
-impl Watched {
+impl WatchedKeys {
     /// Whether EXEC must be nil: a key has changed or expired.
     pub fn is_dirty(&self, guard: &PartitionGuard<'_>, wall: UnixMs) -> bool {
         let now = wall.max(guard.clock);
         self.token.load(Ordering::Acquire)
-            || self.keys.iter().any(|(database, key)| guard.keyspace.is_due_in(*database, key, now))
+            || self.keys.iter().any(|(database, key)| guard.keyspace.is_expired_in(*database, key, now))
     }
 
     fn add(&mut self, keyspace: &mut Keyspace, database: DatabaseNo, keys: Args<'_>) {
@@ -46,7 +46,7 @@ impl Watched {
 
     /// Removes the token from the keyspace.
     pub fn forget(self, partition: &Partition) {
-        partition.soon(move |state| {
+        partition.run_or_defer(move |state| {
             for (database, key) in &self.keys {
                 state.keyspace.select(*database);
                 state.keyspace.unwatch(key, &self.token);
@@ -57,11 +57,11 @@ impl Watched {
 
 /// Where a connection's keys are watched.
 #[derive(Debug)]
-pub(crate) enum Place {
+pub(crate) enum WatchLocation {
     /// On the local replica.
-    Local(Watched),
+    Local(WatchedKeys),
     /// On the replica of another node, and also on the local one, if any, as a fallback if that node is lost.
-    Remote(NodeNo, Option<Watched>),
+    Remote(NodeNo, Option<WatchedKeys>),
     /// Nowhere any more. EXEC is nil.
     Lost,
 }
@@ -71,7 +71,7 @@ pub(crate) enum Place {
 pub(crate) struct Watch {
     pub slot: Slot,
     pub partition: PartitionId,
-    pub place: Place,
+    pub place: WatchLocation,
     /// Number of keys, for CLIENT LIST.
     pub keys: usize,
 }
@@ -88,9 +88,9 @@ pub(crate) enum WatchRefusal {
 }
 
 /// Pause between checks whether expired keys were removed, before they are watched.
-pub(crate) const REAP_PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
 /// Number of pauses after which expired keys are watched as they are. Their removal may then make EXEC nil.
-pub(crate) const REAP_PAUSES_MAX: u32 = 100;
+pub(crate) const EXPIRY_PAUSES_MAX: u32 = 100;
 
 impl Dispatcher {
     /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
@@ -99,10 +99,10 @@ impl Dispatcher {
         &self,
         partition: &Partition,
         (options, keys): (CommandOptions, Args<'_>),
-        watched: Option<Watched>,
+        watched: Option<WatchedKeys>,
         wall: UnixMs,
         even_due: bool,
-    ) -> Result<Watched, (WatchRefusal, Option<Watched>)> {
+    ) -> Result<WatchedKeys, (WatchRefusal, Option<WatchedKeys>)> {
         let Some(mut guard) = partition.enter() else { return Err((WatchRefusal::Busy, watched)) };
         let role = guard.role;
         if !matches!(role, Role::Solo | Role::Leader) {
@@ -115,12 +115,12 @@ impl Dispatcher {
         let database = options.database;
         guard.keyspace.select(database);
         for key in keys.iter() {
-            if !guard.keyspace.is_due(key, now) {
+            if !guard.keyspace.is_expired(key, now) {
                 continue;
             }
             if role == Role::Solo {
                 guard.keyspace.remove(key);
-                guard.note_upkeep(&REAP, now, vec![(database, key.to_vec())]);
+                guard.note_maintenance(&REAP, now, vec![(database, key.to_vec())]);
             } else if !even_due {
                 return Err((WatchRefusal::Due, watched));
             }
@@ -132,12 +132,12 @@ impl Dispatcher {
 
     /// Watches `keys` on the local replica although it does not lead. It may notice a change from just before, but
     /// misses none from now on.
-    pub(crate) fn watch_along(
+    pub(crate) fn watch_on_follower(
         &self,
         partition: &Partition,
         (options, keys): (CommandOptions, Args<'_>),
-        mut watched: Watched,
-    ) -> Option<Watched> {
+        mut watched: WatchedKeys,
+    ) -> Option<WatchedKeys> {
         if let Some(mut guard) = partition.enter()
             && guard.role != Role::Absent
             && guard.keyspace.serves(options.scope)
@@ -158,14 +158,14 @@ impl Dispatcher {
     /// Ends a connection's watches.
     pub(crate) fn unwatch(&self, watch: Watch, session: u64) {
         match watch.place {
-            Place::Local(watched) => watched.forget(self.home(self.partition(watch.partition))),
-            Place::Remote(node, along) => {
+            WatchLocation::Local(watched) => watched.forget(self.home(self.partition(watch.partition))),
+            WatchLocation::Remote(node, along) => {
                 self.unwatch_there(node, watch.partition, session);
                 if let Some(watched) = along {
                     watched.forget(self.home(self.partition(watch.partition)));
                 }
             }
-            Place::Lost => {}
+            WatchLocation::Lost => {}
         }
     }
 }

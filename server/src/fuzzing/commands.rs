@@ -5,7 +5,7 @@
 use super::reply;
 use super::shapes::SHAPES;
 use super::source::Source;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_commands::testing::Bench;
 use larder_engine::spec::{CommandSpec, Handler, table};
 use larder_keyspace::collections::limits::Limits;
@@ -68,7 +68,7 @@ pub(super) fn run(input: &[u8]) {
             // Thresholds change on all replicas at the same time.
             7 => {
                 let limits = Limits::from_words(std::array::from_fn(|_| u32::from(source.byte()) % 9));
-                let limits = limits.at(Level(1 + source.byte() % 2));
+                let limits = limits.at(FeatureLevel(1 + source.byte() % 2));
                 one.keyspace.set_limits(limits);
                 two.keyspace.set_limits(limits);
                 continue;
@@ -96,7 +96,7 @@ pub(super) fn run(input: &[u8]) {
 }
 
 fn check_copy(bench: &mut Bench) {
-    let mut copy = super::pieces::resent(&mut bench.keyspace);
+    let mut copy = super::pieces::snapshot_round_trip(&mut bench.keyspace);
     copy.check_invariants();
     assert_eq!((copy.len(), copy.digest()), (bench.keyspace.len(), bench.keyspace.digest()), "a snapshot differs");
 }

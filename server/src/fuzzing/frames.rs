@@ -3,8 +3,8 @@
 //! Only nodes that know the cluster's secret can send it, but a newer or faulty node must not cause harm either.
 
 use bytes::Bytes;
-use larder_cluster::forwarding;
-use larder_engine::exec::block::BlockReader;
+use larder_cluster::routing::forwarding;
+use larder_engine::exec::encoded_batch::BatchReader;
 use larder_replication::raft::codec::Reader;
 use openraft::impls::TokioRuntime;
 
@@ -38,7 +38,7 @@ fn messages(body: &Bytes) {
 }
 
 fn blocks(block: &[u8]) {
-    let mut reader = BlockReader::new(block);
+    let mut reader = BatchReader::new(block);
     while let Ok(Some(command)) = reader.next_command() {
         assert!(command.spec.arity.allows(command.args.len()));
         assert!(command.args.iter().map(<[u8]>::len).sum::<usize>() <= block.len());

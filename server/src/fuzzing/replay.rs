@@ -9,9 +9,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const INPUT_BYTES_MAX: usize = 4096;
 
 /// A SplitMix64 random number generator.
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -32,7 +32,7 @@ fn corpus(name: &str) -> Vec<Vec<u8>> {
     files.iter().map(|file| std::fs::read(file).unwrap()).collect()
 }
 
-fn mutate(dice: &mut Dice, corpus: &[Vec<u8>]) -> Vec<u8> {
+fn mutate(rng: &mut TestRng, corpus: &[Vec<u8>]) -> Vec<u8> {
     const WORDS: &[&[u8]] = &[
         b"\0\0\0\0",
         b"\xff\xff\xff\xff",
@@ -46,22 +46,22 @@ fn mutate(dice: &mut Dice, corpus: &[Vec<u8>]) -> Vec<u8> {
         b"\x80",
         b"\xff",
     ];
-    let mut input = corpus[dice.below(corpus.len())].clone();
-    for _ in 0..1 + dice.below(6) {
-        let at = dice.below(input.len() + 1);
-        match dice.below(7) {
-            0 | 1 if at < input.len() => input[at] = dice.next() as u8,
-            2 if at < input.len() => input[at] ^= 1 << dice.below(8),
-            3 => input.insert(at, dice.next() as u8),
+    let mut input = corpus[rng.below(corpus.len())].clone();
+    for _ in 0..1 + rng.below(6) {
+        let at = rng.below(input.len() + 1);
+        match rng.below(7) {
+            0 | 1 if at < input.len() => input[at] = rng.next() as u8,
+            2 if at < input.len() => input[at] ^= 1 << rng.below(8),
+            3 => input.insert(at, rng.next() as u8),
             4 if !input.is_empty() => {
-                let end = (at + 1 + dice.below(8)).min(input.len());
+                let end = (at + 1 + rng.below(8)).min(input.len());
                 input.drain(at.min(end)..end);
             }
-            5 => drop(input.splice(at..at, WORDS[dice.below(WORDS.len())].iter().copied())),
+            5 => drop(input.splice(at..at, WORDS[rng.below(WORDS.len())].iter().copied())),
             _ => {
-                let other = &corpus[dice.below(corpus.len())];
-                let start = dice.below(other.len() + 1);
-                let end = (start + dice.below(64)).min(other.len());
+                let other = &corpus[rng.below(corpus.len())];
+                let start = rng.below(other.len() + 1);
+                let end = (start + rng.below(64)).min(other.len());
                 input.splice(at..at, other[start..end].iter().copied());
             }
         }
@@ -87,9 +87,9 @@ fn replay(name: &str) {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_nanos() as u64);
     let seed = std::env::var("LARDER_FUZZ_SEED").map_or(now, |seed| seed.parse().expect("a seed is a number"));
-    let mut dice = Dice(seed);
+    let mut rng = TestRng(seed);
     for _ in 0..target.rounds {
-        feed(target, &mutate(&mut dice, &corpus), &format!("LARDER_FUZZ_SEED={seed}"));
+        feed(target, &mutate(&mut rng, &corpus), &format!("LARDER_FUZZ_SEED={seed}"));
     }
 }
 
@@ -104,7 +104,7 @@ fn frames_do_no_harm() {
 }
 
 #[test]
-fn pieces_do_no_harm() {
+fn snapshot_parts_do_no_harm() {
     replay("pieces");
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 struct Model(BTreeMap<Vec<u8>, (Vec<u8>, Option<u64>)>);
 
 impl Model {
-    fn forget_due(&mut self, now: u64) {
+    fn forget_expired(&mut self, now: u64) {
         self.0.retain(|_, (_, deadline)| deadline.is_none_or(|at| at > now));
     }
 
@@ -36,11 +36,11 @@ pub(super) fn run(input: &[u8]) {
         }
         step(&mut source, &mut bench, &mut model);
     }
-    model.forget_due(bench.now);
+    model.forget_expired(bench.now);
     for (key, (value, _)) in &model.0 {
         assert_eq!(ask(&mut bench, &[b"GET", key]), bulk(Some(value)));
     }
-    let mut copy = super::pieces::resent(&mut bench.keyspace);
+    let mut copy = super::pieces::snapshot_round_trip(&mut bench.keyspace);
     assert_eq!(copy.digest(), bench.keyspace.digest());
     bench.keyspace.check_invariants();
     copy.check_invariants();
@@ -58,7 +58,7 @@ fn step(source: &mut Source<'_>, bench: &mut Bench, model: &mut Model) {
         2 => vec![source.byte(); 40 + source.below(100)],
         _ => vec![source.byte(); source.below(20_000)],
     };
-    model.forget_due(bench.now);
+    model.forget_expired(bench.now);
     let there = model.0.contains_key(key);
     let (asked, expected): (Vec<&[u8]>, Vec<u8>) = match source.below(14) {
         0 => {

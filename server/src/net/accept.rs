@@ -1,10 +1,10 @@
 //! Listeners, and the checks that a new connection has to pass.
 
 use super::certificates::Certificates;
-use super::door::Door;
-use super::server::Shared;
+use super::server::ServerState;
 use super::socket::Socket;
-use super::{operators, proxied};
+use super::tls_detection::TlsDetector;
+use super::{operators, proxy_protocol};
 use larder_engine::acl;
 use larder_engine::client::session::PortKind;
 use larder_telemetry::WarningLimiter;
@@ -91,7 +91,7 @@ pub fn listen(address: SocketAddr, kind: PortKind) -> io::Result<Listener> {
 
 /// Accepts until the task is dropped.
 pub(super) async fn accept(
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     listener: TcpListener,
     kind: PortKind,
     certificates: Option<Arc<Certificates>>,
@@ -104,9 +104,9 @@ pub(super) async fn accept(
         }
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let way = Way { kind, certificates: certificates.clone(), is_plain };
+                let way = ConnectionSetup { kind, certificates: certificates.clone(), is_plain };
                 if shared.proxies.contain(peer.ip()) {
-                    tokio::spawn(way.pass_on(Arc::clone(&shared), stream, peer));
+                    tokio::spawn(way.begin_proxied(Arc::clone(&shared), stream, peer));
                 } else {
                     way.begin(&shared, stream, peer);
                 }
@@ -122,14 +122,14 @@ pub(super) async fn accept(
 }
 
 /// The listener's parameters for setting up a new connection.
-struct Way {
+struct ConnectionSetup {
     kind: PortKind,
     certificates: Option<Arc<Certificates>>,
     is_plain: bool,
 }
 
-impl Way {
-    fn begin(self, shared: &Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
+impl ConnectionSetup {
+    fn begin(self, shared: &Arc<ServerState>, stream: TcpStream, peer: SocketAddr) {
         let done = match self.certificates {
             Some(certificates) if !self.is_plain => secure(shared, stream, peer, self.kind, certificates),
             certificates => admit(shared, Socket::new(stream, None), peer, self.kind, certificates),
@@ -140,9 +140,9 @@ impl Way {
     }
 
     /// Reads the PROXY protocol header, then sets up the connection.
-    async fn pass_on(self, shared: Arc<Shared>, mut stream: TcpStream, proxy: SocketAddr) {
+    async fn begin_proxied(self, shared: Arc<ServerState>, mut stream: TcpStream, proxy: SocketAddr) {
         static FAILED: WarningLimiter = WarningLimiter::new();
-        let header = tokio::time::timeout(proxied::TIME, proxied::client_address(&mut stream)).await;
+        let header = tokio::time::timeout(proxy_protocol::TIME, proxy_protocol::client_address(&mut stream)).await;
         match header.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(client) => self.begin(&shared, stream, client.unwrap_or(proxy)),
             // A load balancer's health check may connect and close at once.
@@ -158,7 +158,7 @@ impl Way {
 
 /// Starts a TLS connection.
 fn secure(
-    shared: &Arc<Shared>,
+    shared: &Arc<ServerState>,
     stream: TcpStream,
     peer: SocketAddr,
     kind: PortKind,
@@ -168,15 +168,15 @@ fn secure(
     // File descriptors are reserved for this many connections. The first clients beyond `maxclients` get their error
     // after the handshake.
     let connections = (node.clients().len() + shared.handshakes.under_way()) as u64;
-    if connections >= node.settings().live().maxclients() + operators::PLACES as u64 {
+    if connections >= node.settings().live().maxclients() + operators::PERMITS as u64 {
         node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
         return Err(io::Error::other("too many clients"));
     }
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         let (handshakes, stats) = (&shared.handshakes, shared.dispatcher.node.stats());
-        let secured = handshakes.shake_hands(&stream, Vec::new(), &certificates, peer, stats).await;
-        // `shake_hands` has already reported a failure.
+        let secured = handshakes.handshake(&stream, Vec::new(), &certificates, peer, stats).await;
+        // `handshake` has already reported a failure.
         let Ok(tls) = secured else { return };
         if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), peer, kind, None) {
             tracing::debug!(%peer, %error, "a connection was lost while it was accepted");
@@ -187,7 +187,7 @@ fn secure(
 
 /// Admits a client, unless there are too many. With `certificates`, the client may start TLS.
 fn admit(
-    shared: &Arc<Shared>,
+    shared: &Arc<ServerState>,
     mut stream: Socket,
     peer: SocketAddr,
     kind: PortKind,
@@ -212,13 +212,14 @@ fn admit(
         return Ok(());
     }
     let local = prepare(shared, stream.tcp())?;
-    let door = certificates.map(|certificates| Door { certificates, handshakes: Arc::clone(&shared.handshakes) });
-    shared.open(stream, peer, local, kind, (false, door))?;
+    let tls_detection =
+        certificates.map(|certificates| TlsDetector { certificates, handshakes: Arc::clone(&shared.handshakes) });
+    shared.open(stream, peer, local, kind, (false, tls_detection))?;
     Ok(())
 }
 
 /// Sets the options that every client's socket has, and returns its local address.
-pub(super) fn prepare(shared: &Shared, stream: &TcpStream) -> io::Result<SocketAddr> {
+pub(super) fn prepare(shared: &ServerState, stream: &TcpStream) -> io::Result<SocketAddr> {
     stream.set_nodelay(true)?;
     if let Some(probes) = keepalive(shared.dispatcher.node.settings().live().tcp_keepalive_seconds()) {
         SockRef::from(stream).set_tcp_keepalive(&probes)?;

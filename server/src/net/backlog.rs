@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_in_comes_out_whatever_the_socket_takes() {
+    fn replies_survive_partial_writes_in_order() {
         let (mut backlog, mut all, mut out) = (Backlog::default(), Vec::new(), Vec::new());
         let batches: [&[usize]; 7] =
             [&[5], &[0], &[300, 1], &[100_000], &[WHOLE_BYTES_MIN + 9], &[12, 70_000], &[CHUNK_BYTES_MAX]];
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn little_takes_little_and_much_is_in_full_chunks() {
+    fn chunk_sizes_grow_with_the_backlog() {
         let (mut backlog, mut all) = (Backlog::default(), Vec::new());
         backlog.keep(&mut replies(&[5], &mut all), 0);
         assert_eq!((backlog.chunks(), backlog.chunks[0].capacity()), (1, CHUNK_BYTES_MIN));

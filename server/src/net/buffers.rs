@@ -60,7 +60,7 @@ pub(super) struct Buffers {
     /// Accounts for the memory of long commands ([`LONG_BYTES`]) while they are executed.
     pub passing: Option<RunningCommandMemory>,
     /// Accounts for the memory of a command that will be refused for its length, or has just been.
-    pub hopeless: Option<RunningCommandMemory>,
+    pub oversized: Option<RunningCommandMemory>,
 }
 
 impl Buffers {
@@ -76,9 +76,9 @@ impl Buffers {
 
     /// Returns buffers to the pool. Their content is discarded.
     pub fn give_back(mut self: Box<Self>) {
-        let accounts = (self.passing.take(), self.hopeless.take());
+        let accounts = (self.passing.take(), self.oversized.take());
         if accounts.0.is_some() || accounts.1.is_some() {
-            return reclaim::later_telling(self, accounts);
+            return reclaim::later_with_guard(self, accounts);
         }
         self.input.clear();
         self.batch.clear();
@@ -107,9 +107,9 @@ impl Buffers {
     /// the new buffer coexist, and the one before them is still being freed.
     pub fn account(&mut self, missing: usize, client: &Client, node: &dyn NodePort) {
         let (held, limit) = (self.input.len(), node.settings().live().maxmemory());
-        let is_hopeless = limit > 0 && (held + missing) as u64 > limit;
-        self.hopeless = is_hopeless.then(|| node.clients().passes(4 * self.input.capacity()));
-        client.memory.set(ClientMemoryKind::Query, if is_hopeless { 0 } else { held as u64 });
+        let is_oversized = limit > 0 && (held + missing) as u64 > limit;
+        self.oversized = is_oversized.then(|| node.clients().account_running_command(4 * self.input.capacity()));
+        client.memory.set(ClientMemoryKind::Query, if is_oversized { 0 } else { held as u64 });
     }
 
     /// Reserves space for the next read. `missing` is the number of bytes that the current argument still lacks, 0 if
@@ -117,12 +117,12 @@ impl Buffers {
     ///
     /// The length that a client announces is not trusted: the buffer grows by at most what it holds already, so a
     /// client has to send half of what it makes the server reserve. Only the estimate from its earlier reads
-    /// (`appetite`) is reserved in advance, and kept only while bytes keep coming ([`Buffers::shrunk_to_content`]).
-    pub fn reserve(&mut self, missing: usize, appetite: ReadSizeEstimate) {
+    /// (`read_size`) is reserved in advance, and kept only while bytes keep coming ([`Buffers::shrunk_to_content`]).
+    pub fn reserve(&mut self, missing: usize, read_size: ReadSizeEstimate) {
         let held = self.input.len();
         if held == 0 {
-            if !self.input.try_reclaim(appetite.0 as usize) {
-                self.input = BytesMut::with_capacity(appetite.0 as usize);
+            if !self.input.try_reclaim(read_size.0 as usize) {
+                self.input = BytesMut::with_capacity(read_size.0 as usize);
             }
         } else if missing > 0 {
             self.input.reserve(missing.min(held.max(INPUT_BYTES)));
@@ -146,7 +146,7 @@ impl Buffers {
             input,
             batch: std::mem::take(&mut self.batch),
             // The command is still arriving.
-            hopeless: self.hopeless.take(),
+            oversized: self.oversized.take(),
             ..Self::default()
         });
         self.give_back();
@@ -159,19 +159,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_sends_much_is_read_in_larger_pieces_for_a_while() {
-        let mut appetite = ReadSizeEstimate::default();
-        let room = |appetite: ReadSizeEstimate| appetite.0 as usize;
-        (0..10).for_each(|_| appetite.learn(room(appetite), room(appetite)));
-        assert_eq!(room(appetite), READ_BYTES_MAX);
-        appetite.learn(READ_BYTES_MAX / 2, READ_BYTES_MAX);
-        assert_eq!(room(appetite), READ_BYTES_MAX);
-        (0..20).for_each(|_| appetite.learn(100, READ_BYTES_MAX));
-        assert_eq!(room(appetite), INPUT_BYTES);
+    fn the_read_size_grows_with_input_and_decays() {
+        let mut read_size = ReadSizeEstimate::default();
+        let room = |read_size: ReadSizeEstimate| read_size.0 as usize;
+        (0..10).for_each(|_| read_size.learn(room(read_size), room(read_size)));
+        assert_eq!(room(read_size), READ_BYTES_MAX);
+        read_size.learn(READ_BYTES_MAX / 2, READ_BYTES_MAX);
+        assert_eq!(room(read_size), READ_BYTES_MAX);
+        (0..20).for_each(|_| read_size.learn(100, READ_BYTES_MAX));
+        assert_eq!(room(read_size), INPUT_BYTES);
     }
 
     #[test]
-    fn who_stops_in_the_middle_of_a_command_keeps_little() {
+    fn buffers_shrink_when_a_client_stalls_mid_command() {
         let mut buffers = Buffers::take();
         buffers.reserve(0, ReadSizeEstimate(READ_BYTES_MAX as u32));
         buffers.input.extend_from_slice(b"*1");
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_wait_for_one_before_them_stay() {
+    fn shrinking_keeps_decoded_commands() {
         let mut buffers = Buffers::take();
         buffers.reserve(0, ReadSizeEstimate(READ_BYTES_MAX as u32));
         buffers.input.extend_from_slice(b"blpop a 0\r\nping x\r\n");
@@ -195,12 +195,12 @@ mod tests {
     }
 
     #[test]
-    fn a_core_keeps_so_many_bytes() {
-        let filled = |appetite: usize| {
+    fn the_pool_of_a_core_is_bounded() {
+        let filled = |read_size: usize| {
             let mut buffers = Buffers::take();
-            buffers.reserve(0, ReadSizeEstimate(appetite as u32));
-            buffers.input.extend_from_slice(&vec![0; appetite - 1]);
-            bytes::Buf::advance(&mut buffers.input, appetite - 1);
+            buffers.reserve(0, ReadSizeEstimate(read_size as u32));
+            buffers.input.extend_from_slice(&vec![0; read_size - 1]);
+            bytes::Buf::advance(&mut buffers.input, read_size - 1);
             buffers.output.raw(&vec![0; KEPT_BYTES_MAX]);
             buffers
         };

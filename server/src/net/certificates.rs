@@ -6,7 +6,7 @@ use larder_base::clock;
 use larder_base::clock::UnixMs;
 use larder_client::{AnyName, crypto_provider};
 use larder_config::{SettingName, Settings, setting};
-use larder_peer::{PeerCertificates, Wanted};
+use larder_peer::{PeerCertificates, TlsMode};
 use parking_lot::RwLock;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
@@ -27,12 +27,12 @@ const CLIENT_FILES: [SettingName; 2] = [setting!("tls-client-cert-file"), settin
 
 /// The TLS configuration for new connections.
 pub struct Certificates {
-    current: RwLock<(Loaded, Version)>,
+    current: RwLock<(TlsConfigs, Version)>,
 }
 
 /// The configuration built from the certificate files.
 #[derive(Clone)]
-struct Loaded {
+struct TlsConfigs {
     clients: Arc<ServerConfig>,
     /// For the HTTP port, which asks for no certificates.
     http: Arc<ServerConfig>,
@@ -69,7 +69,8 @@ impl Certificates {
         // Only the node's own certificates are checked: an expired CA certificate beside valid ones does no harm.
         let now = clock::unix_ms();
         for own in [FILES[0], CLIENT_FILES[0]] {
-            let is_over = |loaded: &Loaded| loaded.ends_ms.iter().any(|(file, end_ms)| *file == own && *end_ms < now);
+            let is_over =
+                |loaded: &TlsConfigs| loaded.ends_ms.iter().any(|(file, end_ms)| *file == own && *end_ms < now);
             if is_over(&new) && !is_over(&current.0) {
                 return Err(format!("{own} {}: it has already expired", settings.get(own)));
             }
@@ -108,10 +109,10 @@ fn version(settings: &Settings) -> Version {
     files.map(|path| (path.clone(), changed(&path))).collect()
 }
 
-fn read(settings: &Settings) -> Result<Loaded, String> {
-    let own = Own::read(settings, [FILES[0], FILES[1]])?;
+fn read(settings: &Settings) -> Result<TlsConfigs, String> {
+    let own = CertifiedKey::read(settings, [FILES[0], FILES[1]])?;
     let has_client_files = CLIENT_FILES.into_iter().any(|name| settings.text(name).is_some());
-    let as_client = has_client_files.then(|| Own::read(settings, CLIENT_FILES)).transpose()?;
+    let as_client = has_client_files.then(|| CertifiedKey::read(settings, CLIENT_FILES)).transpose()?;
     let provider = crypto_provider();
     let mut ends_ms: Vec<_> = [&own].into_iter().chain(&as_client).map(|own| (own.files[0], own.end_ms)).collect();
     let authorities = match settings.text(FILES[2]) {
@@ -138,9 +139,9 @@ fn read(settings: &Settings) -> Result<Loaded, String> {
         _ => Some(verifier(known()?)),
     };
     let tls_cluster = match settings.get(setting!("tls-cluster")).as_str() {
-        "yes" => Wanted::Yes,
-        "optional" => Wanted::Optional,
-        _ => Wanted::No,
+        "yes" => TlsMode::Yes,
+        "optional" => TlsMode::Optional,
+        _ => TlsMode::No,
     };
     let peers = match &authorities {
         Some(roots) => Some(PeerCertificates {
@@ -148,14 +149,14 @@ fn read(settings: &Settings) -> Result<Loaded, String> {
             client: as_client.as_ref().unwrap_or(&own).client(&provider, roots)?,
             wanted: tls_cluster,
         }),
-        None if tls_cluster == Wanted::No => None,
+        None if tls_cluster == TlsMode::No => None,
         None => return Err(format!("tls-cluster needs {}, the CA of the nodes' certificates", FILES[2])),
     };
-    Ok(Loaded { clients: own.server(&provider, clients)?, http: own.server(&provider, None)?, peers, ends_ms })
+    Ok(TlsConfigs { clients: own.server(&provider, clients)?, http: own.server(&provider, None)?, peers, ends_ms })
 }
 
 /// The node's certificate chain and private key.
-struct Own {
+struct CertifiedKey {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     /// The settings that name their files.
@@ -164,7 +165,7 @@ struct Own {
     end_ms: UnixMs,
 }
 
-impl Own {
+impl CertifiedKey {
     fn read(settings: &Settings, files: [SettingName; 2]) -> Result<Self, String> {
         let path = |name| settings.text(name).ok_or_else(|| format!("TLS needs {name}"));
         let [certificate, key] = [path(files[0])?, path(files[1])?];

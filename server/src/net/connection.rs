@@ -2,11 +2,11 @@
 
 use super::buffers::Buffers;
 use super::connection_io::ConnectionIo;
-use super::core_balancer::Place;
-use super::door::Door;
-use super::gathering::after_others;
+use super::core_balancer::CoreAssignment;
+use super::reply_batching::yield_to_ready_tasks;
 use super::socket::Socket;
-use crate::conversation::Conversation;
+use super::tls_detection::TlsDetector;
+use crate::executor::ClientExecutor;
 use bytes::{Buf, BytesMut};
 use larder_base::limits;
 use larder_engine::client::client_memory::{
@@ -47,26 +47,26 @@ const LONG_INPUT_BYTES: usize = 256 * 1024;
 pub(super) struct Connection {
     node: Arc<dyn NodePort>,
     client: Arc<Client>,
-    conversation: Conversation,
+    executor: ClientExecutor,
     decoder: RequestDecoder,
-    arriving: Arriving,
+    arriving: PartialCommand,
     connection_io: ConnectionIo,
     /// Held while an incomplete command of an unauthenticated client is kept.
     unauthenticated_permit: Option<UnauthenticatedInput>,
     /// TLS detection, until the first byte has arrived, on a port that also accepts TLS.
-    door: Option<Door>,
+    tls_detection: Option<TlsDetector>,
 }
 
 /// The handling of a partially received command.
 #[derive(Clone, Copy)]
-enum Arriving {
+enum PartialCommand {
     /// It is buffered. The length of its longest argument is estimated by the most bytes that any argument has lacked.
     Kept { longest_bytes: usize },
     /// It is too long for the memory limit: its bytes are dropped as they come, and it is answered OOM.
     Discarded,
 }
 
-impl Arriving {
+impl PartialCommand {
     const NONE: Self = Self::Kept { longest_bytes: 0 };
 }
 
@@ -75,37 +75,37 @@ pub(super) enum End {
     /// The other end closed, or the socket failed.
     Lost,
     /// No more commands are executed: the connection closes once the waiting replies are sent.
-    Said,
+    Closing,
     /// It continues on another core.
-    Moves(Place),
+    Moves(CoreAssignment),
 }
 
 impl Connection {
-    pub fn new(node: Arc<dyn NodePort>, conversation: Conversation, door: Option<Door>) -> Self {
-        let client = Arc::clone(&conversation.session().client);
+    pub fn new(node: Arc<dyn NodePort>, executor: ClientExecutor, tls_detection: Option<TlsDetector>) -> Self {
+        let client = Arc::clone(&executor.session().client);
         let connection_io = ConnectionIo::new(Arc::clone(&node), Arc::clone(&client));
         Self {
             node,
             client,
-            conversation,
+            executor,
             decoder: RequestDecoder::default(),
-            arriving: Arriving::NONE,
+            arriving: PartialCommand::NONE,
             connection_io,
             unauthenticated_permit: None,
-            door,
+            tls_detection,
         }
     }
 
     /// Serves until either end closes, or until CLIENT KILL or a shutdown interrupts it. Returns the new core
     /// assignment if the connection must migrate; none of its commands is in flight then.
-    pub async fn run(&mut self, stream: &mut Socket, place: &mut Place) -> Option<Place> {
+    pub async fn run(&mut self, stream: &mut Socket, place: &mut CoreAssignment) -> Option<CoreAssignment> {
         let client = Arc::clone(&self.client);
         tokio::select! {
             biased;
             () = client.until_interrupted() => None,
             end = self.serve_to_the_end(stream, place) => match end {
                 End::Lost => None,
-                End::Said => {
+                End::Closing => {
                     self.node.clients().unsubscribe_all(&client);
                     let _ = tokio::time::timeout(LINGER, linger(stream)).await;
                     None
@@ -115,18 +115,18 @@ impl Connection {
         }
     }
 
-    async fn serve_to_the_end(&mut self, stream: &mut Socket, place: &mut Place) -> End {
+    async fn serve_to_the_end(&mut self, stream: &mut Socket, place: &mut CoreAssignment) -> End {
         let end = self.serve(stream, place).await;
-        if matches!(end, End::Said) && self.connection_io.is_behind() {
+        if matches!(end, End::Closing) && self.connection_io.is_behind() {
             Box::pin(self.connection_io.drain(stream)).await;
         }
         end
     }
 
-    async fn serve(&mut self, stream: &mut Socket, place: &mut Place) -> End {
+    async fn serve(&mut self, stream: &mut Socket, place: &mut CoreAssignment) -> End {
         loop {
-            if self.door.is_some()
-                && let Err(end) = Box::pin(self.pass_door(stream)).await
+            if self.tls_detection.is_some()
+                && let Err(end) = Box::pin(self.detect_tls(stream)).await
             {
                 return end;
             }
@@ -138,7 +138,7 @@ impl Connection {
                 self.client.set_activity(Activity::Reading);
             }
             if self.client.is_closing() {
-                return End::Said;
+                return End::Closing;
             }
             if !self.keep_rest() {
                 return End::Lost;
@@ -165,21 +165,24 @@ impl Connection {
     }
 
     /// Inspects the first bytes, once they have arrived, and starts TLS if the client does.
-    async fn pass_door(&mut self, stream: &mut Socket) -> Result<(), End> {
+    async fn detect_tls(&mut self, stream: &mut Socket) -> Result<(), End> {
         if self.connection_io.buffers.as_ref().is_none_or(|buffers| buffers.input.is_empty()) {
             return Ok(());
         }
-        let (Some(door), Some(buffers)) = (self.door.take(), self.connection_io.buffers.take()) else { return Ok(()) };
-        let passed = if Door::is_secure(&buffers.input) {
+        let (Some(tls_detection), Some(buffers)) = (self.tls_detection.take(), self.connection_io.buffers.take())
+        else {
+            return Ok(());
+        };
+        let passed = if TlsDetector::is_secure(&buffers.input) {
             // Thousands of clients may wait for a handshake, so they hold no buffers meanwhile.
             let records = buffers.input.to_vec();
             buffers.give_back();
-            let secured = door.secure(stream, records, &self.client, &*self.node).await;
-            self.conversation.take_certificate(stream.client_name());
+            let secured = tls_detection.secure(stream, records, &self.client, &*self.node).await;
+            self.executor.take_certificate(stream.client_name());
             secured
         } else {
             self.connection_io.buffers = Some(buffers);
-            Door::pass_plain(stream, &self.client, &*self.node)
+            TlsDetector::pass_plain(stream, &self.client, &*self.node)
         };
         passed.map_err(|error| {
             tracing::debug!(client = self.client.id, %error, "a client was not admitted");
@@ -200,7 +203,7 @@ impl Connection {
             }
             client.set_activity(Activity::Reading);
             if client.is_closing() {
-                return Err(End::Said);
+                return Err(End::Closing);
             }
         }
         let messages = async {
@@ -225,7 +228,7 @@ impl Connection {
             tokio::task::yield_now().await;
         }
         let mut buffers = Buffers::take();
-        buffers.output.set_version(self.conversation.session().version);
+        buffers.output.set_version(self.executor.session().version);
         inbox.take(&mut buffers.output, MESSAGE_BYTES_AT_ONCE);
         let written = self.connection_io.write(stream, &mut buffers.output).await;
         buffers.give_back();
@@ -243,7 +246,7 @@ impl Connection {
         if rest == 0 {
             self.client.memory.set(ClientMemoryKind::Query, 0);
         }
-        if rest == 0 || self.conversation.session().authenticated {
+        if rest == 0 || self.executor.session().authenticated {
             self.unauthenticated_permit = None;
         } else if self.unauthenticated_permit.is_none() {
             self.unauthenticated_permit = self.node.clients().unauthenticated.place();
@@ -261,14 +264,14 @@ impl Connection {
     /// Decides whether to keep the incomplete command, of which `held` bytes have arrived. It may have one value of up
     /// to `maxmemory`; all the rest has to fit into the limit of a request.
     fn admit_arriving(&mut self, held: usize) {
-        let Arriving::Kept { longest_bytes } = self.arriving else { return };
+        let PartialCommand::Kept { longest_bytes } = self.arriving else { return };
         let (live, missing) = (self.node.settings().live(), self.decoder.missing_bytes());
         let longest_bytes = longest_bytes.max(missing);
         let (bytes, bytes_max) = (held + missing + self.decoder.memory_bytes(), request_bytes_max(live));
         let is_too_long = live.maxmemory() > 0
             && bytes > bytes_max
             && (bytes as u64 > live.maxmemory() || bytes.saturating_sub(longest_bytes) > bytes_max);
-        self.arriving = if is_too_long { Arriving::Discarded } else { Arriving::Kept { longest_bytes } };
+        self.arriving = if is_too_long { PartialCommand::Discarded } else { PartialCommand::Kept { longest_bytes } };
     }
 
     /// Drops what has arrived of a discarded command, and answers it if that was all. A command that breaks the
@@ -280,15 +283,15 @@ impl Connection {
             if !is_complete {
                 return;
             }
-            self.conversation.refuse_discarded(&mut buffers.output);
+            self.executor.refuse_discarded(&mut buffers.output);
         }
-        self.arriving = Arriving::NONE;
+        self.arriving = PartialCommand::NONE;
     }
 
     /// Executes every complete command that was read.
     async fn handle_input(&mut self, stream: &mut Socket) -> Result<(), End> {
         while let Some(mut buffers) = self.connection_io.buffers.take() {
-            let authenticated = self.conversation.session().authenticated;
+            let authenticated = self.executor.session().authenticated;
             self.decoder.set_authenticated(authenticated);
             self.connection_io.authenticated = authenticated;
             let bulk_bytes_max = self.node.settings().live().bulk_bytes_max();
@@ -301,10 +304,10 @@ impl Connection {
                 inline_bytes_max,
                 ..Limits::default()
             });
-            if let Arriving::Discarded = self.arriving {
+            if let PartialCommand::Discarded = self.arriving {
                 self.discard(&mut buffers);
                 self.connection_io.write(stream, &mut buffers.output).await?;
-                if let Arriving::Discarded = self.arriving {
+                if let PartialCommand::Discarded = self.arriving {
                     self.connection_io.buffers = Some(buffers);
                     return Ok(());
                 }
@@ -315,18 +318,18 @@ impl Connection {
             let consumed = match decoded {
                 Ok(consumed) => consumed,
                 Err(error) => {
-                    if !self.conversation.session().reply_mode.is_silent() {
+                    if !self.executor.session().reply_mode.is_silent() {
                         error.reply(&mut buffers.output);
                     }
                     tracing::debug!(client = self.client.id, %error, "closing a client that breaks the protocol");
                     self.connection_io.write(stream, &mut buffers.output).await?;
-                    return Err(End::Said);
+                    return Err(End::Closing);
                 }
             };
             let complete = buffers.batch.len();
             match consumed {
                 0 => self.admit_arriving(buffers.input.len()),
-                _ => self.arriving = Arriving::NONE,
+                _ => self.arriving = PartialCommand::NONE,
             }
             if complete > 0 && consumed >= LARGE_BYTES as usize {
                 // From now on the values that this input becomes are counted. Counting both would evict twice as much
@@ -334,7 +337,7 @@ impl Connection {
                 self.client.memory.set(ClientMemoryKind::Query, 0);
             }
             if complete > 0 && consumed >= LONG_BYTES {
-                buffers.passing = Some(self.node.clients().passes(buffers.input.capacity()));
+                buffers.passing = Some(self.node.clients().account_running_command(buffers.input.capacity()));
             }
             let mut at = 0;
             while at < complete {
@@ -343,7 +346,7 @@ impl Connection {
                 let mut has_waited = false;
                 at = {
                     let connection_io = &mut self.connection_io;
-                    let mut executed = pin!(self.conversation.execute(input, &buffers.batch, at, &mut buffers.output));
+                    let mut executed = pin!(self.executor.execute(input, &buffers.batch, at, &mut buffers.output));
                     poll_fn(|context| {
                         let polled = executed.as_mut().poll(context);
                         if polled.is_pending() {
@@ -356,20 +359,17 @@ impl Connection {
                     })
                     .await
                 };
-                debug_assert!(
-                    at > from || self.conversation.is_parked() || self.conversation.is_closing(),
-                    "it goes on"
-                );
+                debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 if !has_waited {
-                    after_others().await;
+                    yield_to_ready_tasks().await;
                 }
-                self.conversation.until_logged().await;
+                self.executor.until_logged().await;
                 self.add_messages(&mut buffers.output);
                 self.connection_io.write(stream, &mut buffers.output).await?;
-                if self.conversation.is_closing() {
-                    return Err(End::Said);
+                if self.executor.is_closing() {
+                    return Err(End::Closing);
                 }
-                if at < complete && self.conversation.is_parked() {
+                if at < complete && self.executor.is_parked() {
                     self.connection_io.buffers = Some(buffers);
                     self.wait(stream).await?;
                     let Some(back) = self.connection_io.buffers.take() else { return Err(End::Lost) };
@@ -377,7 +377,7 @@ impl Connection {
                 }
             }
             buffers.input.advance(consumed);
-            if self.conversation.is_parked() {
+            if self.executor.is_parked() {
                 // While the command waits, buffers are kept only if they hold further input.
                 match buffers.input.is_empty() {
                     true => buffers.give_back(),
@@ -394,7 +394,7 @@ impl Connection {
             self.connection_io.buffers = Some(buffers);
             // A protocol error after complete commands is reported by the next turn of the loop, when those are
             // answered.
-            if complete == 0 && !matches!(self.arriving, Arriving::Discarded) {
+            if complete == 0 && !matches!(self.arriving, PartialCommand::Discarded) {
                 return Ok(());
             }
             if is_long {
@@ -408,13 +408,13 @@ impl Connection {
     async fn wait(&mut self, stream: &mut Socket) -> Result<(), End> {
         let mut output = ReplyBuffer::default();
         let missing = self.decoder.missing_bytes();
-        let (client, version) = (Arc::clone(&self.client), self.conversation.session().version);
+        let (client, version) = (Arc::clone(&self.client), self.executor.session().version);
         let messages = async || match client.inbox() {
             Some(inbox) => inbox.arrives().await,
             None => std::future::pending().await,
         };
         {
-            let mut finished = pin!(self.conversation.finish_wait(&mut output));
+            let mut finished = pin!(self.executor.finish_wait(&mut output));
             loop {
                 tokio::select! {
                     biased;
@@ -428,7 +428,7 @@ impl Connection {
                 self.connection_io.write(stream, &mut pushed).await?;
             }
         }
-        self.conversation.until_logged().await;
+        self.executor.until_logged().await;
         self.add_messages(&mut output);
         self.connection_io.write(stream, &mut output).await
     }
@@ -438,10 +438,10 @@ impl Connection {
     #[inline]
     fn add_messages(&mut self, output: &mut ReplyBuffer) {
         if let Some(inbox) = self.client.inbox()
-            && !self.conversation.is_parked()
+            && !self.executor.is_parked()
         {
-            self.conversation.tell_own_changes();
-            output.set_version(self.conversation.session().version);
+            self.executor.invalidate_own_writes();
+            output.set_version(self.executor.session().version);
             inbox.take(output, output.len() + MESSAGE_BYTES_AT_ONCE);
         }
     }

@@ -30,7 +30,7 @@ use tokio::net::TcpStream;
 /// While a command of a client waits, at least this much of its further input is read.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
 /// Poll interval for a client with pending replies.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 /// The I/O state of one connection.
 pub(super) struct ConnectionIo {
@@ -39,14 +39,21 @@ pub(super) struct ConnectionIo {
     /// Taken from the core's pool while there is input.
     pub buffers: Option<Box<Buffers>>,
     pub authenticated: bool,
-    appetite: ReadSizeEstimate,
+    read_size: ReadSizeEstimate,
     /// Replies that wait to be sent, if any.
     backlog: Option<Box<Backlog>>,
 }
 
 impl ConnectionIo {
     pub fn new(node: Arc<dyn NodePort>, client: Arc<Client>) -> Self {
-        Self { node, client, buffers: None, authenticated: false, appetite: ReadSizeEstimate::default(), backlog: None }
+        Self {
+            node,
+            client,
+            buffers: None,
+            authenticated: false,
+            read_size: ReadSizeEstimate::default(),
+            backlog: None,
+        }
     }
 
     /// Whether replies wait to be sent.
@@ -119,7 +126,7 @@ impl ConnectionIo {
             Poll::Pending if connection_io.must_stop() => Poll::Pending,
             Poll::Pending => Poll::Ready(Ok(())),
         };
-        let paced = self.attend(stream, work).await;
+        let paced = self.poll_with_backlog(stream, work).await;
         self.client.set_activity(Activity::Working);
         paced
     }
@@ -129,7 +136,7 @@ impl ConnectionIo {
         self.client.set_activity(Activity::Writing);
         let work = |connection_io: &mut Self, stream: &mut Socket, context: &mut Context<'_>| {
             if connection_io.client.is_closing() {
-                return Poll::Ready(Err(End::Said));
+                return Poll::Ready(Err(End::Closing));
             }
             if let Poll::Ready(sent) = connection_io.poll_send(stream, context) {
                 return Poll::Ready(sent.map_err(|_| End::Lost));
@@ -139,12 +146,12 @@ impl ConnectionIo {
             }
             Poll::Ready(match ready!(connection_io.poll_read(stream, missing, context)) {
                 // The client may still read, so waiting replies are sent before we close.
-                Ok(0) => Err(End::Said),
+                Ok(0) => Err(End::Closing),
                 Ok(_) => Ok(()),
                 Err(_) => Err(End::Lost),
             })
         };
-        self.attend(stream, work).await
+        self.poll_with_backlog(stream, work).await
     }
 
     /// Sends the waiting replies of a connection that is closing. Input is read and discarded meanwhile, since some
@@ -164,7 +171,7 @@ impl ConnectionIo {
             }
             Poll::Ready(())
         };
-        self.attend(stream, work).await;
+        self.poll_with_backlog(stream, work).await;
     }
 
     /// While a command is parked: sends waiting replies, reads input, and returns when the client has closed the
@@ -184,7 +191,7 @@ impl ConnectionIo {
             }
             Poll::Ready(None)
         };
-        if let Some(end) = self.attend(stream, work).await {
+        if let Some(end) = self.poll_with_backlog(stream, work).await {
             return end;
         }
         let other_end = CloseWatcher::of(stream);
@@ -196,7 +203,7 @@ impl ConnectionIo {
         };
         tokio::select! {
             biased;
-            end = self.attend(stream, work) => return end,
+            end = self.poll_with_backlog(stream, work) => return end,
             () = other_end.comes() => {}
         }
         self.closed()
@@ -204,7 +211,7 @@ impl ConnectionIo {
 
     /// How a connection ends after the other side has closed: waiting replies are still sent.
     fn closed(&self) -> End {
-        if self.is_behind() { End::Said } else { End::Lost }
+        if self.is_behind() { End::Closing } else { End::Lost }
     }
 
     /// Whether to read more while a command of the client is parked. A little is always read; from authenticated
@@ -216,7 +223,7 @@ impl ConnectionIo {
         held < EARLY_BYTES_MAX
             || self.authenticated
                 && held < request_bytes_max(self.node.settings().live())
-                && (most == 0 || (clients.much() as u64) < most)
+                && (most == 0 || (clients.large_bytes() as u64) < most)
     }
 
     /// Whether execution must pause until the client has read pending replies: always before it has authenticated, and
@@ -228,7 +235,7 @@ impl ConnectionIo {
 
     /// Polls `work` until it is done. While replies wait, it is polled periodically, since other clients also affect
     /// whether it may go on, and the socket is offered more each time.
-    async fn attend<T>(
+    async fn poll_with_backlog<T>(
         &mut self,
         stream: &mut Socket,
         mut work: impl FnMut(&mut Self, &mut Socket, &mut Context<'_>) -> Poll<T>,
@@ -238,7 +245,7 @@ impl ConnectionIo {
             tokio::select! {
                 biased;
                 done = poll_fn(|context| work(self, stream, context)) => return done,
-                () = clock::beat(LOOK_PERIOD), if is_behind => {}
+                () = clock::beat(CHECK_PERIOD), if is_behind => {}
             }
             // The kernel reports a socket as writable only when a third of its buffer is free. A slow reader would seem
             // stuck for minutes, so try the socket without that event.
@@ -289,12 +296,12 @@ impl ConnectionIo {
             return Poll::Pending;
         }
         let mut buffers = self.buffers.take().unwrap_or_else(Buffers::take);
-        buffers.reserve(missing, self.appetite);
+        buffers.reserve(missing, self.read_size);
         let room = buffers.input.capacity() - buffers.input.len();
         let result = stream.poll_read(&mut buffers.input, context);
         match &result {
             Poll::Ready(Ok(length)) => {
-                self.appetite.learn(*length, room);
+                self.read_size.learn(*length, room);
                 let missing = missing.saturating_sub(*length);
                 buffers.account(missing, &self.client, &*self.node);
                 self.node.stats().input_bytes.fetch_add(*length as u64, Relaxed);

@@ -90,15 +90,15 @@ impl CoreBalancer {
     }
 
     /// Places a new connection on the active core that has the fewest.
-    pub fn place(self: &Arc<Self>) -> Place {
+    pub fn place(self: &Arc<Self>) -> CoreAssignment {
         let active = &self.cores[..self.active.load(Relaxed)];
         let fewest = active.iter().enumerate().min_by_key(|(_, core)| core.connections.load(Relaxed));
         self.place_on(fewest.map_or(0, |(number, _)| number))
     }
 
-    fn place_on(self: &Arc<Self>, core: usize) -> Place {
+    fn place_on(self: &Arc<Self>, core: usize) -> CoreAssignment {
         self.cores[core].connections.fetch_add(1, Relaxed);
-        Place { core_balancer: Arc::clone(self), core, period: self.period.load(Relaxed) }
+        CoreAssignment { core_balancer: Arc::clone(self), core, period: self.period.load(Relaxed) }
     }
 
     /// The core to which a busy connection of `core` should move, if any.
@@ -109,8 +109,8 @@ impl CoreBalancer {
         let here = self.cores[core].was_busy.load(Relaxed);
         let moves = core >= active.len() || {
             let all: isize = self.cores.iter().map(|core| core.was_busy.load(Relaxed)).sum();
-            let share = all.cdiv(active.len() as isize);
-            self.settling.load(Relaxed) > 0 && here > share && least < share
+            let portion = all.cdiv(active.len() as isize);
+            self.settling.load(Relaxed) > 0 && here > portion && least < portion
         };
         let moves = moves
             || here > 1
@@ -131,25 +131,25 @@ impl CoreBalancer {
             return;
         }
         let mut tuner = Tuner::default();
-        let mut last: Vec<Used> = self.cores.iter().map(|core| core.used().unwrap_or_default()).collect();
+        let mut last: Vec<CpuTime> = self.cores.iter().map(|core| core.used().unwrap_or_default()).collect();
         let (mut looked, mut lock_waits_ns) = (Instant::now(), 0);
         let mut period = PERIOD;
         loop {
             larder_base::clock::beat(period).await;
             let elapsed_ns = looked.elapsed().as_nanos().max(1) as f64;
             looked = Instant::now();
-            let share = |now: u64, last: u64| now.saturating_sub(last) as f64 / elapsed_ns;
+            let portion = |now: u64, last: u64| now.saturating_sub(last) as f64 / elapsed_ns;
             let mut load = Vec::with_capacity(self.cores.len());
             let mut waiting = 0.0;
             let active = self.active.load(Relaxed);
             for (number, (core, last)) in self.cores.iter().zip(&mut last).enumerate() {
                 let used = core.used().unwrap_or(*last);
-                load.push(share(used.running_ns, last.running_ns));
-                waiting += if number < active { share(used.waiting_ns, last.waiting_ns) } else { 0.0 };
+                load.push(portion(used.running_ns, last.running_ns));
+                waiting += if number < active { portion(used.waiting_ns, last.waiting_ns) } else { 0.0 };
                 *last = used;
             }
             let before_ns = std::mem::replace(&mut lock_waits_ns, lock_waits().as_nanos() as u64);
-            let wanted = tuner.wanted(active, &load, (waiting, share(lock_waits_ns, before_ns)));
+            let wanted = tuner.wanted(active, &load, (waiting, portion(lock_waits_ns, before_ns)));
             self.next_period(wanted, &load);
             period = if load.iter().sum::<f64>() < 0.05 { PERIOD_IDLE } else { PERIOD };
         }
@@ -176,18 +176,18 @@ impl CoreBalancer {
 
 /// CPU time of a thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Used {
+struct CpuTime {
     running_ns: u64,
     waiting_ns: u64,
 }
 
 impl CoreState {
-    fn used(&self) -> Option<Used> {
+    fn used(&self) -> Option<CpuTime> {
         let mut text = [0; 96];
         let length = self.account.as_ref()?.read_at(&mut text, 0).ok()?;
         let mut fields = text[..length].split(u8::is_ascii_whitespace);
         let mut number = || std::str::from_utf8(fields.next()?).ok()?.parse().ok();
-        Some(Used { running_ns: number()?, waiting_ns: number()? })
+        Some(CpuTime { running_ns: number()?, waiting_ns: number()? })
     }
 }
 
@@ -254,13 +254,13 @@ impl CeilDiv for isize {
 }
 
 /// A connection's assignment to a core. Dropping it releases the assignment.
-pub(super) struct Place {
+pub(super) struct CoreAssignment {
     core_balancer: Arc<CoreBalancer>,
     core: usize,
     period: u32,
 }
 
-impl Place {
+impl CoreAssignment {
     pub fn runtime(&self) -> &Handle {
         &self.core_balancer.cores[self.core].runtime
     }
@@ -279,7 +279,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for CoreAssignment {
     fn drop(&mut self) {
         self.core_balancer.cores[self.core].connections.fetch_sub(1, Relaxed);
     }
@@ -298,7 +298,7 @@ mod tests {
     }
 
     /// Every connection is busy once, and moves if it has to.
-    fn work(places: &mut [Place]) {
+    fn work(places: &mut [CoreAssignment]) {
         for place in places {
             if let Some(better) = place.better() {
                 *place = better;
@@ -313,10 +313,10 @@ mod tests {
     #[test]
     fn connections_spread_under_load_and_gather_again() {
         let core_balancer = core_balancer(4);
-        let mut places: Vec<Place> = (0..40).map(|_| core_balancer.place()).collect();
+        let mut places: Vec<CoreAssignment> = (0..40).map(|_| core_balancer.place()).collect();
         assert_eq!(counts(&core_balancer), [40, 0, 0, 0]);
         let mut tuner = Tuner::default();
-        let mut look = |load: [f64; 4], places: &mut [Place]| {
+        let mut look = |load: [f64; 4], places: &mut [CoreAssignment]| {
             let wanted = tuner.wanted(core_balancer.active.load(Relaxed), &load, (0.0, 0.0));
             core_balancer.next_period(wanted, &load);
             work(places);
@@ -361,8 +361,8 @@ mod tests {
     #[test]
     fn idle_connections_stay_and_do_not_count() {
         let core_balancer = core_balancer(2);
-        let _idle: Vec<Place> = (0..50).map(|_| core_balancer.place()).collect();
-        let mut busy: Vec<Place> = (0..2).map(|_| core_balancer.place()).collect();
+        let _idle: Vec<CoreAssignment> = (0..50).map(|_| core_balancer.place()).collect();
+        let mut busy: Vec<CoreAssignment> = (0..2).map(|_| core_balancer.place()).collect();
         core_balancer.next_period(1, &[1.0, 0.0]);
         work(&mut busy);
         core_balancer.next_period(2, &[1.0, 0.0]);
@@ -374,7 +374,7 @@ mod tests {
     fn an_overloaded_core_gives_one_away() {
         let core_balancer = core_balancer(2);
         core_balancer.active.store(2, Relaxed);
-        let mut places: Vec<Place> = (0..4).map(|_| core_balancer.place()).collect();
+        let mut places: Vec<CoreAssignment> = (0..4).map(|_| core_balancer.place()).collect();
         core_balancer.next_period(2, &[0.5, 0.5]);
         work(&mut places);
         core_balancer.next_period(2, &[0.99, 0.2]);
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_kernel_tells_how_busy_a_thread_is() {
+    async fn the_kernel_reports_the_cpu_time_of_a_thread() {
         let thread = rustix::thread::gettid().as_raw_nonzero().get();
         let core_balancer = CoreBalancer::new(vec![(Handle::current(), thread)]);
         let core = &core_balancer.cores[0];

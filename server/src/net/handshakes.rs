@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum concurrent handshakes, since each may take 64 KiB. Further clients wait.
-const PLACES: usize = 1024;
+const PERMITS: usize = 1024;
 /// Time limit for the client's side of a handshake. Time spent waiting for this node does not count.
 const CLIENT_TIME: Duration = Duration::from_secs(10);
 /// How long a refused client may take to read the alert.
@@ -56,7 +56,7 @@ struct Job {
 /// A client's certificate that was refused.
 #[derive(Debug, thiserror::Error)]
 #[error("{error} ({subject})")]
-struct Refused {
+struct RefusedCertificate {
     subject: String,
     error: io::Error,
 }
@@ -79,7 +79,7 @@ impl Drop for UnderWay<'_> {
 
 impl Default for Handshakes {
     fn default() -> Self {
-        Self { places: Semaphore::new(PLACES), under_way: AtomicUsize::new(0), jobs: OnceLock::new() }
+        Self { places: Semaphore::new(PERMITS), under_way: AtomicUsize::new(0), jobs: OnceLock::new() }
     }
 }
 
@@ -90,7 +90,7 @@ impl Handshakes {
     }
 
     /// Performs the handshake with a client that has sent `records` so far, and counts the outcome.
-    pub async fn shake_hands(
+    pub async fn handshake(
         &self,
         tcp: &TcpStream,
         records: Vec<u8>,
@@ -150,7 +150,7 @@ fn start_threads() -> mpsc::Sender<Job> {
             // One thread waits for the next job while it holds the lock; the others wait for the lock.
             while let Ok(Job { mut tls, records, done }) = { jobs.lock().recv() } {
                 let computed = tls.feed(&records).map_err(|error| match take_refused() {
-                    Some(subject) => io::Error::other(Refused { subject, error }),
+                    Some(subject) => io::Error::other(RefusedCertificate { subject, error }),
                     None => error,
                 });
                 // The client may have gone.
@@ -207,7 +207,7 @@ fn report(error: &io::Error, peer: SocketAddr, stats: &Stats) {
     let address = peer.ip();
     let cause = error.get_ref();
     let of_tls = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
-    let refused = cause.and_then(|cause| cause.downcast_ref::<Refused>());
+    let refused = cause.and_then(|cause| cause.downcast_ref::<RefusedCertificate>());
     if refused.is_some() || of_tls == Some(&rustls::Error::NoCertificatesPresented) {
         stats.tls_refused_certificates.fetch_add(1, Ordering::Relaxed);
         // The error text may contain the time, so it cannot serve as the key of the rate limiter.

@@ -19,15 +19,15 @@ mod connection;
 mod connection_io;
 mod core_balancer;
 mod cores;
-mod door;
-mod gathering;
 mod handshakes;
 mod operators;
-mod proxied;
+mod proxy_protocol;
+mod reply_batching;
 mod server;
 mod socket;
 mod sweep;
 mod tls;
+mod tls_detection;
 
 pub use accept::{Listener, bind, listen};
 pub use certificates::Certificates;

@@ -5,7 +5,7 @@
 //! that fall idle later are closed, to free the reserve.
 
 use super::accept::{TOO_MANY, prepare};
-use super::server::Shared;
+use super::server::ServerState;
 use super::socket::Socket;
 use larder_base::clock;
 use larder_engine::client::session::{Activity, PortKind};
@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Number of reserved connections. File descriptors are set aside for them.
-pub(super) const PLACES: usize = 16;
+pub(super) const PERMITS: usize = 16;
 /// Timeout for the first byte of a new connection.
-const SILENCE: Duration = Duration::from_secs(1);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle timeout after that. `larder drain` polls several times a second.
 const IDLE_MS_MAX: u64 = 5000;
 
@@ -27,7 +27,7 @@ pub(super) struct OperatorSlots(Arc<Semaphore>);
 
 impl Default for OperatorSlots {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PLACES)))
+        Self(Arc::new(Semaphore::new(PERMITS)))
     }
 }
 
@@ -43,13 +43,13 @@ impl OperatorSlots {
 
 /// Serves such a connection, and closes it when it has been idle for too long.
 pub(super) async fn serve(
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     mut stream: Socket,
     peer: SocketAddr,
     kind: PortKind,
     place: OwnedSemaphorePermit,
 ) -> io::Result<()> {
-    if tokio::time::timeout(SILENCE, stream.first_byte()).await.is_err() {
+    if tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.first_byte()).await.is_err() {
         shared.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
         let _ = stream.try_write(TOO_MANY);
         return Ok(());
@@ -60,7 +60,7 @@ pub(super) async fn serve(
         if client.idle_ms(clock::boot_ms()) > IDLE_MS_MAX && client.activity() != Activity::Working {
             client.kill();
         }
-        tokio::time::sleep(SILENCE / 10).await;
+        tokio::time::sleep(FIRST_BYTE_TIMEOUT / 10).await;
     }
     drop(place);
     Ok(())

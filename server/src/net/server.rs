@@ -2,15 +2,15 @@
 
 use super::accept::{Listener, accept};
 use super::connection::Connection;
-use super::core_balancer::Place;
+use super::core_balancer::CoreAssignment;
 use super::cores::Cores;
-use super::door::Door;
 use super::handshakes::Handshakes;
 use super::operators;
-use super::socket::{Detached, Socket};
+use super::socket::{DetachedSocket, Socket};
 use super::sweep::sweep;
-use crate::conversation::Conversation;
+use super::tls_detection::TlsDetector;
 use crate::dispatch::Dispatcher;
+use crate::executor::ClientExecutor;
 use larder_base::clock;
 use larder_config::{Networks, setting};
 use larder_engine::acl;
@@ -37,13 +37,13 @@ static CLOSING: Semaphore = Semaphore::const_new(32);
 /// It stops in two steps. First the listeners close, and so does each connection when it has finished its current
 /// batch. What is left after the grace period is killed.
 pub struct Server {
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     addresses: Vec<(PortKind, SocketAddr)>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 /// State that all accepting tasks share.
-pub(super) struct Shared {
+pub(super) struct ServerState {
     pub dispatcher: Arc<Dispatcher>,
     pub cores: Arc<Cores>,
     pub handshakes: Arc<Handshakes>,
@@ -53,16 +53,16 @@ pub(super) struct Shared {
     pub proxies: Networks,
 }
 
-impl Shared {
+impl ServerState {
     /// Starts the task of an admitted connection. `operator_commands_only` restricts it to operator commands. With
-    /// `door`, the client may start TLS.
+    /// `tls_detection`, the client may start TLS.
     pub fn open(
         &self,
         stream: Socket,
         peer: SocketAddr,
         local: SocketAddr,
         kind: PortKind,
-        (operator_commands_only, door): (bool, Option<Door>),
+        (operator_commands_only, tls_detection): (bool, Option<TlsDetector>),
     ) -> io::Result<Arc<Client>> {
         let node = &self.dispatcher.node;
         let (name, stream) = (stream.client_name(), stream.detach()?);
@@ -70,22 +70,22 @@ impl Shared {
         let authenticated = !acl::wants_login(&**node);
         let mut session = Session::new(Arc::clone(&client), kind, authenticated);
         session.operator_commands_only = operator_commands_only;
-        let mut conversation = Conversation::new(Arc::clone(&self.dispatcher), session);
-        conversation.take_certificate(name);
-        let connection = Connection::new(Arc::clone(node), conversation, door);
-        go_on(connection, stream, self.cores.core_balancer().place());
+        let mut executor = ClientExecutor::new(Arc::clone(&self.dispatcher), session);
+        executor.take_certificate(name);
+        let connection = Connection::new(Arc::clone(node), executor, tls_detection);
+        spawn_on_core(connection, stream, self.cores.core_balancer().place());
         Ok(client)
     }
 }
 
 /// Serves a connection on the core of its `place`, until it ends or moves to another core.
-fn go_on(mut connection: Connection, stream: Detached, mut place: Place) {
+fn spawn_on_core(mut connection: Connection, stream: DetachedSocket, mut place: CoreAssignment) {
     let runtime = place.runtime().clone();
     runtime.spawn(async move {
         let Ok(mut stream) = stream.attach() else { return };
         if let Some(better) = connection.run(&mut stream, &mut place).await {
             if let Ok(stream) = stream.detach() {
-                go_on(connection, stream, better);
+                spawn_on_core(connection, stream, better);
             }
             return;
         }
@@ -104,7 +104,7 @@ impl Server {
         let operators = operators::OperatorSlots::default();
         let proxies =
             Networks::parse(&dispatcher.node.settings().get(setting!("proxy-protocol-from"))).unwrap_or_default();
-        let shared = Arc::new(Shared { dispatcher, cores, handshakes, operators, proxies });
+        let shared = Arc::new(ServerState { dispatcher, cores, handshakes, operators, proxies });
         let core = shared.cores.handle(0).clone();
         let _entered = core.enter();
         let mut addresses = Vec::new();

@@ -17,12 +17,12 @@ pub(super) struct Socket {
 }
 
 /// A socket that is registered with no event loop, so that it can move to another core.
-pub(super) struct Detached {
+pub(super) struct DetachedSocket {
     tcp: std::net::TcpStream,
     tls: Option<Box<Tls>>,
 }
 
-impl Detached {
+impl DetachedSocket {
     /// Registers the socket with the current core's event loop.
     pub fn attach(self) -> io::Result<Socket> {
         Ok(Socket { tcp: TcpStream::from_std(self.tcp)?, tls: self.tls })
@@ -48,8 +48,8 @@ impl Socket {
         &self.tcp
     }
 
-    pub fn detach(self) -> io::Result<Detached> {
-        Ok(Detached { tcp: self.tcp.into_std()?, tls: self.tls })
+    pub fn detach(self) -> io::Result<DetachedSocket> {
+        Ok(DetachedSocket { tcp: self.tcp.into_std()?, tls: self.tls })
     }
 
     /// Writes as much as the kernel accepts without blocking.
@@ -107,7 +107,7 @@ impl Socket {
     /// Closes the write side.
     pub async fn shutdown(&mut self) -> io::Result<()> {
         if let Some(tls) = &mut self.tls {
-            tls.say_goodbye();
+            tls.queue_close_notify();
             poll_fn(|context| tls.poll_flush(&self.tcp, context)).await?;
         }
         self.tcp.shutdown().await

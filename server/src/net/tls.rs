@@ -203,7 +203,7 @@ impl Tls {
     }
 
     /// Queues a close_notify alert.
-    pub fn say_goodbye(&mut self) {
+    pub fn queue_close_notify(&mut self) {
         self.connection.send_close_notify();
     }
 }

@@ -36,9 +36,9 @@ fn bound_ns(at: usize) -> u64 {
 
 /// The histogram last reported for each group.
 #[derive(Debug, Default)]
-pub(super) struct Reported(Mutex<BTreeMap<&'static str, Durations>>);
+pub(super) struct LastReport(Mutex<BTreeMap<&'static str, Durations>>);
 
-impl Reported {
+impl LastReport {
     /// Sums the histograms of a group. [`Histogram::correct`] moves calls to slower buckets, so a bucket may fall below
     /// its last reported count. Prometheus would treat that as a counter reset, so the reported count is held until the
     /// bucket exceeds it.
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn calls_are_added_up_and_never_become_fewer() {
-        let (quick, slow, reported) = (Histogram::default(), Histogram::default(), Reported::default());
+        let (quick, slow, reported) = (Histogram::default(), Histogram::default(), LastReport::default());
         quick.add(200, 10);
         quick.add(700, 5);
         slow.add(5_000_000_000, 1);

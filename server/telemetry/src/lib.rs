@@ -11,7 +11,9 @@ mod warning_limiter;
 
 pub use durations::Durations;
 pub use http::{Probe, serve_http};
-pub use keys::{BigKey, BigSlot, HotKey, Item, KeyName, KeyReport, KeyUse, PrefixFigures, Sampling, Sizes};
+pub use keys::{
+    BigKey, BigSlot, CommandSampler, HotKey, KeyName, KeyReport, KeyUse, PrefixStats, ScannedItem, SizeScan,
+};
 pub use logs::{init_logs, set_level};
 pub use several_slots::{Example, SeveralSlots, SeveralSlotsReport};
 pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats};

@@ -13,7 +13,7 @@ static LEVEL: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 /// The openraft modules that log an error for every request to a stopped group. They are muted, because the caller gets
 /// the same error and the group's core has already logged the cause. Otherwise the message would appear at every clean
 /// shutdown, and at every retry after a full disk.
-const ECHOES: [&str; 3] = ["openraft::raft", "openraft::core::heartbeat", "openraft::core::sm::handle"];
+const MUTED_TARGETS: [&str; 3] = ["openraft::raft", "openraft::core::heartbeat", "openraft::core::sm::handle"];
 
 /// The filter for each of Redis's log levels. Libraries are logged two levels lower, because openraft's info messages
 /// (every vote, every state of a core) are debug detail to an operator.
@@ -28,7 +28,7 @@ fn filter_of(name: &str) -> Targets {
     let targets = Targets::new().with_default(libraries).with_target("larder", ours);
     match name {
         "debug" => targets,
-        _ => targets.with_targets(ECHOES.map(|target| (target, LevelFilter::OFF))),
+        _ => targets.with_targets(MUTED_TARGETS.map(|target| (target, LevelFilter::OFF))),
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use tracing::Level;
 
     #[test]
-    fn openraft_is_heard_where_it_has_news() {
+    fn openraft_faults_are_logged_and_its_details_are_not() {
         let shows = |level, target, of| filter_of(level).would_enable(target, &of);
         let core = "openraft::core::raft_core";
         assert!(shows("notice", "larder::app::serve", Level::INFO) && !shows("notice", core, Level::WARN));

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_example_of_all_nodes_is_told() {
+    fn the_latest_example_of_all_nodes_is_reported() {
         let nodes = [SeveralSlots::default(), SeveralSlots::default()];
         nodes[0].add(HOUR_NS, "sinter", || (3, vec![b"a", &[b'x'; 500]]));
         nodes[1].add(HOUR_NS + EXAMPLE_PERIOD_NS, "exec", || (0, vec![b"b"]));

@@ -2,7 +2,7 @@
 //!
 //! All connections share them, so a connection accumulates the counts of a batch and updates them once.
 
-use super::durations::{Durations, Reported};
+use super::durations::{Durations, LastReport};
 use super::keys::KeyUse;
 use super::several_slots::SeveralSlots;
 use super::timing::{Histogram, Timing};
@@ -27,7 +27,7 @@ macro_rules! counters {
             recent: Mutex<VecDeque<u64>>,
             sampled: Mutex<Sample>,
             commands: Vec<CommandCounters>,
-            reported: Reported,
+            reported: LastReport,
             /// Slow command thresholds and latency spikes.
             pub timing: Timing,
             /// Hot key, big key and prefix statistics.
@@ -47,7 +47,7 @@ macro_rules! counters {
                     recent: Mutex::default(),
                     sampled: Mutex::default(),
                     commands: (0..commands).map(|_| CommandCounters::default()).collect(),
-                    reported: Reported::default(),
+                    reported: LastReport::default(),
                     errors: Mutex::default(),
                     timing: Timing::default(),
                     key_use: KeyUse::default(),
@@ -97,7 +97,7 @@ counters! {
     /// Items evicted because of the memory limit.
     evicted_keys,
     /// Replicas that were resynced from another replica, because their items did not match the log.
-    copies_refilled,
+    replicas_resynced,
     /// Clients closed because they read too slowly.
     output_limit_disconnections,
     /// Clients closed because the pending replies of all clients together exceeded the limit.

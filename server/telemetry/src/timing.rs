@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_take_long_is_timed_unless_little_counts() {
+    fn cheap_commands_are_timed_only_with_a_low_threshold() {
         let timing = Timing::default();
         timing.set(10_000, 0);
         assert!(timing.begin(false).is_none() && timing.begin(true).is_some());

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_complaint_is_made_once_in_a_while() {
+    fn the_same_warning_is_logged_once_a_period() {
         let (warning_limiter, start) = (WarningLimiter::new(), Instant::now());
         assert_eq!(warning_limiter.may_warn("a", start), Some(0));
         assert_eq!(warning_limiter.may_warn("a", start), None);

@@ -2,8 +2,8 @@
 
 use larder_base::clock;
 use larder_base::ids::DatabaseNo;
-use larder_base::layout::Layout;
 use larder_base::limits::DATABASES_DEFAULT;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_commands::generic;
 use larder_config::Settings;
 use larder_engine::exec::number;
@@ -11,7 +11,7 @@ use larder_engine::scripting::scripts::Scripts;
 use larder_engine::spec::{CommandSpec, DataFn, table};
 use larder_engine::{Context, Handler};
 use larder_keyspace::collections::limits::Limits;
-use larder_keyspace::{HashSeed, Keyspace, Shape};
+use larder_keyspace::{HashSeed, Keyspace, KeyspaceShape};
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
 
 /// One keyspace, which uses the wall clock.
@@ -26,15 +26,15 @@ pub struct Local {
 impl Local {
     pub fn new(version: ProtocolVersion) -> Self {
         // With RESP3, the keys are those of several partitions that were merged.
-        let layout = Layout::default().towards(version == ProtocolVersion::Resp3);
-        let keyspace = Keyspace::of_shape(HashSeed([7; 16]), Shape::of(layout, true, 12));
+        let layout = PartitionMapEpoch::default().towards(version == ProtocolVersion::Resp3);
+        let keyspace = Keyspace::of_shape(HashSeed([7; 16]), KeyspaceShape::of(layout, true, 12));
         Self { keyspace, version, seed: 0, database: DatabaseNo::FIRST, scripts: Scripts::default() }
     }
 
     /// Merges the partitions, as scripts require.
     pub fn join_keys(&mut self) {
-        let layout = Layout::default().towards(true);
-        self.keyspace = Keyspace::of_shape(HashSeed([7; 16]), Shape::of(layout, true, 12));
+        let layout = PartitionMapEpoch::default().towards(true);
+        self.keyspace = Keyspace::of_shape(HashSeed([7; 16]), KeyspaceShape::of(layout, true, 12));
     }
 
     /// Sets the sizes up to which collections have the small encoding.

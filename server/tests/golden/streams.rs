@@ -119,7 +119,7 @@ pub fn consumers_made(command: &Command) -> Vec<Command> {
 
 /// Generates random commands.
 pub struct Streams {
-    dice: Generator,
+    rng: Generator,
     /// Whether nothing is deleted in this round, so that the counters of groups can be compared.
     pub plain: bool,
     next_ms: u64,
@@ -127,34 +127,34 @@ pub struct Streams {
 
 impl Streams {
     pub fn new(seed: u64) -> Self {
-        Self { dice: Generator::new(seed), plain: seed.is_multiple_of(4), next_ms: 1 }
+        Self { rng: Generator::new(seed), plain: seed.is_multiple_of(4), next_ms: 1 }
     }
 
     fn key(&mut self) -> Vec<u8> {
-        self.dice.pick(&["k1", "k1", "k1", "k1", "k2", "k2", "k3", "s"]).as_bytes().to_vec()
+        self.rng.pick(&["k1", "k1", "k1", "k1", "k2", "k2", "k3", "s"]).as_bytes().to_vec()
     }
 
     fn group(&mut self) -> Vec<u8> {
-        self.dice.pick(&["g", "g", "g", "h", ""]).as_bytes().to_vec()
+        self.rng.pick(&["g", "g", "g", "h", ""]).as_bytes().to_vec()
     }
 
     fn consumer(&mut self) -> Vec<u8> {
-        self.dice.pick(&["one", "one", "two", "three", "Two", ""]).as_bytes().to_vec()
+        self.rng.pick(&["one", "one", "two", "three", "Two", ""]).as_bytes().to_vec()
     }
 
     fn field(&mut self) -> Vec<u8> {
-        match self.dice.below(30) {
-            0 => vec![b'x'; 70 + self.dice.below(3000)],
+        match self.rng.below(30) {
+            0 => vec![b'x'; 70 + self.rng.below(3000)],
             1 => b"\0\xff\r\n".to_vec(),
             2 => b"18446744073709551615".to_vec(),
-            3 => (self.dice.below(70_000) as i64 - 35_000).to_string().into_bytes(),
-            _ => self.dice.pick(&["f", "f", "field", "1", "-7", "", "4095", "9223372036854775807"]).as_bytes().to_vec(),
+            3 => (self.rng.below(70_000) as i64 - 35_000).to_string().into_bytes(),
+            _ => self.rng.pick(&["f", "f", "field", "1", "-7", "", "4095", "9223372036854775807"]).as_bytes().to_vec(),
         }
     }
 
     /// An id that may exist.
     fn id(&mut self) -> Vec<u8> {
-        if self.dice.one_in(25) {
+        if self.rng.one_in(25) {
             let odd = [
                 "-",
                 "+",
@@ -177,18 +177,18 @@ impl Streams {
                 "-5",
                 "1-2-3",
             ];
-            return self.dice.pick(&odd).as_bytes().to_vec();
+            return self.rng.pick(&odd).as_bytes().to_vec();
         }
-        let ms = self.dice.below(self.next_ms as usize + 2);
-        match self.dice.below(3) {
-            0 => format!("{ms}-{}", self.dice.below(4)),
+        let ms = self.rng.below(self.next_ms as usize + 2);
+        match self.rng.below(3) {
+            0 => format!("{ms}-{}", self.rng.below(4)),
             _ => ms.to_string(),
         }
         .into_bytes()
     }
 
     fn end(&mut self, open: &'static str) -> Vec<u8> {
-        match self.dice.below(5) {
+        match self.rng.below(5) {
             0 | 1 => open.as_bytes().to_vec(),
             2 => [b"(".to_vec(), self.id()].concat(),
             _ => self.id(),
@@ -196,42 +196,42 @@ impl Streams {
     }
 
     fn count(&mut self) -> Vec<u8> {
-        self.dice.pick(&["1", "2", "3", "7", "100", "0", "-1", "x", "1", "2", "3", "9"]).as_bytes().to_vec()
+        self.rng.pick(&["1", "2", "3", "7", "100", "0", "-1", "x", "1", "2", "3", "9"]).as_bytes().to_vec()
     }
 
     fn idle(&mut self) -> Vec<u8> {
         // No entry is really idle for that long, unless XCLAIM has set the time.
-        self.dice.pick(&["0", "0", "0", "500000", "1500000", "-1", "0", "x"]).as_bytes().to_vec()
+        self.rng.pick(&["0", "0", "0", "500000", "1500000", "-1", "0", "x"]).as_bytes().to_vec()
     }
 
     fn trim(&mut self, command: &mut Command) {
-        let strategy = self.dice.pick(&["MAXLEN", "MAXLEN", "minid"]);
+        let strategy = self.rng.pick(&["MAXLEN", "MAXLEN", "minid"]);
         command.push(strategy.as_bytes().to_vec());
-        match self.dice.below(4) {
+        match self.rng.below(4) {
             0 => command.push(b"=".to_vec()),
             1 | 2 => command.push(b"~".to_vec()),
             _ => {}
         }
         let threshold = match strategy {
             "minid" => self.id(),
-            _ => self.dice.pick(&["0", "3", "10", "50", "120", "200", "-1", "x"]).as_bytes().to_vec(),
+            _ => self.rng.pick(&["0", "3", "10", "50", "120", "200", "-1", "x"]).as_bytes().to_vec(),
         };
         command.push(threshold);
-        if self.dice.one_in(4) {
-            command.extend([b"LIMIT".to_vec(), self.dice.pick(&["0", "50", "150", "1000", "-1"]).as_bytes().to_vec()]);
+        if self.rng.one_in(4) {
+            command.extend([b"LIMIT".to_vec(), self.rng.pick(&["0", "50", "150", "1000", "-1"]).as_bytes().to_vec()]);
         }
     }
 
     fn add(&mut self) -> Command {
         let mut command = vec![b"XADD".to_vec(), self.key()];
-        if self.dice.one_in(10) {
+        if self.rng.one_in(10) {
             command.push(b"NOMKSTREAM".to_vec());
         }
-        if !self.plain && self.dice.one_in(8) {
+        if !self.plain && self.rng.one_in(8) {
             self.trim(&mut command);
         }
-        self.next_ms += self.dice.below(2) as u64;
-        let id = match self.dice.below(20) {
+        self.next_ms += self.rng.below(2) as u64;
+        let id = match self.rng.below(20) {
             0 => self.id(),
             1 => self.next_ms.to_string().into_bytes(),
             2 => {
@@ -241,8 +241,8 @@ impl Streams {
             _ => format!("{}-*", self.next_ms).into_bytes(),
         };
         command.push(id);
-        for _ in 0..1 + self.dice.below(3) {
-            let field = match self.dice.below(4) {
+        for _ in 0..1 + self.rng.below(3) {
+            let field = match self.rng.below(4) {
                 0 => self.field(),
                 _ => b"f".to_vec(),
             };
@@ -252,26 +252,26 @@ impl Streams {
     }
 
     fn read(&mut self) -> Command {
-        let grouped = !self.dice.one_in(3);
+        let grouped = !self.rng.one_in(3);
         let mut command = vec![if grouped { b"XREADGROUP".to_vec() } else { b"XREAD".to_vec() }];
-        if grouped || self.dice.one_in(20) {
+        if grouped || self.rng.one_in(20) {
             command.extend([b"group".to_vec(), self.group(), self.consumer()]);
         }
-        if self.dice.one_in(2) {
+        if self.rng.one_in(2) {
             command.extend([b"COUNT".to_vec(), self.count()]);
         }
-        if grouped && self.dice.one_in(5) {
+        if grouped && self.rng.one_in(5) {
             command.push(b"NOACK".to_vec());
         }
-        if self.dice.one_in(6) {
-            let timeout = self.dice.pick(&["0", "0", "5", "-1", "x", "1.5"]);
+        if self.rng.one_in(6) {
+            let timeout = self.rng.pick(&["0", "0", "5", "-1", "x", "1.5"]);
             command.extend([b"BLOCK".to_vec(), timeout.as_bytes().to_vec()]);
         }
         command.push(b"streams".to_vec());
-        let keys = if self.dice.one_in(3) { 2 } else { 1 };
+        let keys = if self.rng.one_in(3) { 2 } else { 1 };
         command.extend((0..keys).map(|_| self.key()).collect::<Vec<_>>());
         for _ in 0..keys {
-            let id = match self.dice.below(3) {
+            let id = match self.rng.below(3) {
                 0 => self.id(),
                 1 => b"0".to_vec(),
                 _ => {
@@ -289,16 +289,16 @@ impl Streams {
     }
 
     fn group_command(&mut self) -> Command {
-        let name = self.dice.pick(&["CREATE", "CREATE", "CREATE", "setid", "DESTROY", "CREATECONSUMER", "DELCONSUMER"]);
+        let name = self.rng.pick(&["CREATE", "CREATE", "CREATE", "setid", "DESTROY", "CREATECONSUMER", "DELCONSUMER"]);
         let mut command = vec![b"XGROUP".to_vec(), name.as_bytes().to_vec(), self.key(), self.group()];
         match name {
             "CREATE" | "setid" => {
-                let id = self.dice.pick(&["$", "0", "0", "", "5"]);
+                let id = self.rng.pick(&["$", "0", "0", "", "5"]);
                 command.push(if id.is_empty() { self.id() } else { id.as_bytes().to_vec() });
-                if name == "CREATE" && self.dice.one_in(2) {
+                if name == "CREATE" && self.rng.one_in(2) {
                     command.push(b"MKSTREAM".to_vec());
                 }
-                if !self.plain && self.dice.one_in(4) {
+                if !self.plain && self.rng.one_in(4) {
                     command.extend([b"ENTRIESREAD".to_vec(), self.count()]);
                 }
             }
@@ -310,21 +310,21 @@ impl Streams {
 
     fn claim(&mut self) -> Command {
         let mut command = vec![b"XCLAIM".to_vec(), self.key(), self.group(), self.consumer(), self.idle()];
-        for _ in 0..1 + self.dice.below(3) {
+        for _ in 0..1 + self.rng.below(3) {
             command.push(self.id());
         }
-        for _ in 0..self.dice.below(3) {
-            match self.dice.below(8) {
+        for _ in 0..self.rng.below(3) {
+            match self.rng.below(8) {
                 0 | 1 => command.push(b"FORCE".to_vec()),
                 2 | 3 => command.push(b"justid".to_vec()),
                 4 => command
-                    .extend([b"IDLE".to_vec(), self.dice.pick(&["1000000", "2000000", "-5", "x"]).as_bytes().to_vec()]),
+                    .extend([b"IDLE".to_vec(), self.rng.pick(&["1000000", "2000000", "-5", "x"]).as_bytes().to_vec()]),
                 5 => command.extend([b"RETRYCOUNT".to_vec(), self.count()]),
                 6 if !self.plain => command.extend([b"LASTID".to_vec(), self.id()]),
                 6 => {}
                 _ => command.extend([
                     b"TIME".to_vec(),
-                    self.dice.pick(&["1000", "9223372036854775807", "-1"]).as_bytes().to_vec(),
+                    self.rng.pick(&["1000", "9223372036854775807", "-1"]).as_bytes().to_vec(),
                 ]),
             }
         }
@@ -333,7 +333,7 @@ impl Streams {
 
     /// The next command.
     pub fn command(&mut self) -> Command {
-        let choice = self.dice.below(100);
+        let choice = self.rng.below(100);
         let words = |line: &str| crate::words(line);
         let mut command = match choice {
             0..=34 => return self.add(),
@@ -343,10 +343,10 @@ impl Streams {
             62..=64 => {
                 let mut command =
                     vec![b"XAUTOCLAIM".to_vec(), self.key(), self.group(), self.consumer(), self.idle(), self.end("-")];
-                if self.dice.one_in(2) {
+                if self.rng.one_in(2) {
                     command.extend([b"COUNT".to_vec(), self.count()]);
                 }
-                if self.dice.one_in(3) {
+                if self.rng.one_in(3) {
                     command.push(b"JUSTID".to_vec());
                 }
                 command
@@ -354,22 +354,22 @@ impl Streams {
             65..=69 => vec![b"XACK".to_vec(), self.key(), self.group(), self.id(), self.id()],
             70..=74 => {
                 let mut command = vec![b"XPENDING".to_vec(), self.key(), self.group()];
-                if self.dice.one_in(2) {
-                    if self.dice.one_in(3) {
+                if self.rng.one_in(2) {
+                    if self.rng.one_in(3) {
                         command.extend([b"IDLE".to_vec(), self.idle()]);
                     }
                     command.extend([self.end("-"), self.end("+"), self.count()]);
-                    if self.dice.one_in(3) {
+                    if self.rng.one_in(3) {
                         command.push(self.consumer());
                     }
                 }
                 command
             }
             75..=79 => {
-                let back = self.dice.one_in(2);
+                let back = self.rng.one_in(2);
                 let (name, from, to) = if back { ("XREVRANGE", "+", "-") } else { ("xrange", "-", "+") };
                 let mut command = vec![name.as_bytes().to_vec(), self.key(), self.end(from), self.end(to)];
-                if self.dice.one_in(2) {
+                if self.rng.one_in(2) {
                     command.extend([b"COUNT".to_vec(), self.count()]);
                 }
                 command
@@ -387,11 +387,11 @@ impl Streams {
             ],
             87 => vec![b"XINFO".to_vec(), b"GROUPS".to_vec(), self.key()],
             88 => vec![b"XINFO".to_vec(), b"consumers".to_vec(), self.key(), self.group()],
-            89 => vec![self.dice.pick(&["TYPE", "EXISTS", "GET"]).as_bytes().to_vec(), self.key()],
+            89 => vec![self.rng.pick(&["TYPE", "EXISTS", "GET"]).as_bytes().to_vec(), self.key()],
             90 => [words("OBJECT ENCODING"), vec![self.key()]].concat(),
             91 => vec![b"COPY".to_vec(), self.key(), self.key(), b"REPLACE".to_vec()],
-            92 if self.dice.one_in(4) => vec![b"DEL".to_vec(), self.key()],
-            93 if self.dice.one_in(4) => vec![b"SET".to_vec(), b"s".to_vec(), b"v".to_vec()],
+            92 if self.rng.one_in(4) => vec![b"DEL".to_vec(), self.key()],
+            93 if self.rng.one_in(4) => vec![b"SET".to_vec(), b"s".to_vec(), b"v".to_vec()],
             92 | 93 => vec![b"RENAME".to_vec(), self.key(), self.key()],
             _ if self.plain => return self.add(),
             94 | 95 => vec![b"XDEL".to_vec(), self.key(), self.id(), self.id()],
@@ -402,18 +402,18 @@ impl Streams {
             }
             _ => {
                 let mut command = vec![b"XSETID".to_vec(), self.key(), self.id()];
-                if self.dice.one_in(2) {
+                if self.rng.one_in(2) {
                     command.extend([b"ENTRIESADDED".to_vec(), self.count()]);
                 }
-                if self.dice.one_in(3) {
+                if self.rng.one_in(3) {
                     command.extend([b"MAXDELETEDID".to_vec(), self.id()]);
                 }
                 command
             }
         };
-        if self.dice.one_in(60) {
+        if self.rng.one_in(60) {
             command.pop();
-        } else if self.dice.one_in(60) {
+        } else if self.rng.one_in(60) {
             command.push(self.field());
         }
         command

@@ -1,6 +1,6 @@
 //! ACL users and their permissions.
 
-use super::events::Dice;
+use super::events::Rng;
 use super::harness::{Node, Wire, array, until};
 use super::redis::Redis;
 use larder_engine::client::session::PortKind;
@@ -70,13 +70,13 @@ fn rules_and_refusals_are_those_of_redis() {
     let node = Node::alone(&[]);
     let mut wires = [redis.address, node.address(PortKind::Client)].map(Wire::connect);
     let (seed, mut different) = (RandomState::new().hash_one(0), Vec::new());
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     // A wrong rule makes no user, and the first ones may all be wrong.
     wires.iter_mut().for_each(|wire| wire.ask(b"acl setuser u\r\n", b"+OK\r\n"));
     for _ in 0..400 {
         let mut made = Vec::new();
-        for _ in 0..1 + dice.below(8) {
-            let rule = RULES[dice.below(RULES.len())];
+        for _ in 0..1 + rng.below(8) {
+            let rule = RULES[rng.below(RULES.len())];
             let [expected, got] = wires.each_mut().map(|wire| {
                 wire.send(&array(&[b"acl", b"setuser", b"u", rule.as_bytes()]));
                 reply(wire)
@@ -114,7 +114,7 @@ fn shortest(name: &str, arity: i64) -> Vec<u8> {
 }
 
 #[test]
-fn without_rights_every_command_is_refused() {
+fn without_permissions_every_command_is_refused() {
     let node = Node::alone(&[]);
     let (mut admin, mut wire) = (node.connect(), node.connect());
     admin.ask(
@@ -178,7 +178,7 @@ fn without_rights_every_command_is_refused() {
 }
 
 #[test]
-fn the_greetings_of_stock_clients_need_no_rights() {
+fn client_handshakes_need_no_permissions() {
     let node = Node::alone(&[]);
     let (mut admin, mut wire) = (node.connect(), node.connect());
     admin.ask(b"acl setuser none on nopass\r\n", b"+OK\r\n");
@@ -208,7 +208,7 @@ fn a_change_holds_for_connections_that_are_open() {
     });
     admin.ask(b"acl setuser u resetkeys ~b* resetchannels\r\n", b"+OK\r\n");
     wire.ask(b"get a\r\nget b\r\n", b"-NOPERM No permissions to access a key\r\n$-1\r\n");
-    waiting.expect(b"-NOPERM the rights of this user have changed while the command was waiting\r\n");
+    waiting.expect(b"-NOPERM the permissions of this user have changed while the command was waiting\r\n");
     assert!(subscriber.rest().is_empty());
     queueing
         .ask(b"exec\r\n", b"-EXECABORT Transaction discarded because of: NOPERM No permissions to access a key\r\n");
@@ -218,7 +218,7 @@ fn a_change_holds_for_connections_that_are_open() {
 }
 
 #[test]
-fn rights_may_depend_on_the_database() {
+fn permissions_may_depend_on_the_database() {
     let node = Node::alone(&[]);
     let mut wire = node.connect();
     wire.ask(b"acl setuser u on nopass allkeys +@all db=0,2\r\nauth u x\r\n", b"+OK\r\n+OK\r\n");

@@ -35,7 +35,7 @@ fn a_whole_pipeline_may_be_sent_before_a_reply_is_read() {
         assert_eq!(node.node.clients().replies.bytes(), client.memory.get(ClientMemoryKind::Output));
         wire.expect(&reply.repeat(MANY));
         wire.ask(b"ping\r\n", b"+PONG\r\n");
-        until("nothing is kept", || client.memory.total() == 0 && node.node.clients().much() == 0);
+        until("nothing is kept", || client.memory.total() == 0 && node.node.clients().large_bytes() == 0);
     }
 }
 
@@ -52,7 +52,7 @@ fn large_values_go_both_ways_at_once() {
 }
 
 #[test]
-fn the_last_word_comes_behind_all_replies() {
+fn the_connection_closes_after_all_replies() {
     let node = Node::start(&[]);
     // The commands behind the last one do not fit into the sockets' buffers either.
     let behind = b"set page y\r\n".repeat(1_000_000);
@@ -99,7 +99,7 @@ fn one_that_does_not_read_is_listed_and_can_be_killed() {
     client.kill();
     until("it is gone", || node.node.clients().len() == 1);
     drop(client);
-    assert_eq!((node.node.clients().replies.bytes(), node.node.clients().much()), (0, 0));
+    assert_eq!((node.node.clients().replies.bytes(), node.node.clients().large_bytes()), (0, 0));
 }
 
 #[test]

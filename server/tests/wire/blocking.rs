@@ -2,12 +2,12 @@
 
 use super::harness::{Node, Wire, array, until};
 use larder_base::ids::NodeNo;
-use larder_cluster::routes::{Forward, ForwardKind};
-use larder_engine::exec::block;
-use larder_engine::exec::block::CommandOptions;
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::spec::table;
 use larder_protocol::Args;
-use larder_replication::partition::{Refusal, Role, ShareOutcome};
+use larder_replication::partition::{Refusal, Role, SubBatchOutcome};
 use std::time::{Duration, Instant};
 
 /// Sends a blocking command, and waits until it is blocked.
@@ -22,7 +22,7 @@ fn waiting(node: &Node) -> usize {
 }
 
 #[test]
-fn who_came_first_is_served_first() {
+fn blocked_clients_are_served_in_order() {
     let node = Node::start(&[]);
     let mut wires: Vec<Wire> = (0..4).map(|_| node.connect()).collect();
     for wire in &mut wires {
@@ -42,7 +42,7 @@ fn who_came_first_is_served_first() {
 }
 
 #[test]
-fn who_waits_is_served_between_the_commands_of_a_batch() {
+fn blocked_clients_are_served_between_pipelined_commands() {
     let node = Node::start(&[]);
     let mut wires: Vec<Wire> = (0..2).map(|_| node.connect()).collect();
     for wire in &mut wires {
@@ -76,7 +76,7 @@ fn what_comes_behind_a_wait_is_answered_after_it_however_much_was_sent_before() 
 }
 
 #[test]
-fn whatever_makes_a_list_serves() {
+fn any_command_that_creates_a_list_unblocks() {
     let node = Node::start(&[]);
     let mut other = node.connect();
     let dump = {
@@ -112,7 +112,7 @@ fn whatever_makes_a_list_serves() {
 }
 
 #[test]
-fn one_service_makes_another() {
+fn unblocking_cascades() {
     let node = Node::start(&[]);
     let (mut first, mut second, mut other) = (node.connect(), node.connect(), node.connect());
     park(&node, &mut second, b"blpop {a}b 0\r\n");
@@ -147,7 +147,7 @@ fn time_is_up_when_it_is() {
 }
 
 #[test]
-fn who_is_gone_gets_nothing() {
+fn disconnected_clients_get_nothing() {
     let node = Node::start(&[]);
     let (mut gone, mut stays, mut other) = (node.connect(), node.connect(), node.connect());
     park(&node, &mut gone, b"blpop a 0\r\n");
@@ -161,7 +161,7 @@ fn who_is_gone_gets_nothing() {
 
 /// The end of the connection is seen only after all that the client has sent before.
 #[test]
-fn who_is_gone_gets_nothing_however_much_is_behind_the_wait() {
+fn disconnects_are_detected_behind_pipelined_input() {
     // With a low limit on the memory of all clients, most of it stays in the socket.
     for (limit, behind) in [("0", 2_000_000), ("1kb", 20_000)] {
         let node = Node::start(&[("maxmemory-clients", limit)]);
@@ -175,7 +175,7 @@ fn who_is_gone_gets_nothing_however_much_is_behind_the_wait() {
 }
 
 #[test]
-fn what_follows_waits_and_what_precedes_does_not() {
+fn a_blocking_command_delays_only_later_commands() {
     let node = Node::start(&[]);
     let (mut wire, mut other) = (node.connect(), node.connect());
     // The commands that follow arrive in the same batch, and in a later one.
@@ -263,7 +263,7 @@ fn connections_of_other_nodes_wait_in_the_same_line() {
             .collect();
         let spec = table::all().find(|spec| spec.name == words[0]).unwrap();
         let mut out = bytes::BytesMut::new();
-        block::encode(&mut out, spec, CommandOptions::default(), Args::new(text.as_bytes(), &ranges));
+        encoded_batch::encode(&mut out, spec, CommandOptions::default(), Args::new(text.as_bytes(), &ranges));
         out.freeze()
     };
     let wait = |session, timeout_ms, from| {
@@ -273,7 +273,7 @@ fn connections_of_other_nodes_wait_in_the_same_line() {
         async move { dispatcher.serve_forward(Forward::new(partition, kind, block, 1), NodeNo(from)).await }
     };
     let reply = |outcome| match outcome {
-        ShareOutcome::Applied(replies) => String::from_utf8_lossy(&replies.bytes).into_owned(),
+        SubBatchOutcome::Applied(replies) => String::from_utf8_lossy(&replies.bytes).into_owned(),
         other => panic!("{other:?}"),
     };
     assert_eq!(reply(node.block_on(wait(1, Some(20), 2))), "*-1\r\n");
@@ -303,7 +303,7 @@ fn connections_of_other_nodes_wait_in_the_same_line() {
     let refused = node.block_on(
         node.dispatcher.serve_forward(Forward::new(partition, kind, encode(&["blpop", "a", "0"]), 1), NodeNo(3)),
     );
-    assert!(matches!(refused, ShareOutcome::Refused(Refusal::NotLeader(Some(NodeNo(2))))), "{refused:?}");
+    assert!(matches!(refused, SubBatchOutcome::Refused(Refusal::NotLeader(Some(NodeNo(2))))), "{refused:?}");
 }
 
 #[test]

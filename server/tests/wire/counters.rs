@@ -16,9 +16,9 @@ fn errors_after(wire: &mut Wire, lines: &[&str]) -> Vec<String> {
         }
         if line.starts_with("errorstat_") || line.starts_with("total_error_replies") {
             found.push(line);
-        } else if let Some((name, figures)) = line.strip_prefix("cmdstat_").and_then(|line| line.split_once(':')) {
+        } else if let Some((name, stats)) = line.strip_prefix("cmdstat_").and_then(|line| line.split_once(':')) {
             let of = |what: &str| {
-                let found = figures.split(',').find_map(|figure| figure.strip_prefix(what));
+                let found = stats.split(',').find_map(|stat| stat.strip_prefix(what));
                 found.and_then(|number| number.strip_prefix('=')).unwrap().to_string()
             };
             let (rejected, failed) = (of("rejected_calls"), of("failed_calls"));
@@ -82,7 +82,7 @@ fn errors_are_counted_as_redis_counts_them() {
 }
 
 #[test]
-fn what_nobody_reads_counts_too() {
+fn suppressed_errors_count_too() {
     let node = Node::start(&[]);
     let mut wire = Wire::connect(node.address(PortKind::Client));
     wire.send(b"set {t}str 1\r\nclient reply off\r\nlpush {t}str a\r\nclient reply on\r\n");

@@ -82,7 +82,7 @@ fn scan_meets_every_key_of_the_database() {
 }
 
 #[test]
-fn who_waits_is_served_by_the_database_that_he_waits_in() {
+fn blocked_clients_are_served_from_their_database() {
     let node = Node::start(&[]);
     let (mut first, mut second, mut pusher) = (node.connect(), node.connect(), node.connect());
     first.send(b"select 1\r\nblpop l 0\r\n");

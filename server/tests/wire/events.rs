@@ -24,9 +24,9 @@ const COMMANDS: &[&str] = &[
 ];
 
 /// Random numbers by SplitMix64.
-pub(super) struct Dice(pub(super) u64);
+pub(super) struct Rng(pub(super) u64);
 
-impl Dice {
+impl Rng {
     pub(super) fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -35,12 +35,12 @@ impl Dice {
     }
 }
 
-fn command(dice: &mut Dice) -> Vec<u8> {
+fn command(rng: &mut Rng) -> Vec<u8> {
     let mut line = String::new();
-    for part in COMMANDS[dice.below(COMMANDS.len())].chars() {
+    for part in COMMANDS[rng.below(COMMANDS.len())].chars() {
         match part {
-            '%' => line.push(['a', 'b', 'c', 'd'][dice.below(4)]),
-            '#' => line.push_str(&dice.below(4).to_string()),
+            '%' => line.push(['a', 'b', 'c', 'd'][rng.below(4)]),
+            '#' => line.push_str(&rng.below(4).to_string()),
             other => line.push(other),
         }
     }
@@ -73,10 +73,10 @@ fn key_events_are_those_of_redis() {
         reader.ask(b"psubscribe __key*\r\n", b"*3\r\n$10\r\npsubscribe\r\n$6\r\n__key*\r\n:1\r\n");
     }
     let seed = RandomState::new().hash_one(0);
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     let mut different = Vec::new();
     for _ in 0..6000 {
-        let line = command(&mut dice);
+        let line = command(&mut rng);
         let mut events = [String::new(), String::new()];
         for ((writer, reader), events) in writers.iter_mut().zip(&mut readers).zip(&mut events) {
             writer.send(&line);
@@ -154,7 +154,7 @@ fn slow_commands_are_logged_with_their_client() {
 }
 
 #[test]
-fn large_commands_and_replies_are_logged_wherever_they_are_carried_out() {
+fn large_commands_and_replies_are_logged_on_any_thread() {
     let node = Node::alone(&[("commandlog-request-larger-than", "1000"), ("commandlog-reply-larger-than", "1kb")]);
     let mut wire = node.connect();
     let value = vec![b'v'; 2000];

@@ -4,17 +4,17 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder::dispatch::{Dispatcher, MemoryGate};
 use larder::net::{Certificates, Cores, Listener, Server, bind};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
-use larder_base::level::Level;
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
-use larder_cluster::routes::Routes;
+use larder_cluster::routing::routes::Routes;
 use larder_config::{Settings, setting};
 use larder_engine::client::session::{Clients, PortKind};
 use larder_engine::exec::observers::Observers;
 use larder_engine::node::{
-    ClusterStatus, KeyspaceFigures, Link, MemoryFigures, NodeFacts, NodePort, SaveFigures, SaveOrder, ShutdownMode,
-    SlotKeys, Unset,
+    CheckpointRequest, ClusterStatus, KeyspaceStats, Link, MemoryStats, NodeFacts, NodePort, PersistenceStats,
+    ShutdownMode, SlotKeys, UpdateError,
 };
 use larder_engine::spec::table;
 use larder_keyspace::HashSeed;
@@ -60,11 +60,11 @@ impl NodePort for StubNode {
     fn facts(&self) -> &NodeFacts {
         &self.facts
     }
-    fn keyspace(&self) -> KeyspaceFigures {
-        KeyspaceFigures::default()
+    fn keyspace(&self) -> KeyspaceStats {
+        KeyspaceStats::default()
     }
-    fn memory(&self) -> MemoryFigures {
-        MemoryFigures::default()
+    fn memory(&self) -> MemoryStats {
+        MemoryStats::default()
     }
     fn is_waiting(&self) -> bool {
         self.waiting.load(Ordering::Relaxed)
@@ -75,12 +75,12 @@ impl NodePort for StubNode {
     fn shutdown(&self, _: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Err(String::from("ERR not here")) })
     }
-    fn save(&self, _: SaveOrder, _: bool) -> BoxFuture<'static, Result<bool, String>> {
+    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
         Box::pin(async { Ok(true) })
     }
 
-    fn saves(&self) -> SaveFigures {
-        SaveFigures::default()
+    fn saves(&self) -> PersistenceStats {
+        PersistenceStats::default()
     }
 
     fn abort_shutdown(&self) -> bool {
@@ -108,7 +108,7 @@ impl NodePort for StubNode {
     fn users(&self) -> Users {
         self.users.read().clone()
     }
-    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
         *self.users.write() = users;
         Box::pin(async { Ok(()) })
     }
@@ -170,7 +170,7 @@ impl Node {
     /// A solo node of a cluster whose feature level allows merging partitions.
     pub fn alone(settings: &[(&str, &str)]) -> Self {
         let node = Self::start(settings);
-        node.routes.partitions().iter().for_each(|partition| partition.lock().level = Level::NEWEST);
+        node.routes.partitions().iter().for_each(|partition| partition.lock().level = FeatureLevel::NEWEST);
         node
     }
 
@@ -181,8 +181,8 @@ impl Node {
         let seed = HashSeed([7; 16]);
         let partition = |id| Arc::new(Partition::new(PartitionId(id), seed, role(id)));
         let owners = (0..PARTITIONS).map(|id| match role(id) {
-            Role::Follower(leader) => Owners { leader, copies: leader.into_iter().collect() },
-            _ => Owners { leader: Some(NodeNo(1)), copies: vec![NodeNo(1)] },
+            Role::Follower(leader) => Owners { leader, replicas: leader.into_iter().collect() },
+            _ => Owners { leader: Some(NodeNo(1)), replicas: vec![NodeNo(1)] },
         });
         let nodes = vec![node_info(1, 7001), node_info(2, 7002)];
         let topology = Topology { epoch: 1, me: NodeNo(1), nodes, owners: owners.collect() };

@@ -287,7 +287,7 @@ fn many_arguments_of_connection_commands_take_their_time_only_once() {
 }
 
 #[test]
-fn what_clients_authenticate_with_is_shown_to_nobody() {
+fn credentials_are_never_shown() {
     const SECRETS: &[&str] = &["open-sesame", "wrong-password", "second-secret", "token-of-http"];
     let node = Node::start(&[("requirepass", "open-sesame"), ("http-token", "token-of-http")]);
     let mut wire = node.connect();

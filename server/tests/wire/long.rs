@@ -61,7 +61,7 @@ fn long_transactions_are_atomic() {
 
 /// A long command also serves the clients that wait for what it stores.
 #[test]
-fn who_waits_is_served_behind_long_work() {
+fn offloaded_commands_unblock_clients() {
     let node = Node::start(&[]);
     let (mut one, mut other) = (node.connect(), node.connect());
     fill(&mut one, b"{a}list");

@@ -142,7 +142,7 @@ fn subscribers_that_take_nothing_make_room_for_others() {
 }
 
 #[test]
-fn a_slow_subscriber_is_closed_and_holds_up_nobody() {
+fn a_slow_subscriber_is_closed_without_delaying_others() {
     let node = Node::start(&[("client-output-buffer-limit", "pubsub 4mb 0 0")]);
     let (mut slow, mut fast, mut writer) = (node.connect(), node.connect(), node.connect());
     for wire in [&mut slow, &mut fast] {

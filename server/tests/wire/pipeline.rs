@@ -57,7 +57,7 @@ fn a_protocol_error_comes_after_the_replies_before_it_and_closes() {
 }
 
 #[test]
-fn who_speaks_http_is_cut_off() {
+fn http_clients_are_disconnected() {
     let node = Node::start(&[]);
     for request in ["POST / HTTP/1.1\r\nHost: x\r\n\r\nSET a 1\r\n", "host: x\r\nSET a 1\r\n"] {
         let mut wire = node.connect();

@@ -1,6 +1,6 @@
 //! A user without permission for a key learns nothing about it: not its value, not its type, not whether it exists.
 
-use super::events::Dice;
+use super::events::Rng;
 use super::harness::{Node, Wire, array};
 use larder_commands::usage;
 use larder_commands::usage::{Argument, Kind};
@@ -27,31 +27,31 @@ const KINDS: [&str; 7] = [
 ];
 
 /// Some arguments of these, as the usage of a command has them.
-fn append(arguments: &[Argument], dice: &mut Dice, words: &mut Vec<&'static str>) {
+fn append(arguments: &[Argument], rng: &mut Rng, words: &mut Vec<&'static str>) {
     for argument in arguments {
-        if argument.optional && dice.below(3) > 0 {
+        if argument.optional && rng.below(3) > 0 {
             continue;
         }
         words.extend(argument.token);
         match &argument.kind {
             Kind::Word => {}
             Kind::Value(_) => words.push(WORD),
-            Kind::OneOf(all) => append(std::slice::from_ref(&all[dice.below(all.len())]), dice, words),
-            Kind::Block(all) => append(all, dice, words),
+            Kind::OneOf(all) => append(std::slice::from_ref(&all[rng.below(all.len())]), rng, words),
+            Kind::Block(all) => append(all, rng, words),
         }
     }
 }
 
 /// The replies to all calls, each with its command.
 fn replies(wire: &mut Wire, seed: u64) -> Vec<(&'static str, String, String)> {
-    let (mut dice, mut replies) = (Dice(seed), Vec::new());
+    let (mut rng, mut replies) = (Rng(seed), Vec::new());
     // SUNSUBSCRIBE only ends what the client has begun itself.
     let with_keys = |(name, spec): &&(String, &CommandSpec)| spec.keys != KeySpec::None && name != "sunsubscribe";
     for (name, spec) in table::named().iter().filter(with_keys) {
         let arguments = usage::parse(spec.usage);
         for _ in 0..CALLS {
             let mut words: Vec<&str> = name.split('|').collect();
-            append(&arguments, &mut dice, &mut words);
+            append(&arguments, &mut rng, &mut words);
             wire.send(&array(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()));
             replies.push((name.as_str(), words.join(" "), wire.line()));
         }
@@ -149,7 +149,7 @@ const NAMERS: [&str; 5] = ["cluster|getkeysinslot", "hotkeys|get", "keys", "rand
 
 /// Commands that take no key show no values, and no names but those that are known for it.
 #[test]
-fn commands_without_keys_tell_nothing_of_the_data() {
+fn keyless_commands_reveal_no_data() {
     let node = Node::alone(&[("slowlog-log-slower-than", "-1")]);
     let (mut admin, mut wire) = (node.connect(), node.connect());
     admin.ask(b"acl setuser keyless on nopass +@all\r\nset name7f3a value9c1e\r\n", b"+OK\r\n+OK\r\n");
@@ -157,7 +157,7 @@ fn commands_without_keys_tell_nothing_of_the_data() {
     let values = ["0", "1", "*", "100", slot];
     wire.ask(b"auth keyless x\r\n", b"+OK\r\n");
     let seed = RandomState::new().hash_one(0);
-    let (mut dice, mut namers, mut tried) = (Dice(seed), BTreeSet::new(), 0);
+    let (mut rng, mut namers, mut tried) = (Rng(seed), BTreeSet::new(), 0);
     let is_tried = |(name, spec): &&(String, &CommandSpec)| {
         spec.keys == KeySpec::None && !spec.name.is_empty() && !LEFT_OUT.contains(&name.as_str())
     };
@@ -167,9 +167,9 @@ fn commands_without_keys_tell_nothing_of_the_data() {
         for _ in 0..CALLS {
             let mut words: Vec<&str> = name.split('|').collect();
             let named = words.len();
-            append(&arguments, &mut dice, &mut words);
+            append(&arguments, &mut rng, &mut words);
             for word in words[named..].iter_mut().filter(|word| **word == WORD) {
-                *word = values[dice.below(values.len())];
+                *word = values[rng.below(values.len())];
             }
             wire.send(&array(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()));
             wire.send(b"ping the-end\r\n");
@@ -188,7 +188,7 @@ fn commands_without_keys_tell_nothing_of_the_data() {
 
 /// A client that observes other clients is disconnected when it loses the permission to.
 #[test]
-fn watchers_are_checked_again_when_rights_change() {
+fn observers_are_rechecked_when_permissions_change() {
     for (begin, change) in
         [("monitor", "acl setuser u -monitor"), ("client tracking on bcast prefix a", "acl setuser u resetkeys ~b*")]
     {

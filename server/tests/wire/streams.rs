@@ -56,7 +56,7 @@ fn entry(key: &str, id: &str) -> Vec<u8> {
 }
 
 #[test]
-fn who_reads_waits_for_what_comes() {
+fn xread_blocks_until_an_entry_arrives() {
     let node = Node::start(&[]);
     let (mut one, mut two, mut other) = (node.connect(), node.connect(), node.connect());
     other.ask(&words("XADD s 5 f v"), b"$3\r\n5-0\r\n");

@@ -102,7 +102,7 @@ impl Secure {
 }
 
 #[test]
-fn everything_goes_as_without_it() {
+fn commands_work_over_tls() {
     let authority = Authority::new();
     let node = authority.start("no");
     let address = node.server.addresses()[2].1;
@@ -259,7 +259,7 @@ fn the_client_library_speaks_it_too() {
 
 /// As in Redis 8.6: a client need not log in, and one whose name no user has stays `default`.
 #[test]
-fn a_certificate_may_say_who_the_user_is() {
+fn a_certificate_may_authenticate_the_user() {
     let authority = Authority::new();
     ["shop", "gone", "off", "default"].into_iter().for_each(|name| authority.sign(name));
     let node = authority.start("optional");

@@ -48,7 +48,7 @@ fn a_transaction_may_hold_anything() {
 }
 
 #[test]
-fn what_was_watched_before_counts_after() {
+fn watches_survive_a_merge() {
     let node = Node::alone(&[]);
     let (mut wire, mut other) = (node.connect(), node.connect());
     wire.ask(b"watch a\r\n", b"+OK\r\n");
@@ -67,7 +67,7 @@ fn what_was_watched_before_counts_after() {
 /// A client that waits for one list goes on waiting while partitions are merged, and one that waits for several is
 /// served by any.
 #[test]
-fn who_waits_goes_on_waiting() {
+fn blocked_clients_survive_a_merge() {
     let node = Node::alone(&[]);
     let (mut first, mut second, mut other) = (node.connect(), node.connect(), node.connect());
     let waiting = |count: usize| {
@@ -107,7 +107,7 @@ fn pipelines_keep_their_order_while_keys_are_joined() {
 }
 
 #[test]
-fn keys_that_are_to_stay_apart_do() {
+fn merging_can_be_disabled() {
     let node = Node::alone(&[("keys", "spread")]);
     let mut wire = node.connect();
     wire.ask(&words("RENAME a b"), CROSSSLOT);
@@ -158,14 +158,14 @@ fn keys_may_be_spread_again() {
     queued.ask(b"multi\r\nget b\r\nget c\r\n", b"+OK\r\n+QUEUED\r\n+QUEUED\r\n");
     watching.ask(b"watch b\r\n", b"+OK\r\n");
     other.ask(b"larder keys nowhere\r\nlarder keys spread\r\n", b"-ERR syntax error\r\n+OK\r\n");
-    assert!(!node.routes.is_together());
+    assert!(!node.routes.is_merged());
     several.expect(CROSSSLOT);
     other.ask(b"get b\r\nget d\r\ndbsize\r\nkeys d\r\n", b"$1\r\n2\r\n$1\r\n1\r\n:3\r\n*1\r\n$1\r\nd\r\n");
     watching.ask(b"multi\r\nget b\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n*-1\r\n");
     other.ask(b"rpush l1 x\r\n", b":1\r\n");
     one.expect(b"*2\r\n$2\r\nl1\r\n$1\r\nx\r\n");
-    assert!(!node.routes.is_together());
+    assert!(!node.routes.is_merged());
     // This transaction needs the partitions merged.
     queued.ask(b"exec\r\n", b"*2\r\n$1\r\n2\r\n$1\r\n3\r\n");
-    assert!(node.routes.is_together());
+    assert!(node.routes.is_merged());
 }

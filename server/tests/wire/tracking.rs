@@ -23,7 +23,7 @@ fn invalidation(key: &str) -> Vec<u8> {
 }
 
 #[test]
-fn who_has_read_a_key_hears_of_its_next_change_however_it_comes() {
+fn any_change_invalidates_a_tracked_key() {
     let node = start();
     let (mut reader, mut writer) = (reader(&node, ""), node.connect());
     let changes: [(&str, &[u8]); 8] = [
@@ -102,7 +102,7 @@ fn a_write_right_after_a_miss_invalidates() {
 }
 
 #[test]
-fn a_reader_is_told_when_its_target_has_quit() {
+fn a_reader_is_notified_when_its_redirect_target_quits() {
     let node = start();
     let (mut target, mut writer) = (node.connect(), node.connect());
     target.send(b"client id\r\n");
@@ -132,7 +132,7 @@ fn options_do_not_outlast_a_change_of_mode() {
 }
 
 #[test]
-fn when_everything_goes_clients_drop_everything() {
+fn a_flush_invalidates_everything() {
     let node = start();
     let (mut reader, mut writer) = (reader(&node, ""), node.connect());
     for command in ["flushall", "flushdb", "swapdb 0 1"] {

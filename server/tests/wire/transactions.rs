@@ -35,7 +35,7 @@ fn misuse_is_refused_in_redis_words() {
 }
 
 #[test]
-fn what_is_watched_decides() {
+fn watched_keys_decide_exec() {
     let node = Node::start(&[]);
     let (mut wire, mut other) = (node.connect(), node.connect());
     let transaction: &[u8] = b"multi\r\nset a mine\r\nexec\r\n";

@@ -1,21 +1,21 @@
 //! Replicas that have applied the same entry hold the same items.
 
 use super::{Invariant, Scene};
-use larder_base::ids::{CopyId, PartitionId};
+use larder_base::ids::{PartitionId, ReplicaId};
 use std::collections::BTreeMap;
 
 /// Digests are compared once in this many inspections.
 const PERIOD: u64 = 10;
 
 /// Partition, generation, log index and extent.
-type Place = (PartitionId, u32, u64, u8);
+type LogPosition = (PartitionId, u32, u64, u8);
 
 #[derive(Default)]
 pub struct Digests {
     looks: u64,
     /// The entry's term, the digest after it, and the replica that first had it. During a merge, each node moves the
     /// keys between partitions at a different moment.
-    seen: BTreeMap<Place, (u64, u64, CopyId)>,
+    seen: BTreeMap<LogPosition, (u64, u64, ReplicaId)>,
 }
 
 impl Invariant for Digests {
@@ -23,13 +23,13 @@ impl Invariant for Digests {
         "replicas are identical"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         self.looks += 1;
         if !self.looks.is_multiple_of(PERIOD) {
             return Ok(());
         }
         for node in scene.nodes {
-            for group in node.member.copies.groups() {
+            for group in node.member.replicas.groups() {
                 let id = group.partition().id();
                 let state = group.partition().lock();
                 let Some(applied) = state.applied().filter(|_| !state.has_uncommitted()) else { continue };

@@ -7,33 +7,34 @@
 
 use super::{Event, Evidence, Invariant, Scene};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
-use larder_base::ids::{CopyId, PartitionId};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::directory::{Applied, DirectoryCommand, DirectoryState};
-use larder_keyspace::Shape;
+use larder_cluster::metadata::{Applied, MetadataCommand, MetadataState};
+use larder_keyspace::KeyspaceShape;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 #[derive(Default)]
 pub struct Durability {
-    state: Option<Arc<DirectoryState>>,
+    state: Option<Arc<MetadataState>>,
     /// The replicas whose state was whole on disk when their process ended last, with partition and generation.
-    on_disk: BTreeSet<(PartitionId, u32, CopyId)>,
+    on_disk: BTreeSet<(PartitionId, u32, ReplicaId)>,
     /// Generations that started in a cluster of several nodes, and the items that their only voter had when it was
     /// first seen.
-    rebuilt: BTreeMap<(PartitionId, u32), Option<(Shape, u64)>>,
+    rebuilt: BTreeMap<(PartitionId, u32), Option<(KeyspaceShape, u64)>>,
 }
 
 impl Durability {
-    fn check_generation(&self, before: &DirectoryState, id: PartitionId, is_counted: bool) -> Result<(), String> {
+    fn check_generation(&self, before: &MetadataState, id: PartitionId, is_counted: bool) -> Result<(), String> {
         let record = &before.partitions[id.index()];
-        let is_member = |copy: &CopyId| before.nodes.get(&copy.node).is_some_and(|it| it.state != NodeState::Down);
-        let has_state = |copy: &&CopyId| {
-            !before.is_dead(record, **copy)
-                || is_member(copy) && self.on_disk.contains(&(id, record.generation, **copy))
+        let is_member =
+            |replica: &ReplicaId| before.nodes.get(&replica.node).is_some_and(|it| it.state != NodeState::Down);
+        let has_state = |replica: &&ReplicaId| {
+            !before.is_dead(record, **replica)
+                || is_member(replica) && self.on_disk.contains(&(id, record.generation, **replica))
         };
-        let has_majority = |voters: &Vec<CopyId>| voters.iter().filter(has_state).count() > voters.len() / 2;
+        let has_majority = |voters: &Vec<ReplicaId>| voters.iter().filter(has_state).count() > voters.len() / 2;
         // A sole voter has no Raft state to resume with.
         if has_majority(&record.voters)
             && record.planned.as_ref().is_none_or(has_majority)
@@ -52,28 +53,28 @@ impl Invariant for Durability {
         "a majority of states is enough"
     }
 
-    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: &Event<'_>) -> Result<(), String> {
         match event {
             Event::Ended(replicas) => {
                 for (replica, is_whole) in *replicas {
                     _ = if *is_whole { self.on_disk.insert(*replica) } else { self.on_disk.remove(replica) };
                 }
             }
-            Event::StateLost(no) => self.on_disk.retain(|(.., copy)| copy.node != *no),
+            Event::StateLost(no) => self.on_disk.retain(|(.., replica)| replica.node != *no),
             Event::Decided { command, response, state } => {
                 let before = self.state.replace(Arc::clone(state));
                 let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
                 match (command, response, before) {
-                    (DirectoryCommand::RenewCopies { over, lost, .. }, Ok(_), _) => {
+                    (MetadataCommand::RenewReplicas { over, lost, .. }, Ok(_), _) => {
                         // These replicas have stopped while their process keeps running.
-                        let ended = |id: PartitionId, copy| over.contains(&(id.0, copy)) && !lost.contains(&id.0);
-                        self.on_disk.retain(|(id, _, copy)| !ended(*id, *copy));
+                        let ended = |id: PartitionId, replica| over.contains(&(id.0, replica)) && !lost.contains(&id.0);
+                        self.on_disk.retain(|(id, _, replica)| !ended(*id, *replica));
                     }
                     (
-                        DirectoryCommand::StartGeneration { partition, generation, .. },
+                        MetadataCommand::StartGeneration { partition, generation, .. },
                         Ok(Applied::GenerationStarted { loss_possible }),
                         Some(before),
-                    ) if state.level >= Level::RESUMED_REPLICAS => {
+                    ) if state.level >= FeatureLevel::RESUMED_REPLICAS => {
                         self.check_generation(&before, PartitionId(*partition), *loss_possible)?;
                         self.rebuilt.insert((PartitionId(*partition), *generation), None);
                     }
@@ -86,12 +87,12 @@ impl Invariant for Durability {
         Ok(())
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         for node in scene.nodes {
-            if let Some(id) = node.member.copies.diverged().get() {
+            if let Some(id) = node.member.replicas.diverged().get() {
                 return Err(format!("the leader of partition {id} lacks what {:?} has committed", node.member.me));
             }
-            for group in node.member.copies.groups() {
+            for group in node.member.replicas.groups() {
                 let key = (group.partition().id(), group.generation());
                 let Some(first) = self.rebuilt.get_mut(&key).filter(|_| group.leads()) else { continue };
                 if group.voters().0.len() > 1 {

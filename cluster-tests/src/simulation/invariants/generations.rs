@@ -8,9 +8,9 @@
 
 use super::{Event, Invariant, Scene};
 use crate::simulation::node::Node;
-use larder_base::ids::{CopyId, PartitionId};
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::directory::{DirectoryCommand, DirectoryState, PartitionRecord};
+use larder_cluster::metadata::{MetadataCommand, MetadataState, PartitionRecord};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
@@ -19,7 +19,7 @@ type EntryId = (u64, u64, u64);
 
 #[derive(Default)]
 pub struct Generations {
-    before: Option<Arc<DirectoryState>>,
+    before: Option<Arc<MetadataState>>,
     /// As of the last inspection.
     nodes: Vec<Weak<Node>>,
     /// By partition and generation: the last entry that a leader has applied, except what only the planned voters
@@ -27,38 +27,41 @@ pub struct Generations {
     committed: BTreeMap<(PartitionId, u32), EntryId>,
 }
 
-fn is_proven_dead(state: &DirectoryState, record: &PartitionRecord, copy: CopyId) -> bool {
-    let own = record.renewed.iter().find(|other| other.node == copy.node);
-    state.nodes.get(&copy.node).is_none_or(|node| {
+fn is_proven_dead(state: &MetadataState, record: &PartitionRecord, replica: ReplicaId) -> bool {
+    let own = record.renewed.iter().find(|other| other.node == replica.node);
+    state.nodes.get(&replica.node).is_none_or(|node| {
         let current = own.map_or(node.incarnation, |own| own.incarnation);
-        current > copy.incarnation || matches!(node.state, NodeState::Down | NodeState::Left)
+        current > replica.incarnation || matches!(node.state, NodeState::Down | NodeState::Left)
     })
 }
 
-fn has_majority(state: &DirectoryState, record: &PartitionRecord, voters: &[CopyId]) -> bool {
-    voters.iter().filter(|copy| !is_proven_dead(state, record, **copy)).count() > voters.len() / 2
+fn has_majority(state: &MetadataState, record: &PartitionRecord, voters: &[ReplicaId]) -> bool {
+    voters.iter().filter(|replica| !is_proven_dead(state, record, **replica)).count() > voters.len() / 2
 }
 
 /// The last entry that the node has applied to its replica of a partition, if that is of this generation.
 fn applied(node: &Node, partition: PartitionId, generation: u32) -> EntryId {
-    let group = node.member.copies.group(partition).filter(|group| group.generation() == generation);
+    let group = node.member.replicas.group(partition).filter(|group| group.generation() == generation);
     let id = group.and_then(|group| group.partition().lock().applied());
     id.map_or((0, 0, 0), |id| (id.leader_id.term, id.leader_id.node_id, id.index))
 }
 
 impl Generations {
-    fn check(&self, before: &DirectoryState, id: PartitionId, survivor: Option<CopyId>) -> Result<(), String> {
+    fn check(&self, before: &MetadataState, id: PartitionId, survivor: Option<ReplicaId>) -> Result<(), String> {
         let record = &before.partitions[id.index()];
         let voters_live = has_majority(before, record, &record.voters);
         if voters_live && record.planned.as_ref().is_none_or(|planned| has_majority(before, record, planned)) {
             let voters = &record.voters;
-            let living: Vec<_> = voters.iter().filter(|copy| !is_proven_dead(before, record, **copy)).collect();
+            let living: Vec<_> = voters.iter().filter(|replica| !is_proven_dead(before, record, **replica)).collect();
             return Err(format!("partition {id} gets a new generation while {living:?} of {voters:?} may live"));
         }
         let nodes: Vec<Arc<Node>> = self.nodes.iter().filter_map(Weak::upgrade).collect();
-        let may_act = |copy: CopyId| record.copies().any(|one| one == copy) && !is_proven_dead(before, record, copy);
-        let living = || nodes.iter().filter(|node| may_act(node.member.copies.copy(id)));
-        let group = |node: &Node| node.member.copies.group(id).filter(|group| group.generation() == record.generation);
+        let may_act = |replica: ReplicaId| {
+            record.replicas().any(|one| one == replica) && !is_proven_dead(before, record, replica)
+        };
+        let living = || nodes.iter().filter(|node| may_act(node.member.replicas.replica(id)));
+        let group =
+            |node: &Node| node.member.replicas.group(id).filter(|group| group.generation() == record.generation);
         if record.planned.is_some()
             && let Some(node) = living().find(|node| group(node).is_some_and(|it| it.is_running()))
         {
@@ -67,7 +70,7 @@ impl Generations {
                 node.member.me
             ));
         }
-        let survivor_node = nodes.iter().find(|node| Some(node.member.copies.copy(id)) == survivor);
+        let survivor_node = nodes.iter().find(|node| Some(node.member.replicas.replica(id)) == survivor);
         let Some(survivor_group) = survivor_node.and_then(|node| group(node)) else { return Ok(()) };
         let most = living().map(|node| applied(node, id, record.generation)).max();
         let committed = self.committed.get(&(id, record.generation)).copied().filter(|_| voters_live);
@@ -86,22 +89,22 @@ impl Invariant for Generations {
         "only a proven loss begins a generation"
     }
 
-    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: &Event<'_>) -> Result<(), String> {
         let Event::Decided { command, response, state } = event else { return Ok(()) };
         let before = self.before.replace(Arc::clone(state));
         match (command, response, before) {
-            (DirectoryCommand::StartGeneration { partition, survivor, .. }, Ok(_), Some(before)) => {
+            (MetadataCommand::StartGeneration { partition, survivor, .. }, Ok(_), Some(before)) => {
                 self.check(&before, PartitionId(*partition), *survivor)
             }
             _ => Ok(()),
         }
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         self.nodes = scene.nodes.iter().map(Arc::downgrade).collect();
         let Some(state) = &self.before else { return Ok(()) };
         for node in scene.nodes {
-            for group in node.member.copies.groups().into_iter().filter(|group| group.leads()) {
+            for group in node.member.replicas.groups().into_iter().filter(|group| group.leads()) {
                 let (id, generation) = (group.partition().id(), group.generation());
                 let planned = state.partition(id).and_then(|record| record.planned.clone());
                 // The planned voters have taken over: the recorded ones have no part in what is committed now.

@@ -14,7 +14,7 @@ impl Invariant for Layouts {
         for id in evidence.stable {
             for node in evidence.nodes {
                 let extent = node.member.routes.partitions()[id.index()].extent();
-                if extent.is_between() {
+                if extent.is_in_transit() {
                     return Err(format!("partition {id} at node {} is {extent:?}", node.member.me.node));
                 }
             }

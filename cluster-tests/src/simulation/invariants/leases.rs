@@ -11,7 +11,7 @@ impl Invariant for Leases {
         "leases do not overlap"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         let Some(first) = scene.nodes.first() else { return Ok(()) };
         for index in 0..first.member.routes.partitions().len() {
             let mut holder = None;

@@ -13,7 +13,7 @@ impl Invariant for Memory {
         "memory is counted"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         for node in scene.nodes {
             let (limit, used) = (node.member.room.limit_bytes(), node.member.room.used_bytes());
             if limit > 0 && used > limit + SLACK_BYTES {
@@ -33,7 +33,7 @@ impl Invariant for Memory {
         }
         // Skips a node that was drained and forgotten while it was cut off: it knows of neither, and its proposals are
         // never decided.
-        let members = evidence.nodes.iter().filter(|node| evidence.directory.nodes.contains_key(&node.member.me.node));
+        let members = evidence.nodes.iter().filter(|node| evidence.metadata.nodes.contains_key(&node.member.me.node));
         for node in members {
             let mut held = 0;
             for partition in node.member.routes.partitions().iter() {

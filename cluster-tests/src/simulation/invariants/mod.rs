@@ -1,11 +1,11 @@
 //! The invariants of a cluster, one per file.
 
+mod cache_staleness;
 mod connection_order;
 mod digests;
 mod durability;
 mod expiry;
 mod generations;
-mod kept_values;
 mod layouts;
 mod leases;
 mod linearizable;
@@ -25,7 +25,7 @@ use super::client::{Command, KeyKind};
 use super::judge::{Event, Evidence, Scene};
 use crate::linearizability::{Model, Operation, StringInput, StringOutput, Verdict, check};
 use larder_base::ids::PartitionId;
-use larder_cluster::directory::DirectoryState;
+use larder_cluster::metadata::MetadataState;
 use larder_protocol::slot_of;
 use std::collections::BTreeMap;
 
@@ -50,12 +50,12 @@ pub trait Invariant: Send {
     fn name(&self) -> &'static str;
 
     /// Called for every event.
-    fn hear(&mut self, _event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, _event: &Event<'_>) -> Result<(), String> {
         Ok(())
     }
 
     /// Called with the running nodes every few milliseconds.
-    fn look(&mut self, _scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, _scene: &Scene<'_>) -> Result<(), String> {
         Ok(())
     }
 
@@ -86,25 +86,25 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(expiry::Expiry),
         Box::new(layouts::Layouts),
         Box::new(recency::Recency),
-        Box::new(kept_values::KeptValues),
+        Box::new(cache_staleness::CacheStaleness),
     ]
 }
 
-fn partition_of(key: &str, state: &DirectoryState) -> PartitionId {
+fn partition_of(key: &str, state: &MetadataState) -> PartitionId {
     PartitionId::of_slot(slot_of(key.as_bytes()), state.partitions.len() as u16)
 }
 
 /// The partition that holds a key now: the first one, if partitions were merged.
-fn holder_of(key: &str, state: &DirectoryState) -> PartitionId {
-    if state.keys.layout.is_together() { PartitionId(0) } else { partition_of(key, state) }
+fn holder_of(key: &str, state: &MetadataState) -> PartitionId {
+    if state.keys.layout.is_merged() { PartitionId(0) } else { partition_of(key, state) }
 }
 
 /// Whether the invariants cover a key. They do not once a majority of its partition's replicas was lost at once and for
 /// good; the metadata group records such losses. With a WAL, they always do.
 fn is_covered(key: &str, evidence: &Evidence<'_>) -> bool {
-    let partitions = [partition_of(key, evidence.directory), holder_of(key, evidence.directory)];
-    let keeps = |id: &PartitionId| evidence.directory.partition(*id).is_some_and(|record| record.losses == 0);
-    evidence.keeps_all || partitions.iter().all(keeps)
+    let partitions = [partition_of(key, evidence.metadata), holder_of(key, evidence.metadata)];
+    let keeps = |id: &PartitionId| evidence.metadata.partition(*id).is_some_and(|record| record.losses == 0);
+    evidence.has_wal || partitions.iter().all(keeps)
 }
 
 /// The commands of each key that the invariants cover.

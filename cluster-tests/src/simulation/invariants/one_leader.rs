@@ -13,7 +13,7 @@
 
 use super::{Event, Invariant};
 use crate::simulation::runtime::Sim;
-use larder_base::ids::{CopyId, PartitionId};
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_replication::partition::entry::{LeaderId, LogId, Payload};
 use larder_replication::raft::codec::Reader;
 use larder_replication::raft::read_address;
@@ -36,7 +36,7 @@ impl Invariant for OneLeader {
         "one leader, one log"
     }
 
-    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: &Event<'_>) -> Result<(), String> {
         let Event::GroupMessage { body } = event else { return Ok(()) };
         let mut reader = Reader((*body).clone());
         let (partition, generation, from, _, kind) =
@@ -48,7 +48,7 @@ impl Invariant for OneLeader {
         let group = (partition, generation);
         let at = |what: String| Err(format!("partition {partition}, generation {generation}: {what}"));
         let leader = request.vote.leader_id;
-        if CopyId::unpack(leader.node_id) != from || !request.vote.committed {
+        if ReplicaId::unpack(leader.node_id) != from || !request.vote.committed {
             return at(format!("{from:?} leads as {leader}, committed: {}", request.vote.committed));
         }
         for entry in request.entries {

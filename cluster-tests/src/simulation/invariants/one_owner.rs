@@ -3,7 +3,7 @@
 
 use super::{Event, Invariant, Scene};
 use larder_base::ids::NodeNo;
-use larder_cluster::directory::DirectoryState;
+use larder_cluster::metadata::MetadataState;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -13,12 +13,12 @@ pub struct OneOwner {
     looks: u64,
 }
 
-fn voters(state: &DirectoryState) -> Vec<Vec<NodeNo>> {
-    state.partitions.iter().map(|record| record.voters.iter().map(|copy| copy.node).collect()).collect()
+fn voters(state: &MetadataState) -> Vec<Vec<NodeNo>> {
+    state.partitions.iter().map(|record| record.voters.iter().map(|replica| replica.node).collect()).collect()
 }
 
 impl OneOwner {
-    fn check(&mut self, state: &DirectoryState) -> Result<(), String> {
+    fn check(&mut self, state: &MetadataState) -> Result<(), String> {
         let now = voters(state);
         for partition in &now {
             let distinct: BTreeSet<_> = partition.iter().collect();
@@ -39,20 +39,20 @@ impl Invariant for OneOwner {
         "one owner a slot and epoch"
     }
 
-    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: &Event<'_>) -> Result<(), String> {
         match event {
             Event::Decided { state, .. } => self.check(state),
             _ => Ok(()),
         }
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         self.looks += 1;
         if !self.looks.is_multiple_of(20) {
             return Ok(());
         }
         for node in scene.nodes {
-            self.check(&node.member.directory.state())?;
+            self.check(&node.member.metadata.state())?;
             let topology = node.member.routes.topology();
             if topology.owners.len() != node.member.routes.partitions().len() {
                 return Err(format!(

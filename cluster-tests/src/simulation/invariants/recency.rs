@@ -4,7 +4,7 @@
 use super::{Evidence, Invariant, holder_of};
 use crate::linearizability::{Outcome, StringOutput};
 use crate::simulation::client::KeyKind;
-use larder_keyspace::{EvictionPolicy, Lot};
+use larder_keyspace::{EvictionGroup, EvictionPolicy};
 use larder_replication::partition::Role;
 
 pub struct Recency;
@@ -27,13 +27,13 @@ impl Invariant for Recency {
                 .iter()
                 .filter(|command| command.connection == evidence.last_connection)
                 .filter(|command| KeyKind::of(&command.key) == KeyKind::Bulky)
-                .filter(|command| holder_of(&command.key, evidence.directory) == *id)
+                .filter(|command| holder_of(&command.key, evidence.metadata) == *id)
                 .filter(|command| matches!(command.outcome, Outcome::Ok(StringOutput::Value(Some(_)))))
                 .map(|command| command.key.as_str())
                 .collect();
             let mut found = Vec::new();
             leader.member.routes.partitions()[id.index()].lock().keyspace.victims_of(
-                Lot::Under(EvictionPolicy::VolatileLru),
+                EvictionGroup::Under(EvictionPolicy::VolatileLru),
                 &mut |victim| {
                     found.extend(std::str::from_utf8(victim.key).ok().map(str::to_owned));
                     true

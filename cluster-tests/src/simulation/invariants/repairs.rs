@@ -5,7 +5,7 @@ use super::{Event, Invariant, Scene};
 use crate::simulation::runtime::current;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
-use larder_cluster::directory::{DirectoryCommand, DirectoryState};
+use larder_cluster::metadata::{MetadataCommand, MetadataState};
 use larder_config::setting;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,16 +27,16 @@ pub struct Repairs {
     missed: BTreeMap<NodeNo, u64>,
     after_ns: u64,
     /// The target number of replicas of each partition.
-    copies: Vec<usize>,
+    replicas: Vec<usize>,
 }
 
 impl Repairs {
-    fn targets(&self, state: &DirectoryState) -> Result<(), String> {
+    fn targets(&self, state: &MetadataState) -> Result<(), String> {
         let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
-        let is_thinner = |(record, before): (&larder_cluster::directory::PartitionRecord, &usize)| {
+        let is_thinner = |(record, before): (&larder_cluster::metadata::PartitionRecord, &usize)| {
             record.target.len() < state.replicas().min(up).min(*before)
         };
-        match state.partitions.iter().zip(&self.copies).position(is_thinner) {
+        match state.partitions.iter().zip(&self.replicas).position(is_thinner) {
             Some(partition) => {
                 Err(format!("partition {partition} is to lose a replica, though {up} nodes are members"))
             }
@@ -50,7 +50,7 @@ impl Invariant for Repairs {
         "repairs after long absences"
     }
 
-    fn look(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         let now_ns = current().now_ns();
         self.running = scene.nodes.iter().map(|node| node.member.me.node).collect();
         for node in scene.nodes {
@@ -71,21 +71,21 @@ impl Invariant for Repairs {
         Ok(())
     }
 
-    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: &Event<'_>) -> Result<(), String> {
         let Event::Decided { command, response, state } = event else { return Ok(()) };
         self.after_ns = state.shared_number(setting!("repair-after")) * 1_000_000_000;
         let outcome = match (command, response) {
-            (DirectoryCommand::SetAway { no, away: true, .. }, Ok(_)) => {
+            (MetadataCommand::SetAway { no, away: true, .. }, Ok(_)) => {
                 let missed_ns = self.missed.get(no).copied();
                 match missed_ns.is_some_and(|at_ns| current().now_ns() - at_ns < DECISION_NS_MAX) {
                     true => Ok(()),
                     false => Err(format!("node {no} counts as away, but no peer has missed it for long")),
                 }
             }
-            (DirectoryCommand::SetTarget { .. }, Ok(_)) => self.targets(state),
+            (MetadataCommand::SetTarget { .. }, Ok(_)) => self.targets(state),
             _ => Ok(()),
         };
-        self.copies = state.partitions.iter().map(|record| record.target.len()).collect();
+        self.replicas = state.partitions.iter().map(|record| record.target.len()).collect();
         outcome
     }
 }

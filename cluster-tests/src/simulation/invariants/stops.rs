@@ -5,21 +5,21 @@
 //! it has registered again, a moment before it serves; a node that serves is not a full member until its replicas vote.
 
 use super::{Event, Invariant};
-use larder_base::ids::{CopyId, NodeNo};
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::directory::DirectoryState;
+use larder_cluster::metadata::MetadataState;
 use std::sync::Arc;
 
 #[derive(Default)]
 pub struct Stops {
-    state: Option<Arc<DirectoryState>>,
+    state: Option<Arc<MetadataState>>,
     /// The node that stopped with permission and is not back yet.
-    away: Option<CopyId>,
+    away: Option<ReplicaId>,
 }
 
 impl Stops {
     /// Whether others may stop again: the node is a full member again, or will not come back.
-    fn is_over(stopped: CopyId, state: &DirectoryState) -> bool {
+    fn is_over(stopped: ReplicaId, state: &MetadataState) -> bool {
         state.nodes.get(&stopped.node).is_none_or(|node| {
             matches!(node.state, NodeState::Down | NodeState::Left)
                 || node.incarnation > stopped.incarnation && state.is_settled(stopped.node)
@@ -28,7 +28,7 @@ impl Stops {
 
     fn stops(&mut self, no: NodeNo) -> Result<(), String> {
         let record = self.state.as_ref().and_then(|state| state.nodes.get(&no));
-        let stopped = record.map(|record| CopyId { node: no, incarnation: record.incarnation });
+        let stopped = record.map(|record| ReplicaId { node: no, incarnation: record.incarnation });
         match std::mem::replace(&mut self.away, stopped) {
             Some(other) if other.node != no => Err(format!("node {no} stops while node {} is away", other.node)),
             _ => Ok(()),
@@ -41,9 +41,9 @@ impl Invariant for Stops {
         "one stop at a time"
     }
 
-    fn hear(&mut self, event: &Event<'_>) -> Result<(), String> {
+    fn on_event(&mut self, event: &Event<'_>) -> Result<(), String> {
         match event {
-            Event::StopsWithLeave(no) => self.stops(*no),
+            Event::StopsWithPermit(no) => self.stops(*no),
             Event::Decided { state, .. } => {
                 self.away.take_if(|stopped| Self::is_over(*stopped, state));
                 self.state = Some(Arc::clone(state));

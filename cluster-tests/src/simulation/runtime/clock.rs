@@ -1,6 +1,6 @@
 //! The clocks of one simulated machine: they run at a rate of their own, and may stop or jump.
 
-use larder_base::clock::Judgement;
+use larder_base::clock::SkewCorrection;
 use std::time::Duration;
 
 /// Wall time at the beginning of a run, milliseconds since 1970.
@@ -17,7 +17,7 @@ pub struct MachineClock {
     /// By how much the wall clock is off, in milliseconds.
     pub wall_offset_ms: i64,
     /// The node's own judgement of its wall clock.
-    pub judgement: Judgement,
+    pub judgement: SkewCorrection,
     /// How long the machine was suspended in total. Boot time includes it, monotonic time does not.
     pub suspended_ns: u64,
     /// The boot time at which the current suspension began.
@@ -31,7 +31,7 @@ impl Default for MachineClock {
         Self {
             rate_ppm: 0,
             wall_offset_ms: 0,
-            judgement: Judgement::default(),
+            judgement: SkewCorrection::default(),
             suspended_ns: 0,
             suspended_at_ns: None,
             base: (START_NS, 0),

@@ -6,7 +6,7 @@
 //! next timer.
 
 use super::clock::MachineClock;
-use larder_base::clock::Judgement;
+use larder_base::clock::SkewCorrection;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -28,7 +28,7 @@ const POLLS_PER_INSTANT_MAX: u32 = 100_000;
 pub struct Pid(pub usize);
 
 /// The process of everything outside the nodes.
-pub const WORLD: Pid = Pid(0);
+pub const ENV: Pid = Pid(0);
 
 type TaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 type Ready = Arc<Mutex<VecDeque<(usize, u32)>>>;
@@ -109,16 +109,16 @@ pub fn is_running() -> bool {
 }
 
 /// Makes an executor the thread's current one until this value is dropped, also by a panic.
-struct Installed;
+struct ExecutorGuard;
 
-impl Installed {
+impl ExecutorGuard {
     fn new(executor: &Rc<Executor>) -> Self {
         CURRENT.with(|current| *current.borrow_mut() = Some(Rc::clone(executor)));
         Self
     }
 }
 
-impl Drop for Installed {
+impl Drop for ExecutorGuard {
     fn drop(&mut self) {
         // The tasks' values may still ask for the time while they are dropped.
         let executor = current();
@@ -138,7 +138,7 @@ pub fn block_on<T: Send + 'static>(seed: u64, main: impl Future<Output = T> + Se
     let shuffle = rng.random_bool(0.5);
     let executor = Rc::new(Executor {
         now_ns: Cell::new(0),
-        current: Cell::new(WORLD),
+        current: Cell::new(ENV),
         tasks: RefCell::default(),
         free: RefCell::default(),
         ready: Ready::default(),
@@ -152,11 +152,11 @@ pub fn block_on<T: Send + 'static>(seed: u64, main: impl Future<Output = T> + Se
         digest: Cell::new(0),
         restless: RefCell::default(),
     });
-    let _installed = Installed::new(&executor);
+    let _installed = ExecutorGuard::new(&executor);
     let result: Arc<Mutex<Option<T>>> = Arc::default();
     let out = Arc::clone(&result);
     executor.spawn_on(
-        WORLD,
+        ENV,
         Box::pin(async move {
             let value = main.await;
             *out.lock() = Some(value);
@@ -224,7 +224,7 @@ impl Executor {
     }
 
     /// Sets the current process's judgement of its wall clock.
-    pub fn judge_clock(&self, judgement: Judgement) {
+    pub fn judge_clock(&self, judgement: SkewCorrection) {
         self.processes.borrow_mut()[self.current.get().0].clock.judgement = judgement;
     }
 
@@ -406,7 +406,7 @@ impl Executor {
             (self.now_ns.get() ^ (index as u64) << 48 ^ u64::from(generation)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         self.digest.set(self.digest.get().rotate_left(7) ^ step);
         let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
-        self.current.set(WORLD);
+        self.current.set(ENV);
         let mut tasks = self.tasks.borrow_mut();
         let (known, slot) = &mut tasks[index];
         let here = *known == generation;

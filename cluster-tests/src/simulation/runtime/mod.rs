@@ -7,9 +7,9 @@ mod clock;
 pub mod executor;
 
 pub use clock::{MachineClock, SimInstant};
-pub use executor::{Pid, WORLD, current};
+pub use executor::{ENV, Pid, current};
 
-use larder_base::world::World;
+use larder_base::env::Env;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
@@ -24,15 +24,15 @@ use tokio::sync::oneshot;
 pub struct Sim;
 
 /// The env of a node in the current process: clocks, timers, tasks and RNG.
-pub fn world() -> World {
-    World {
+pub fn env() -> Env {
+    Env {
         tick,
         tick_at: |_| tick(),
         system_ms: || current().clock(MachineClock::system_ms),
         held_back_ms: || current().clock(|clock, _| clock.judgement.held_back_ms),
         judge: |judgement| current().judge_clock(judgement),
         boot_ns,
-        until_beat: |period| period,
+        until_timer_tick: |period| period,
         sleep: |time| Box::pin(sleep(time)),
         spawn: |task| spawn(task),
         work: |work| work(),

@@ -1,6 +1,6 @@
 //! One password for the whole cluster: at the client ports, and at the peer port where there is no cluster secret.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Place, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, run_larder, wait_until};
 use rustix::process::Signal;
 use std::path::Path;
 use std::time::Duration;
@@ -108,7 +108,7 @@ fn without_a_secret_only_a_node_with_the_password_joins() {
 }
 
 #[test]
-fn a_right_is_not_reported_as_revoked_while_a_node_is_out_of_reach() {
+fn revocation_is_not_acknowledged_while_a_node_is_unreachable() {
     let cluster = Cluster::start(3, &[]);
     let mut admin = connect(&cluster[0]);
     assert_eq!(say(&mut admin, "ACL SETUSER gone on >secret ~* +@all"), "OK");
@@ -151,7 +151,7 @@ fn a_further_user_writes_about_as_much_as_the_first() {
 #[test]
 fn logs_and_status_warn_of_a_short_secret_and_show_text_as_text() {
     let launcher = ["env", "LARDER_CLUSTER_SECRET=short"].map(str::to_owned).to_vec();
-    let cluster = Cluster::start_at(vec![Place { launcher, ..Place::default() }], &["--zone", "a\u{1b}[2J\nb"]);
+    let cluster = Cluster::start_at(vec![NodeSite { launcher, ..NodeSite::default() }], &["--zone", "a\u{1b}[2J\nb"]);
     let script = b"redis.log(redis.LOG_WARNING, 'one\\r\\nERROR forged \\27[2J')";
     connect(&cluster[0]).command(&[b"EVAL", script, b"0"]).unwrap();
     let log = cluster[0].log();

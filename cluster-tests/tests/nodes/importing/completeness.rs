@@ -10,7 +10,7 @@ fn evicted_keys_are_a_failure_although_they_have_a_ttl() {
     (0..2000).for_each(|number| drop(there.words(&format!("SET key:{number} {value} EX 86400")).unwrap()));
     let node = cluster[0].address();
     assert_ends(import(format!("redis://{}", redis.address()), node, &[]), 1, "maxmemory is too small");
-    assert_ends(Following::start(redis.address(), node, &["--replace"]).switch_over(), 1, "maxmemory is too small");
+    assert_ends(ImportProcess::start(redis.address(), node, &["--replace"]).switch_over(), 1, "maxmemory is too small");
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_count_that_the_source_has_cached_is_no_difference() {
     let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let mut there = redis.connect().unwrap();
-    let following = Following::start(redis.address(), cluster[0].address(), &[]);
+    let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
     there.words("PFADD visitors a b c").unwrap();
     assert_eq!(number(&mut there, "PFCOUNT visitors"), 3);
     assert_ends(following.switch_over(), 0, "");

@@ -25,7 +25,7 @@ fn all_primaries_of_a_redis_cluster_are_taken() {
     on_all(&redis, (0..90).map(|number| format!("SET key:{number} v EX 3600")));
     assert_ends(import(format!("redis://{source}"), node, &[]), 0, "keys imported: 90;");
 
-    let following = Following::start(source, node, &["--replace"]);
+    let following = ImportProcess::start(source, node, &["--replace"]);
     load("two");
     on_all(&redis, (0..30).map(|number| format!("INCR counter:{number}")));
     assert_ends(following.switch_over(), 0, "");
@@ -58,7 +58,7 @@ fn a_sentinel_is_asked_for_the_primary() {
     let mut there = redis.connect().unwrap();
     there.words("SET key v").unwrap();
     monitor("shop");
-    assert_ends(Following::start(sentinel.address(), node, &[]).switch_over(), 0, "");
+    assert_ends(ImportProcess::start(sentinel.address(), node, &[]).switch_over(), 0, "");
     assert_eq!(number(&mut cluster[0].connect().unwrap(), "DEL key"), 1);
     // The Sentinel itself has no password.
     there.words("CONFIG SET requirepass secret").unwrap();

@@ -11,7 +11,7 @@ fn keys_that_are_renewed_while_the_follower_stalls_arrive() {
     let cluster = Cluster::start(3, &[]);
     let (mut there, mut here) = (redis.connect().unwrap(), cluster[2].connect().unwrap());
     there.words(&format!("SET copied v PXAT {LATER_MS}")).unwrap();
-    let following = Following::start(redis.address(), cluster[0].address(), &[]);
+    let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
     following.signal("-STOP");
     let renewal = format!("PEXPIREAT {{a}}login {LATER_MS} GT");
     for command in [
@@ -74,7 +74,7 @@ fn ttls_are_restored_when_the_source_is_gone() {
     let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
     let cluster = Cluster::start(1, &[]);
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
-    let following = Following::start(redis.address(), cluster[0].address(), &[]);
+    let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
     drop(redis);
     assert_ends(following.switch_over(), 3, "last writes may be missing");
     assert_eq!(number(&mut cluster[0].connect().unwrap(), "PEXPIRETIME login"), LATER_MS);
@@ -86,7 +86,7 @@ fn a_killed_import_is_shown_until_it_is_finished() {
     let cluster = Cluster::start(1, &[]);
     let node = cluster[0].address();
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
-    let following = Following::start(redis.address(), node, &[]);
+    let following = ImportProcess::start(redis.address(), node, &[]);
     assert_ends(larder(node, &["status"]), 0, "");
     drop(following);
     wait_until("status warns", TIMEOUT, || match larder(node, &["status"]) {
@@ -106,7 +106,7 @@ fn a_user_who_may_not_subscribe_restores_ttls_too() {
     assert_eq!(here.words("ACL SETUSER mover on >secret ~* +@all -@pubsub").unwrap().text(), "OK");
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
     let following =
-        Following::start(redis.address(), cluster[0].address(), &["--user", "mover", "--password", "secret"]);
+        ImportProcess::start(redis.address(), cluster[0].address(), &["--user", "mover", "--password", "secret"]);
     assert_ends(following.switch_over(), 0, "");
     assert_eq!(number(&mut here, "PEXPIRETIME login"), LATER_MS);
 }

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_without_copies_has_no_leader() {
+    fn a_partition_without_replicas_has_no_leader() {
         assert_eq!(leaders(&nos(&[&[], &[7]]), &[Some(NodeNo(7)), None]), [None, Some(NodeNo(7))]);
     }
 }

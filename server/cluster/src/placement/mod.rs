@@ -23,7 +23,7 @@ mod ring;
 
 use flow::Flow;
 use larder_base::ids::NodeNo;
-use quota::Shares;
+use quota::Quotas;
 use ring::Ring;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,14 +55,14 @@ pub struct PlacementNode {
 pub fn place(nodes: &[PlacementNode], partitions: u16, replicas: usize, previous: &[Vec<NodeNo>]) -> Vec<Vec<NodeNo>> {
     let nodes = Nodes::new(nodes);
     let partition_count = usize::from(partitions);
-    let copies = replicas.min(nodes.list.len());
-    if copies == 0 {
+    let replica_count = replicas.min(nodes.list.len());
+    if replica_count == 0 {
         return vec![Vec::new(); partition_count];
     }
     let previous: Vec<Vec<usize>> =
         (0..partition_count).map(|p| previous.get(p).map_or_else(Vec::new, |row| nodes.indices(row))).collect();
     let ring = Ring::new(&nodes);
-    let mut problem = Problem::new(&nodes, copies, &previous);
+    let mut problem = Problem::new(&nodes, replica_count, &previous);
     problem.keep(&previous);
     problem.fill_along_ring(&ring);
     problem.flow.augment(i64::MAX);
@@ -127,7 +127,7 @@ impl Nodes {
 /// saves a move.
 struct Problem {
     flow: Flow,
-    copies: usize,
+    replica_count: usize,
     /// The edge from the source, by partition.
     from_source: Vec<usize>,
     /// The edges from the partition to the node, by partition and node.
@@ -141,30 +141,30 @@ const SINK: usize = 1;
 const SPARE: usize = 2;
 
 impl Problem {
-    fn new(nodes: &Nodes, copies: usize, previous: &[Vec<usize>]) -> Self {
+    fn new(nodes: &Nodes, replica_count: usize, previous: &[Vec<usize>]) -> Self {
         let zone_count = nodes.zone_sizes.len();
         let node_count = nodes.list.len();
-        let zone_copies_max = quota::zone_copies_max(&nodes.zone_sizes, copies);
-        let shares = Shares::new(nodes, previous.len(), copies, &zone_copies_max);
+        let zone_replicas_max = quota::zone_replicas_max(&nodes.zone_sizes, replica_count);
+        let quotas = Quotas::new(nodes, previous.len(), replica_count, &zone_replicas_max);
         let zone_at = |zone: usize| SPARE + 1 + zone;
         let node_at = |node: usize| zone_at(zone_count) + node;
         let partition_at = |p: usize| node_at(node_count) + p * (1 + zone_count);
         let mut flow = Flow::new(partition_at(previous.len()));
 
-        let wholes: u32 = shares.zones.iter().map(|share| share.whole()).sum();
-        let spare = flow.edge(SPARE, SINK, (previous.len() * copies) as u32 - wholes, 0);
+        let wholes: u32 = quotas.zones.iter().map(|fair_quota| fair_quota.whole()).sum();
+        let spare = flow.edge(SPARE, SINK, (previous.len() * replica_count) as u32 - wholes, 0);
         let mut zone_ways = Vec::with_capacity(zone_count);
-        for (zone, share) in shares.zones.iter().enumerate() {
-            let of_members: u32 = nodes.members(zone).map(|node| shares.nodes[node].whole()).sum();
-            let rest = flow.edge(zone_at(zone), SINK, share.whole() - of_members, 0);
-            let rounded_up = flow.edge(zone_at(zone), SPARE, u32::from(share.has_fraction()), 0);
+        for (zone, fair_quota) in quotas.zones.iter().enumerate() {
+            let of_members: u32 = nodes.members(zone).map(|node| quotas.nodes[node].whole()).sum();
+            let rest = flow.edge(zone_at(zone), SINK, fair_quota.whole() - of_members, 0);
+            let rounded_up = flow.edge(zone_at(zone), SPARE, u32::from(fair_quota.has_fraction()), 0);
             zone_ways.push((rest, rounded_up));
         }
         let mut to_sink = Vec::with_capacity(node_count);
-        for (node, share) in shares.nodes.iter().enumerate() {
+        for (node, fair_quota) in quotas.nodes.iter().enumerate() {
             let zone = nodes.zone_of[node];
-            let whole = flow.edge(node_at(node), SINK, share.whole(), 0);
-            let rounded_up = flow.edge(node_at(node), zone_at(zone), u32::from(share.has_fraction()), 0);
+            let whole = flow.edge(node_at(node), SINK, fair_quota.whole(), 0);
+            let rounded_up = flow.edge(node_at(node), zone_at(zone), u32::from(fair_quota.has_fraction()), 0);
             let (zone_rest, zone_rounded_up) = zone_ways[zone];
             to_sink.push([vec![whole], vec![rounded_up, zone_rest], vec![rounded_up, zone_rounded_up, spare]]);
         }
@@ -172,9 +172,9 @@ impl Problem {
         let mut to_node = Vec::with_capacity(previous.len());
         for (p, held) in previous.iter().enumerate() {
             let at = partition_at(p);
-            from_source.push(flow.edge(SOURCE, at, copies as u32, 0));
+            from_source.push(flow.edge(SOURCE, at, replica_count as u32, 0));
             let to_zone: Vec<usize> =
-                (0..zone_count).map(|zone| flow.edge(at, at + 1 + zone, zone_copies_max[zone] as u32, 0)).collect();
+                (0..zone_count).map(|zone| flow.edge(at, at + 1 + zone, zone_replicas_max[zone] as u32, 0)).collect();
             let edges_to = |node: usize| {
                 let zone = nodes.zone_of[node];
                 let cost = i64::from(!held.contains(&node));
@@ -182,7 +182,7 @@ impl Problem {
             };
             to_node.push((0..node_count).map(edges_to).collect());
         }
-        Self { flow, copies, from_source, to_node, to_sink }
+        Self { flow, replica_count, from_source, to_node, to_sink }
     }
 
     /// Puts a replica of `p` on `node` if there is room.
@@ -211,7 +211,7 @@ impl Problem {
     /// path costs 1, and after `keep` none costs less, so the flow stays one of the least cost.
     fn fill_along_ring(&mut self, ring: &Ring) {
         for p in 0..self.to_node.len() {
-            let mut missing = self.copies - self.flow.used(self.from_source[p]) as usize;
+            let mut missing = self.replica_count - self.flow.used(self.from_source[p]) as usize;
             for node in ring.walk(p) {
                 if missing == 0 {
                     break;

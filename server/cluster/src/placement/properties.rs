@@ -31,19 +31,19 @@ fn moved(before: &[Vec<NodeNo>], after: &[Vec<NodeNo>]) -> usize {
 }
 
 /// The fair share of each node in replicas, if no node may hold more than `partitions`: a naive model of `quota`.
-fn fair_shares(nodes: &[PlacementNode], partitions: usize, copies: usize) -> Vec<f64> {
-    let mut shares = vec![0.0; nodes.len()];
+fn fair_quotas(nodes: &[PlacementNode], partitions: usize, replica_count: usize) -> Vec<f64> {
+    let mut quotas = vec![0.0; nodes.len()];
     let mut open: Vec<usize> = (0..nodes.len()).collect();
-    let mut left = (partitions * copies) as f64;
+    let mut left = (partitions * replica_count) as f64;
     loop {
         let sum: f64 = open.iter().map(|&i| nodes[i].weight as f64).sum();
-        open.iter().for_each(|&i| shares[i] = left * nodes[i].weight as f64 / sum);
-        let full: Vec<usize> = open.iter().copied().filter(|&i| shares[i] > partitions as f64 + 1e-9).collect();
+        open.iter().for_each(|&i| quotas[i] = left * nodes[i].weight as f64 / sum);
+        let full: Vec<usize> = open.iter().copied().filter(|&i| quotas[i] > partitions as f64 + 1e-9).collect();
         if full.is_empty() {
-            return shares;
+            return quotas;
         }
         for i in full {
-            shares[i] = partitions as f64;
+            quotas[i] = partitions as f64;
             left -= partitions as f64;
             open.retain(|&j| j != i);
         }
@@ -60,12 +60,12 @@ fn check_shape(nodes: &[PlacementNode], partitions: u16, replicas: usize, placem
 }
 
 fn check_balance(nodes: &[PlacementNode], partitions: u16, replicas: usize, placement: &[Vec<NodeNo>]) {
-    let shares = fair_shares(nodes, usize::from(partitions), replicas.min(nodes.len()));
-    for (node, share) in nodes.iter().zip(shares) {
+    let quotas = fair_quotas(nodes, usize::from(partitions), replicas.min(nodes.len()));
+    for (node, fair_quota) in nodes.iter().zip(quotas) {
         let load = load(placement, node.no) as f64;
         assert!(
-            (share - 1e-6).floor() <= load && load <= (share + 1e-6).ceil().min((share - 1e-6).ceil()),
-            "node {} holds {load} of a share of {share}",
+            (fair_quota - 1e-6).floor() <= load && load <= (fair_quota + 1e-6).ceil().min((fair_quota - 1e-6).ceil()),
+            "node {} holds {load} of a share of {fair_quota}",
             node.no
         );
     }
@@ -80,7 +80,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn loads_are_fair_shares_rounded(nodes in nodes(false, true), partitions in 1..=96_u16, replicas in 1..=5_usize) {
+    fn loads_are_rounded_quotas(nodes in nodes(false, true), partitions in 1..=96_u16, replicas in 1..=5_usize) {
         let placement = place(&nodes, partitions, replicas, &[]);
         check_shape(&nodes, partitions, replicas, &placement);
         check_balance(&nodes, partitions, replicas, &placement);
@@ -98,7 +98,7 @@ proptest! {
     }
 
     #[test]
-    fn a_join_moves_the_share_of_the_new_node(
+    fn a_join_moves_the_quota_of_the_new_node(
         nodes in nodes(false, false),
         partitions in 1..=96_u16,
         replicas in 1..=5_usize,
@@ -113,7 +113,7 @@ proptest! {
     }
 
     #[test]
-    fn a_leave_moves_the_share_of_the_leaver(
+    fn a_leave_moves_the_quota_of_the_leaver(
         nodes in nodes(false, false).prop_filter("one must stay", |nodes| nodes.len() > 1),
         leaver in any::<prop::sample::Index>(),
         partitions in 1..=96_u16,
@@ -130,7 +130,7 @@ proptest! {
     }
 
     #[test]
-    fn with_weights_rounding_adds_at_most_one_copy_a_node(
+    fn with_weights_rounding_adds_at_most_one_replica_a_node(
         nodes in nodes(false, true),
         weight in 1..=8_u64,
         partitions in 1..=96_u16,
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn copies_are_spread_over_zones(nodes in nodes(true, true), partitions in 1..=96_u16, replicas in 1..=5_usize) {
+    fn replicas_are_spread_over_zones(nodes in nodes(true, true), partitions in 1..=96_u16, replicas in 1..=5_usize) {
         let before = place(&nodes, partitions, replicas, &[]);
         // The same must hold after half of the nodes have left.
         let after = place(&nodes[..nodes.len().div_ceil(2)], partitions, replicas, &before);
@@ -185,11 +185,11 @@ proptest! {
     ) {
         let placement = place(&nodes, partitions, replicas, &[]);
         let chosen = leaders(&placement, &[]);
-        let copies = replicas.min(nodes.len());
+        let replica_count = replicas.min(nodes.len());
         for node in &nodes {
             let held = load(&placement, node.no);
             let led = chosen.iter().filter(|leader| **leader == Some(node.no)).count();
-            prop_assert!(held / copies <= led && led <= held.div_ceil(copies), "{led} led of {held} replicas");
+            prop_assert!(held / replica_count <= led && led <= held.div_ceil(replica_count), "{led} led of {held} replicas");
         }
         for (leader, row) in chosen.iter().zip(&placement) {
             prop_assert!(row.contains(&leader.unwrap()));
@@ -199,7 +199,7 @@ proptest! {
 }
 
 #[test]
-fn the_cluster_of_the_first_issue() {
+fn a_fourth_node_takes_nine_replicas() {
     let three: Vec<PlacementNode> =
         (1..=3).map(|no| PlacementNode { no: NodeNo(no), weight: GIB, zone: None }).collect();
     let before = place(&three, 12, 3, &[]);
@@ -211,6 +211,6 @@ fn the_cluster_of_the_first_issue() {
 }
 
 #[test]
-fn no_nodes_no_copies() {
+fn no_nodes_no_replicas() {
     assert_eq!(place(&[], 2, 3, &[]), vec![Vec::<NodeNo>::new(); 2]);
 }

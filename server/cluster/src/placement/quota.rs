@@ -3,11 +3,11 @@
 use super::Nodes;
 
 /// The most replicas of one partition that each zone may hold. This is the lowest common limit that leaves room for all
-/// `copies`, but at most one replica for each node of the zone. It is 1 if there are at least as many zones as
+/// `replica_count`, but at most one replica for each node of the zone. It is 1 if there are at least as many zones as
 /// replicas.
-pub(super) fn zone_copies_max(zone_sizes: &[usize], copies: usize) -> Vec<usize> {
+pub(super) fn zone_replicas_max(zone_sizes: &[usize], replica_count: usize) -> Vec<usize> {
     let with = |limit: usize| zone_sizes.iter().map(move |&size| size.min(limit));
-    let limit = (1..=copies).find(|&limit| with(limit).sum::<usize>() >= copies).unwrap_or(copies);
+    let limit = (1..=replica_count).find(|&limit| with(limit).sum::<usize>() >= replica_count).unwrap_or(replica_count);
     with(limit).collect()
 }
 
@@ -32,32 +32,32 @@ impl Quota {
 }
 
 /// The fair shares of all zones and, within them, of all nodes.
-pub(super) struct Shares {
+pub(super) struct Quotas {
     pub(super) zones: Vec<Quota>,
     pub(super) nodes: Vec<Quota>,
 }
 
-impl Shares {
+impl Quotas {
     /// Zones get their shares first, since a zone's limit applies to all its nodes together. Each zone's share is then
     /// divided among its nodes.
-    pub(super) fn new(nodes: &Nodes, partitions: usize, copies: usize, zone_copies_max: &[usize]) -> Self {
+    pub(super) fn new(nodes: &Nodes, partitions: usize, replica_count: usize, zone_replicas_max: &[usize]) -> Self {
         let weights = scaled_weights(nodes);
         let zone_claims: Vec<Claim> = (0..nodes.zone_sizes.len())
             .map(|zone| Claim {
                 weight: nodes.members(zone).map(|node| weights[node]).sum(),
-                most: (partitions * zone_copies_max[zone]) as u128,
+                most: (partitions * zone_replicas_max[zone]) as u128,
             })
             .collect();
-        let zones = divide(Quota { parts: (partitions * copies) as u128, unit: 1 }, &zone_claims);
-        let mut shares = vec![Quota { parts: 0, unit: 1 }; nodes.list.len()];
-        for (zone, &share) in zones.iter().enumerate() {
+        let zones = divide(Quota { parts: (partitions * replica_count) as u128, unit: 1 }, &zone_claims);
+        let mut quotas = vec![Quota { parts: 0, unit: 1 }; nodes.list.len()];
+        for (zone, &fair_quota) in zones.iter().enumerate() {
             let claims: Vec<Claim> =
                 nodes.members(zone).map(|node| Claim { weight: weights[node], most: partitions as u128 }).collect();
-            for (node, share) in nodes.members(zone).zip(divide(share, &claims)) {
-                shares[node] = share;
+            for (node, fair_quota) in nodes.members(zone).zip(divide(fair_quota, &claims)) {
+                quotas[node] = fair_quota;
             }
         }
-        Self { zones, nodes: shares }
+        Self { zones, nodes: quotas }
     }
 }
 
@@ -76,7 +76,7 @@ struct Claim {
 
 /// Divides `total` by weight, with at most `most` for each claim. What a limit cuts off goes to the others.
 fn divide(total: Quota, claims: &[Claim]) -> Vec<Quota> {
-    let mut shares = vec![Quota { parts: 0, unit: 1 }; claims.len()];
+    let mut quotas = vec![Quota { parts: 0, unit: 1 }; claims.len()];
     let mut open: Vec<usize> = (0..claims.len()).collect();
     let mut parts_left = total.parts;
     // Each round may push others over their limits, since they get what was cut off.
@@ -85,14 +85,14 @@ fn divide(total: Quota, claims: &[Claim]) -> Vec<Quota> {
         let (full, rest): (Vec<usize>, Vec<usize>) =
             open.iter().partition(|&&i| parts_left * claims[i].weight >= claims[i].most * total.unit * weight_sum);
         for &i in &full {
-            shares[i] = Quota { parts: claims[i].most, unit: 1 };
+            quotas[i] = Quota { parts: claims[i].most, unit: 1 };
             parts_left = parts_left.saturating_sub(claims[i].most * total.unit);
         }
         if full.is_empty() {
             for &i in &open {
-                shares[i] = Quota { parts: parts_left * claims[i].weight, unit: total.unit * weight_sum };
+                quotas[i] = Quota { parts: parts_left * claims[i].weight, unit: total.unit * weight_sum };
             }
-            return shares;
+            return quotas;
         }
         open = rest;
     }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_follow_weights_and_limits() {
+    fn quotas_follow_weights_and_limits() {
         assert_eq!(divided(12, &[(1, 99), (2, 99), (3, 99)]), [(2, false), (4, false), (6, false)]);
         assert_eq!(divided(12, &[(1, 99), (1, 99), (8, 6)]), [(3, false), (3, false), (6, false)]);
         assert_eq!(divided(12, &[(1, 4), (1, 4), (1, 4)]), [(4, false); 3]);
@@ -117,9 +117,9 @@ mod tests {
 
     #[test]
     fn zones_hold_no_more_than_they_must() {
-        assert_eq!(zone_copies_max(&[2, 2, 2], 3), [1, 1, 1]);
-        assert_eq!(zone_copies_max(&[4, 1], 3), [2, 1]);
-        assert_eq!(zone_copies_max(&[4, 1], 4), [3, 1]);
-        assert_eq!(zone_copies_max(&[3], 3), [3]);
+        assert_eq!(zone_replicas_max(&[2, 2, 2], 3), [1, 1, 1]);
+        assert_eq!(zone_replicas_max(&[4, 1], 3), [2, 1]);
+        assert_eq!(zone_replicas_max(&[4, 1], 4), [3, 1]);
+        assert_eq!(zone_replicas_max(&[3], 3), [3]);
     }
 }

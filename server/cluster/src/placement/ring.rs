@@ -20,8 +20,8 @@ impl Ring {
         let weight_sum: u128 = (0..count).map(|node| u128::from(nodes.weight(node))).sum();
         let mut points = Vec::new();
         for (node, info) in nodes.list.iter().enumerate() {
-            let share = POINTS_MEAN * count as u128 * u128::from(nodes.weight(node)) / weight_sum.max(1);
-            for point in 0..share.clamp(1, POINTS_MAX) as u32 {
+            let fair_quota = POINTS_MEAN * count as u128 * u128::from(nodes.weight(node)) / weight_sum.max(1);
+            for point in 0..fair_quota.clamp(1, POINTS_MAX) as u32 {
                 points.push((position(b"node", info.no.0, point), node));
             }
         }

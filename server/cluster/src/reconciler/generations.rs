@@ -7,15 +7,15 @@
 //! commit under it. So the replicas are asked first. If none can make progress, each is sealed, after which nothing can
 //! be committed, and only their reports after sealing determine the survivor.
 
-use super::super::directory::{Applied, DirectoryCommand, DirectoryError, DirectoryState, PartitionRecord};
-use super::super::orders::{Order, OrderKind, OrderReply};
-use super::homes::{Homes, needs_disks};
+use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
+use crate::metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
+use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
-use larder_base::ids::{CopyId, PartitionId};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_replication::raft::Standing;
+use larder_replication::raft::ReplicaStatus;
 use larder_telemetry::WarningLimiter;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -27,17 +27,17 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts a new generation of a partition if it can never commit again and all its live replicas answer. Returns true
 /// for the normal restart of a single-node cluster. `homes` describes the nodes' disks.
-pub(super) async fn begin_anew<N: ReconcilerNode>(
+pub(super) async fn start_new_generation<N: ReconcilerNode>(
     node: &Arc<N>,
-    state: &DirectoryState,
+    state: &MetadataState,
     partition: u16,
-    homes: &Homes,
-) -> Result<bool, DirectoryError> {
+    homes: &DiskSurvey,
+) -> Result<bool, MetadataError> {
     let record = &state.partitions[usize::from(partition)];
     let saved = homes.has_all(&**node, state, partition, record);
     // `None`: it is not known yet whether its items are on disk.
     let Some(saved) = saved else { return Ok(false) };
-    if let Some(away) = homes.missed(&**node, state, partition, record) {
+    if let Some(away) = homes.awaited_node(&**node, state, partition, record) {
         static MISSED: WarningLimiter = WarningLimiter::new();
         if homes.is_complete() && MISSED.may_repeat().is_some() {
             tracing::warn!(
@@ -48,21 +48,21 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
         }
         return Ok(false);
     }
-    let is_out = |copy: &CopyId| planted(Bug::UnreachableIsDead) && !is_here(&**node, copy.node);
-    let living = record.copies().filter(|copy| !state.is_dead(record, *copy) && !is_out(copy));
+    let is_out = |replica: &ReplicaId| planted(Bug::UnreachableIsDead) && !is_here(&**node, replica.node);
+    let living = record.replicas().filter(|replica| !state.is_dead(record, *replica) && !is_out(replica));
     // A replica that could not form a quorum even if it came back is not waited for indefinitely.
-    let is_powerless = state.level >= Level::ABANDONED_COPIES
+    let is_powerless = state.level >= FeatureLevel::ABANDONED_REPLICAS
         && state.has_lost_quorum(record, &record.voters)
         && record.planned.as_ref().is_none_or(|planned| state.has_lost_quorum(record, planned));
-    let (mut abandoned, living): (BTreeSet<CopyId>, BTreeSet<CopyId>) =
-        living.partition(|copy| is_powerless && node.away().is_long(&**node, copy.node));
+    let (mut abandoned, living): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) =
+        living.partition(|replica| is_powerless && node.away().is_long_absent(&**node, replica.node));
     // Every other live replica must be asked: one that is unreachable is not dead.
     let Some(mut standings) = ask(node, partition, record, &living, &OrderKind::Report).await? else {
         return Ok(false);
     };
     let mut sealed = Vec::new();
     if record.planned.is_some() {
-        if !is_powerless && can_go_on(&standings) {
+        if !is_powerless && can_make_progress(&standings) {
             return Ok(false);
         }
         match ask(node, partition, record, &living, &OrderKind::Seal).await? {
@@ -74,17 +74,18 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     let (generation, mut survivor) = (record.generation + 1, furthest(&standings));
     let last = standings.iter().map(|(_, standing)| standing.last).max().unwrap_or_default();
     let usable = standings.iter().map(|(_, standing)| standing.usable()).max().unwrap_or_default();
-    let is_known = state.level >= Level::RESUMED_REPLICAS;
+    let is_known = state.level >= FeatureLevel::RESUMED_REPLICAS;
     // Entries that a replica logged after the effects of a lost script cannot be applied on top of those effects.
     let lossy = is_known && last > usable && homes.furthest(partition, record) < Some(last);
-    let start = |copy: &CopyId| Some(CopyId { incarnation: state.nodes.get(&copy.node)?.incarnation, ..*copy });
+    let start =
+        |replica: &ReplicaId| Some(ReplicaId { incarnation: state.nodes.get(&replica.node)?.incarnation, ..*replica });
     let starts = sealed.iter().filter(|_| is_known).filter_map(start).collect();
     if needs_disks(&**node, state, record) && homes.furthest(partition, record) > Some(usable) {
         // The live replicas lagged, or were still receiving a snapshot. A restarted node has more on its disk.
         survivor = None;
-        abandoned.extend(standings.iter().map(|(copy, _)| *copy));
+        abandoned.extend(standings.iter().map(|(replica, _)| *replica));
     }
-    let command = DirectoryCommand::StartGeneration {
+    let command = MetadataCommand::StartGeneration {
         partition,
         generation,
         survivor,
@@ -98,7 +99,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
         // The metadata group has decided something else meanwhile. Other partitions do not wait for this one.
-        Err(DirectoryError::Refused(reason)) => {
+        Err(MetadataError::Refused(reason)) => {
             tracing::debug!(partition, %reason, "new generation refused");
             return Ok(false);
         }
@@ -107,7 +108,7 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
     if is_alone(node, state, record) {
         return Ok(true);
     }
-    let survivor = survivor.map(|copy| copy.node.0);
+    let survivor = survivor.map(|replica| replica.node.0);
     let loss_possible = applied == Applied::GenerationStarted { loss_possible: true };
     if !loss_possible {
         tracing::info!(
@@ -129,13 +130,13 @@ pub(super) async fn begin_anew<N: ReconcilerNode>(
 }
 
 /// Whether this node is the whole cluster and had the only replica, which is expected to end with its process.
-fn is_alone<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState, record: &PartitionRecord) -> bool {
-    state.nodes.len() == 1 && record.voters.iter().all(|copy| copy.node == node.no())
+fn is_alone<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState, record: &PartitionRecord) -> bool {
+    state.nodes.len() == 1 && record.voters.iter().all(|replica| replica.node == node.no())
 }
 
 /// Only for [`Bug::UnreachableIsDead`]: whether a majority cannot be reached now.
 pub(super) fn seems_lost<N: ReconcilerNode>(node: &Arc<N>, record: &PartitionRecord) -> bool {
-    let here = || record.voters.iter().filter(|copy| is_here(&**node, copy.node)).count();
+    let here = || record.voters.iter().filter(|replica| is_here(&**node, replica.node)).count();
     planted(Bug::UnreachableIsDead) && here() <= record.voters.len() / 2
 }
 
@@ -144,24 +145,24 @@ async fn ask<N: ReconcilerNode>(
     node: &Arc<N>,
     partition: u16,
     record: &PartitionRecord,
-    copies: &BTreeSet<CopyId>,
+    replicas: &BTreeSet<ReplicaId>,
     kind: &OrderKind,
-) -> Result<Option<Vec<(CopyId, Standing)>>, DirectoryError> {
-    if !copies.iter().all(|copy| is_here(&**node, copy.node)) {
+) -> Result<Option<Vec<(ReplicaId, ReplicaStatus)>>, MetadataError> {
+    if !replicas.iter().all(|replica| is_here(&**node, replica.node)) {
         return Ok(None);
     }
-    let directory_term = node.confirm_leadership().await?;
-    let answers = copies.iter().map(|copy| {
+    let metadata_term = node.confirm_leadership().await?;
+    let answers = replicas.iter().map(|replica| {
         let (partition, generation) = (PartitionId(partition), record.generation);
-        let order = Order { partition, generation, directory_term, kind: kind.clone() };
-        async move { (*copy, node.give(copy.node, order).await) }
+        let order = Order { partition, generation, metadata_term, kind: kind.clone() };
+        async move { (*replica, node.send_order(replica.node, order).await) }
     });
-    let answers = match select(pin!(join_all(answers)), pin!((node.world().sleep)(ASK_TIMEOUT))).await {
+    let answers = match select(pin!(join_all(answers)), pin!((node.env().sleep)(ASK_TIMEOUT))).await {
         Either::Left((answers, _)) => answers,
         Either::Right(_) => return Ok(None),
     };
-    let standing = |(copy, answer)| match answer {
-        OrderReply::Report(standing) => Some((copy, standing)),
+    let standing = |(replica, answer)| match answer {
+        OrderReply::Report(standing) => Some((replica, standing)),
         _ => None,
     };
     Ok(answers.into_iter().map(standing).collect())
@@ -170,37 +171,38 @@ async fn ask<N: ReconcilerNode>(
 /// Whether the group can still commit, given the reports of all live replicas: one of them can be elected, or one leads
 /// and can finish a membership change with the majority of either side. False if a replica is already sealed: the
 /// partition then needs a new generation.
-fn can_go_on(living: &[(CopyId, Standing)]) -> bool {
-    let ends_change = |one: &Standing| {
-        let lives = |config: &Vec<CopyId>| is_majority(config, living.iter().map(|(copy, _)| *copy));
+fn can_make_progress(living: &[(ReplicaId, ReplicaStatus)]) -> bool {
+    let ends_change = |one: &ReplicaStatus| {
+        let lives = |config: &Vec<ReplicaId>| is_majority(config, living.iter().map(|(replica, _)| *replica));
         one.leads_on && one.configs.len() > 1 && one.configs.iter().any(lives)
     };
     !living.iter().any(|(_, one)| one.sealed)
-        && living.iter().any(|(copy, one)| can_win(*copy, one, living) || ends_change(one))
+        && living.iter().any(|(replica, one)| can_win(*replica, one, living) || ends_change(one))
 }
 
 /// Whether a replica can be elected: the replicas whose logs are no longer than its own are a majority of each
 /// membership at the end of its log.
-fn can_win(candidate: CopyId, standing: &Standing, living: &[(CopyId, Standing)]) -> bool {
-    let votes = || living.iter().filter(|(_, other)| other.last <= standing.last).map(|(copy, _)| *copy);
+fn can_win(candidate: ReplicaId, standing: &ReplicaStatus, living: &[(ReplicaId, ReplicaStatus)]) -> bool {
+    let votes = || living.iter().filter(|(_, other)| other.last <= standing.last).map(|(replica, _)| *replica);
     standing.configs.iter().any(|config| config.contains(&candidate))
         && standing.configs.iter().all(|config| is_majority(config, votes()))
 }
 
-fn is_majority(config: &[CopyId], copies: impl Iterator<Item = CopyId>) -> bool {
-    copies.filter(|copy| config.contains(copy)).count() > config.len() / 2
+fn is_majority(config: &[ReplicaId], replicas: impl Iterator<Item = ReplicaId>) -> bool {
+    replicas.filter(|replica| config.contains(replica)).count() > config.len() / 2
 }
 
 /// The replica with the greatest last entry. It has everything that a majority of any of the memberships has committed,
 /// as long as one replica of that majority is alive.
-fn furthest(standings: &[(CopyId, Standing)]) -> Option<CopyId> {
-    let last = |one: &&(CopyId, Standing)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
+fn furthest(standings: &[(ReplicaId, ReplicaStatus)]) -> Option<ReplicaId> {
+    let last =
+        |one: &&(ReplicaId, ReplicaStatus)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
     let found = if planted(Bug::LaggardSurvives) {
         standings.iter().min_by_key(last)
     } else {
         standings.iter().max_by_key(last)
     };
-    found.map(|(copy, _)| *copy)
+    found.map(|(replica, _)| *replica)
 }
 
 #[cfg(test)]
@@ -208,75 +210,81 @@ mod tests {
     use super::*;
     use larder_base::ids::{Incarnation, NodeNo};
 
-    fn copy(node: u32) -> CopyId {
-        CopyId { node: NodeNo(node), incarnation: Incarnation(1) }
+    fn replica(node: u32) -> ReplicaId {
+        ReplicaId { node: NodeNo(node), incarnation: Incarnation(1) }
     }
 
     /// A replica whose last entry has this term and index, by the leader on node 1, and whose log ends with these
     /// voters.
-    fn one(node: u32, last: (u64, u64), configs: &[&[u32]]) -> (CopyId, Standing) {
-        let configs = configs.iter().map(|config| config.iter().copied().map(copy).collect()).collect();
-        (copy(node), Standing { last: (last.0, 1, last.1), configs, ..Standing::default() })
+    fn one(node: u32, last: (u64, u64), configs: &[&[u32]]) -> (ReplicaId, ReplicaStatus) {
+        let configs = configs.iter().map(|config| config.iter().copied().map(replica).collect()).collect();
+        (replica(node), ReplicaStatus { last: (last.0, 1, last.1), configs, ..ReplicaStatus::default() })
     }
 
     const OLD: &[u32] = &[1, 2, 3];
     const NEW: &[u32] = &[1, 2, 4];
 
     #[test]
-    fn who_alone_knows_of_a_change_and_cannot_carry_it_out_holds_everybody_up() {
+    fn an_unelectable_replica_with_the_change_blocks_the_group() {
         // 1 and 4 are dead. 3 has the change in its log and cannot be elected under it; 2 does not get the vote of 3.
-        assert!(!can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 10), &[OLD, NEW])]));
-        assert!(!can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(3, (1, 10), &[OLD, NEW])]), "both have it");
-        assert!(!can_go_on(&[one(2, (1, 11), &[NEW]), one(3, (1, 10), &[OLD, NEW])]), "it is applied");
-        assert!(can_go_on(&[one(2, (1, 9), &[OLD]), one(3, (1, 9), &[OLD])]), "no replica has it");
-        assert!(can_go_on(&[one(2, (2, 8), &[OLD]), one(3, (1, 10), &[OLD, NEW])]), "3 votes for 2");
+        assert!(!can_make_progress(&[one(2, (1, 9), &[OLD]), one(3, (1, 10), &[OLD, NEW])]));
+        assert!(!can_make_progress(&[one(2, (1, 10), &[OLD, NEW]), one(3, (1, 10), &[OLD, NEW])]), "both have it");
+        assert!(!can_make_progress(&[one(2, (1, 11), &[NEW]), one(3, (1, 10), &[OLD, NEW])]), "it is applied");
+        assert!(can_make_progress(&[one(2, (1, 9), &[OLD]), one(3, (1, 9), &[OLD])]), "no replica has it");
+        assert!(can_make_progress(&[one(2, (2, 8), &[OLD]), one(3, (1, 10), &[OLD, NEW])]), "3 votes for 2");
     }
 
     #[test]
-    fn a_majority_without_those_who_know_of_the_change_goes_on() {
+    fn a_majority_without_the_change_makes_progress() {
         let (old, new): (&[u32], &[u32]) = (&[1, 2, 3, 4, 5], &[1, 2, 3, 6, 7]);
         let change = [old, new];
         let short = |node| one(node, (1, 9), &[old]);
         let long = |node| one(node, (1, 10), &change);
         // 1, 6 and 7 are dead.
-        assert!(can_go_on(&[short(2), long(3), short(4), short(5)]));
-        assert!(!can_go_on(&[short(2), long(3), short(4), long(5)]));
+        assert!(can_make_progress(&[short(2), long(3), short(4), short(5)]));
+        assert!(!can_make_progress(&[short(2), long(3), short(4), long(5)]));
     }
 
     #[test]
     fn the_new_voters_may_have_taken_over() {
         // 1 and 3 are dead.
-        assert!(can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(4, (1, 11), &[NEW])]));
-        assert!(!can_go_on(&[one(2, (1, 10), &[OLD, NEW]), one(4, (1, 10), &[OLD, NEW])]), "the old ones count");
-        assert!(!can_go_on(&[one(2, (1, 9), &[OLD]), one(4, (0, 0), &[])]), "4 is empty");
+        assert!(can_make_progress(&[one(2, (1, 10), &[OLD, NEW]), one(4, (1, 11), &[NEW])]));
+        assert!(
+            !can_make_progress(&[one(2, (1, 10), &[OLD, NEW]), one(4, (1, 10), &[OLD, NEW])]),
+            "the old ones count"
+        );
+        assert!(!can_make_progress(&[one(2, (1, 9), &[OLD]), one(4, (0, 0), &[])]), "4 is empty");
     }
 
     #[test]
-    fn a_leader_ends_a_change_that_nobody_could_be_elected_in() {
+    fn a_leader_finishes_a_change_that_blocks_elections() {
         let leader = |leads_on, last| {
-            let (copy, standing) = one(3, last, &[OLD, NEW]);
-            (copy, Standing { leads_on, ..standing })
+            let (replica, standing) = one(3, last, &[OLD, NEW]);
+            (replica, ReplicaStatus { leads_on, ..standing })
         };
         let other = one(2, (1, 10), &[OLD, NEW]);
-        assert!(can_go_on(&[other.clone(), leader(true, (1, 12))]), "it goes back to the old voters");
-        assert!(!can_go_on(&[other, leader(false, (1, 12))]), "one change after the other: this one is not committed");
-        assert!(!can_go_on(&[leader(true, (1, 12))]), "not alone");
+        assert!(can_make_progress(&[other.clone(), leader(true, (1, 12))]), "it goes back to the old voters");
+        assert!(
+            !can_make_progress(&[other, leader(false, (1, 12))]),
+            "one change after the other: this one is not committed"
+        );
+        assert!(!can_make_progress(&[leader(true, (1, 12))]), "not alone");
     }
 
     #[test]
-    fn a_copy_that_takes_part_no_more_gives_no_vote() {
+    fn a_replica_that_takes_part_no_more_gives_no_vote() {
         let (sealed, standing) = one(2, (1, 9), &[OLD]);
-        let sealed = (sealed, Standing { sealed: true, ..standing });
-        assert!(!can_go_on(&[sealed, one(3, (1, 9), &[OLD])]));
+        let sealed = (sealed, ReplicaStatus { sealed: true, ..standing });
+        assert!(!can_make_progress(&[sealed, one(3, (1, 9), &[OLD])]));
     }
 
     #[test]
     fn the_survivor_has_the_last_entry_of_the_last_leader() {
-        let by = |node, last| (copy(node), Standing { last, ..Standing::default() });
+        let by = |node, last| (replica(node), ReplicaStatus { last, ..ReplicaStatus::default() });
         assert_eq!(furthest(&[]), None);
-        assert_eq!(furthest(&[by(2, (1, 1, 9)), by(3, (1, 1, 10))]), Some(copy(3)));
-        assert_eq!(furthest(&[by(2, (2, 1, 9)), by(3, (1, 1, 10))]), Some(copy(2)), "a later term");
-        assert_eq!(furthest(&[by(2, (1, 2, 9)), by(3, (1, 1, 10))]), Some(copy(2)), "the later leader of one term");
-        assert_eq!(furthest(&[by(2, (1, 1, 9)), by(3, (1, 1, 9))]), Some(copy(2)), "always the same one");
+        assert_eq!(furthest(&[by(2, (1, 1, 9)), by(3, (1, 1, 10))]), Some(replica(3)));
+        assert_eq!(furthest(&[by(2, (2, 1, 9)), by(3, (1, 1, 10))]), Some(replica(2)), "a later term");
+        assert_eq!(furthest(&[by(2, (1, 2, 9)), by(3, (1, 1, 10))]), Some(replica(2)), "the later leader of one term");
+        assert_eq!(furthest(&[by(2, (1, 1, 9)), by(3, (1, 1, 9))]), Some(replica(2)), "always the same one");
     }
 }

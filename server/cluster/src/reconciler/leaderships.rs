@@ -7,11 +7,11 @@
 //! A node that has returned from a crash gets leaderships after a delay. Clients back off before they reconnect to it,
 //! and would fail a second time if they were redirected there at once.
 
-use super::super::directory::{DirectoryError, DirectoryState};
-use super::super::orders::{Order, OrderKind};
 use super::super::placement::leaders;
 use super::{ReconcilerNode, is_here, known};
-use larder_base::ids::{CopyId, Incarnation, NodeNo, PartitionId};
+use crate::metadata::{MetadataError, MetadataState};
+use crate::replicas::orders::{Order, OrderKind};
+use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ pub(super) struct Leaderships {
 
 impl Leaderships {
     /// Records the current leaders.
-    pub(super) fn look<N: ReconcilerNode>(&mut self, node: &N, state: &DirectoryState) {
+    pub(super) fn observe<N: ReconcilerNode>(&mut self, node: &N, state: &MetadataState) {
         // Replica moves change leaders, too; those are not unplanned elections.
         let is_changing = !node.work().lock().is_empty();
         self.seen.resize(state.partitions.len(), None);
@@ -91,11 +91,11 @@ impl Leaderships {
     }
 
     /// Moves one leadership, if any should move and no membership change is in progress.
-    pub(super) async fn spread<N: ReconcilerNode>(
+    pub(super) async fn balance<N: ReconcilerNode>(
         &mut self,
         node: &Arc<N>,
-        state: &DirectoryState,
-    ) -> Result<(), DirectoryError> {
+        state: &MetadataState,
+    ) -> Result<(), MetadataError> {
         if !node.work().lock().is_empty() || state.stop_permit.is_some() || state.nodes.len() < 2 {
             return Ok(());
         }
@@ -117,25 +117,25 @@ impl Leaderships {
         });
         let Some((index, from, to)) = next else { return Ok(()) };
         let (record, partition) = (&state.partitions[index], PartitionId(index as u16));
-        let Some(to) = record.voters.iter().find(|copy| copy.node == to).copied() else { return Ok(()) };
-        let directory_term = node.confirm_leadership().await?;
+        let Some(to) = record.voters.iter().find(|replica| replica.node == to).copied() else { return Ok(()) };
+        let metadata_term = node.confirm_leadership().await?;
         let term = known(node.term_of(partition));
         tracing::info!(%partition, term, %from, to = %to.node, "moving leadership");
         (self.ordered, self.has_moved) = (Some((index, to.node)), true);
         let kind = OrderKind::Transfer { to };
-        node.give(from, Order { partition, generation: record.generation, directory_term, kind }).await;
+        node.send_order(from, Order { partition, generation: record.generation, metadata_term, kind }).await;
         Ok(())
     }
 }
 
 /// For each partition, the nodes that may lead it. If any of them is fully connected, only those qualify.
-fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Vec<Vec<NodeNo>> {
+fn fit_to_lead<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Vec<Vec<NodeNo>> {
     let unfit: BTreeSet<NodeNo> = state.nodes.keys().copied().filter(|no| node.must_not_lead(*no)).collect();
     let fit = |record| {
-        let usable = |copy: &&CopyId| {
-            is_here(&**node, copy.node) && !state.is_dead(record, **copy) && !unfit.contains(&copy.node)
+        let usable = |replica: &&ReplicaId| {
+            is_here(&**node, replica.node) && !state.is_dead(record, **replica) && !unfit.contains(&replica.node)
         };
-        let usable: Vec<NodeNo> = record.voters.iter().filter(usable).map(|copy| copy.node).collect();
+        let usable: Vec<NodeNo> = record.voters.iter().filter(usable).map(|replica| replica.node).collect();
         let reaching: Vec<NodeNo> = usable.iter().copied().filter(|no| !node.is_cut_off(*no)).collect();
         if reaching.is_empty() { usable } else { reaching }
     };

@@ -1,17 +1,17 @@
 //! Nodes that join, leave, or replace each other.
 
-use super::super::directory::{DirectoryCommand, DirectoryError, DirectoryState, NodeRecord, PartitionRecord};
 use super::{ReconcilerNode, desired, is_here};
-use larder_base::level::Level;
+use crate::metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord, PartitionRecord};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::topology::NodeState;
 use std::sync::Arc;
 
 /// Advances the lifecycle of nodes: joined nodes become members, drained nodes leave.
-pub(super) async fn settle_nodes<N: ReconcilerNode>(
+pub(super) async fn advance_lifecycles<N: ReconcilerNode>(
     node: &Arc<N>,
-    state: &DirectoryState,
-) -> Result<(), DirectoryError> {
-    let (voters, learners) = node.directory().members();
+    state: &MetadataState,
+) -> Result<(), MetadataError> {
+    let (voters, learners) = node.metadata().members();
     for record in state.nodes.values() {
         let no = record.no;
         let here = no == node.no() || node.is_connected(no);
@@ -20,21 +20,21 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
             NodeState::Joining if here => {
                 if !is_member {
                     tracing::info!(node = no.0, "adding a node to the metadata group");
-                    node.directory().add_node(no).await?;
+                    node.metadata().add_node(no).await?;
                 }
-                node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Up }).await?;
+                node.propose(MetadataCommand::SetNodeState { no, state: NodeState::Up }).await?;
                 tracing::info!(node = no.0, "node is up");
             }
             // A new generation of the metadata group was started without this node.
             NodeState::Up | NodeState::Draining if here && !is_member => {
                 tracing::info!(node = no.0, "adding a node back to the metadata group");
-                node.directory().add_node(no).await?;
+                node.metadata().add_node(no).await?;
             }
             // Replace it as a voter if possible: otherwise one more failure could cost the metadata group its quorum.
             NodeState::Up if record.away && voters.contains(&no) => {
                 let present = state.nodes.values().filter(|other| other.state == NodeState::Up && !other.away);
                 if present.count() >= voters.len() {
-                    node.directory().balance(Some(no)).await?;
+                    node.metadata().balance(Some(no)).await?;
                 }
             }
             NodeState::Joining | NodeState::Up => {}
@@ -42,40 +42,40 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
                 if voters.contains(&no) && voters.len() > 1 {
                     if no == node.no() {
                         // Another node leads the metadata group from here on and removes this one.
-                        node.directory().remove_node(no).await?;
+                        node.metadata().remove_node(no).await?;
                         return Ok(());
                     }
-                    node.directory().balance(Some(no)).await?;
+                    node.metadata().balance(Some(no)).await?;
                 }
                 // After a crash of all nodes it has no replicas either, but its disk may be the second one that has the
                 // items.
                 let is_complete = |one: &PartitionRecord| one.voters.len() >= desired(&**node, state, one).len();
-                if !state.holds_copies(no) && state.partitions.iter().all(is_complete) {
-                    node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Left }).await?;
+                if !state.holds_replicas(no) && state.partitions.iter().all(is_complete) {
+                    node.propose(MetadataCommand::SetNodeState { no, state: NodeState::Left }).await?;
                     tracing::info!(node = no.0, "node is drained");
                 }
             }
             NodeState::Down => {
                 if is_member && no != node.no() {
-                    node.directory().remove_node(no).await?;
+                    node.metadata().remove_node(no).await?;
                 }
-                if !state.holds_copies(no) {
-                    node.propose(DirectoryCommand::SetNodeState { no, state: NodeState::Left }).await?;
+                if !state.holds_replicas(no) {
+                    node.propose(MetadataCommand::SetNodeState { no, state: NodeState::Left }).await?;
                 }
             }
             // A node that has left stays linked and informed until it stops.
             NodeState::Left if !here => {
                 if is_member {
-                    node.directory().remove_node(no).await?;
+                    node.metadata().remove_node(no).await?;
                 }
-                node.propose(DirectoryCommand::ForgetNode { no }).await?;
+                node.propose(MetadataCommand::ForgetNode { no }).await?;
                 tracing::info!(node = no.0, "node has left");
             }
             NodeState::Left => {}
         }
     }
     if learners.iter().any(|no| state.nodes.get(no).is_some_and(|record| record.state == NodeState::Up)) {
-        node.directory().balance(None).await?;
+        node.metadata().balance(None).await?;
     }
     Ok(())
 }
@@ -84,8 +84,8 @@ pub(super) async fn settle_nodes<N: ReconcilerNode>(
 /// as a new one.
 pub(super) async fn replace_nodes<N: ReconcilerNode>(
     node: &Arc<N>,
-    state: &DirectoryState,
-) -> Result<(), DirectoryError> {
+    state: &MetadataState,
+) -> Result<(), MetadataError> {
     let is_member = |record: &&NodeRecord| matches!(record.state, NodeState::Joining | NodeState::Up);
     for old in state.nodes.values().filter(is_member).filter(|record| !is_here(&**node, record.no)) {
         let came_after = |new: &&NodeRecord| {
@@ -93,9 +93,9 @@ pub(super) async fn replace_nodes<N: ReconcilerNode>(
         };
         let Some(new) = state.nodes.values().find(came_after) else { continue };
         let (no, by) = (old.no, new.no);
-        node.propose(match state.level >= Level::REPLACED_NODES {
-            true => DirectoryCommand::ReplaceNode { no, by },
-            false => DirectoryCommand::SetNodeState { no, state: NodeState::Draining },
+        node.propose(match state.level >= FeatureLevel::REPLACED_NODES {
+            true => MetadataCommand::ReplaceNode { no, by },
+            false => MetadataCommand::SetNodeState { no, state: NodeState::Draining },
         })
         .await?;
         tracing::info!(node = no.0, by = by.0, address = %old.peer, "a new node takes the place of one at its address");

@@ -5,11 +5,11 @@
 //! node does. When it returns, it keeps the replicas that were not replaced yet, and gets the rest of its fair share
 //! like a joining node.
 
-use super::super::directory::{DirectoryCommand, DirectoryError, DirectoryState, NodeRecord};
-use super::away::is_reached;
+use super::absences::is_reached;
 use super::{ReconcilerNode, is_here};
+use crate::metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
-use larder_base::level::Level;
 use larder_base::topology::NodeState;
 use larder_config::setting;
 use larder_engine::node::Repair;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The repair status of a node's replicas. `None` if the node is reachable, or not a full member.
-pub fn outlook<N: ReconcilerNode>(node: &N, state: &DirectoryState, no: NodeNo) -> Option<Repair> {
+pub fn repair_status<N: ReconcilerNode>(node: &N, state: &MetadataState, no: NodeNo) -> Option<Repair> {
     let record = state.nodes.get(&no).filter(|record| record.state == NodeState::Up)?;
     if record.away {
         return Some(Repair::Begun);
@@ -26,7 +26,7 @@ pub fn outlook<N: ReconcilerNode>(node: &N, state: &DirectoryState, no: NodeNo) 
         return None;
     }
     let after = Duration::from_secs(state.shared_number(setting!("repair-after")));
-    if after.is_zero() || state.level < Level::REPAIRS {
+    if after.is_zero() || state.level < FeatureLevel::REPAIRS {
         return Some(Repair::Never);
     }
     let is_host = |other: &&NodeRecord| {
@@ -43,11 +43,14 @@ pub fn outlook<N: ReconcilerNode>(node: &N, state: &DirectoryState, no: NodeNo) 
 }
 
 /// Records which nodes have become absent, and which have returned.
-pub(super) async fn look_after<N: ReconcilerNode>(node: &Arc<N>, state: &DirectoryState) -> Result<(), DirectoryError> {
+pub(super) async fn record_absences<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &MetadataState,
+) -> Result<(), MetadataError> {
     for record in state.nodes.values() {
         let (no, incarnation) = (record.no, record.incarnation);
         let is_back = record.away && is_reached(&**node, no);
-        let is_due = || outlook(&**node, state, no) == Some(Repair::Due { in_seconds: 0 });
+        let is_due = || repair_status(&**node, state, no) == Some(Repair::Due { in_seconds: 0 });
         if !is_back && !is_due() {
             continue;
         }
@@ -58,7 +61,7 @@ pub(super) async fn look_after<N: ReconcilerNode>(node: &Arc<N>, state: &Directo
                 continue;
             }
         }
-        node.propose(DirectoryCommand::SetAway { no, incarnation, away: !is_back }).await?;
+        node.propose(MetadataCommand::SetAway { no, incarnation, away: !is_back }).await?;
         match is_back {
             true => tracing::info!(node = no.0, "a node that was away is back, and gets its replicas back"),
             false => tracing::warn!(

@@ -1,25 +1,25 @@
 //! Tests single steps of the reconciler against a metadata group that is only a state in memory.
 
-use super::super::directory::{Registration, Settings};
 use super::*;
+use crate::metadata::{Registration, Settings};
 use larder_base::ids::{Incarnation, NodeName};
 use larder_base::topology::HostPort;
 use larder_persist::checkpoint::Position;
-use larder_replication::raft::Standing;
+use larder_replication::raft::ReplicaStatus;
 use std::collections::BTreeMap;
 
-type Command = DirectoryCommand;
+type Command = MetadataCommand;
 
 /// The positions on a node's disk; `None` while it is still reading them.
-type Saved = Option<Vec<(PartitionId, Position)>>;
+type DiskPositions = Option<Vec<(PartitionId, Position)>>;
 
 /// A metadata group that decides at once.
-struct Decided(Mutex<DirectoryState>);
+struct InstantMetadata(Mutex<MetadataState>);
 
 /// The metadata leader. Replicas answer orders with their `standings`, and are sealed on request.
 struct Leader {
-    directory: Decided,
-    standings: Mutex<BTreeMap<NodeNo, Standing>>,
+    metadata: InstantMetadata,
+    standings: Mutex<BTreeMap<NodeNo, ReplicaStatus>>,
     /// This node does not answer orders.
     hangs: Option<NodeNo>,
     /// This node leads all partitions.
@@ -31,21 +31,21 @@ struct Leader {
     /// Nodes that no other node reaches.
     unreachable: BTreeSet<NodeNo>,
     boot_ns: u64,
-    away: Away,
+    away: AbsenceTracker,
     /// The orders to move leaderships or to change voters so far, and the nodes that got them.
     orders: Mutex<Vec<(NodeNo, OrderKind)>>,
     work: Mutex<BTreeSet<PartitionId>>,
     /// What nodes have saved, unless that is nothing.
-    saved: Mutex<BTreeMap<NodeNo, Saved>>,
-    logs_changes: bool,
+    saved: Mutex<BTreeMap<NodeNo, DiskPositions>>,
+    has_wal: bool,
 }
 
-impl DirectoryPort for Decided {
-    fn state(&self) -> Arc<DirectoryState> {
+impl MetadataPort for InstantMetadata {
+    fn state(&self) -> Arc<MetadataState> {
         Arc::new(self.0.lock().clone())
     }
 
-    fn changed<'a>(&'a self, _: &'a Arc<DirectoryState>) -> BoxFuture<'a, ()> {
+    fn changed<'a>(&'a self, _: &'a Arc<MetadataState>) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
@@ -57,23 +57,23 @@ impl DirectoryPort for Decided {
         (self.0.lock().nodes.keys().copied().collect(), BTreeSet::new())
     }
 
-    fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, DirectoryError>> {
+    fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, MetadataError>> {
         Box::pin(async { Ok(1) })
     }
 
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, DirectoryError>> {
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, MetadataError>> {
         Box::pin(async { Ok(self.0.lock().apply(command)?) })
     }
 
-    fn add_node(&self, _: NodeNo) -> BoxFuture<'_, Result<(), DirectoryError>> {
+    fn add_node(&self, _: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn remove_node(&self, _: NodeNo) -> BoxFuture<'_, Result<(), DirectoryError>> {
+    fn remove_node(&self, _: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn balance(&self, _: Option<NodeNo>) -> BoxFuture<'_, Result<(), DirectoryError>> {
+    fn balance(&self, _: Option<NodeNo>) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -87,24 +87,24 @@ impl ReconcilerNode for Leader {
         NodeNo(4)
     }
 
-    fn directory(&self) -> &dyn DirectoryPort {
-        &self.directory
+    fn metadata(&self) -> &dyn MetadataPort {
+        &self.metadata
     }
 
-    fn logs_changes(&self) -> bool {
-        self.logs_changes
+    fn has_wal(&self) -> bool {
+        self.has_wal
     }
 
-    fn give(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
+    fn send_order(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
         if self.hangs == Some(to) {
             return Box::pin(std::future::pending());
         }
         if matches!(order.kind, OrderKind::Transfer { .. } | OrderKind::Reshape { .. }) {
             self.orders.lock().push((to, order.kind.clone()));
         }
-        if order.kind == OrderKind::Saved {
+        if order.kind == OrderKind::DiskPositions {
             let saved = self.saved.lock().get(&to).cloned().unwrap_or_else(|| Some(Vec::new()));
-            return Box::pin(async { OrderReply::Saved(saved) });
+            return Box::pin(async { OrderReply::DiskPositions(saved) });
         }
         let mut standings = self.standings.lock();
         let standing = standings.get_mut(&to).unwrap();
@@ -133,7 +133,7 @@ impl ReconcilerNode for Leader {
         false
     }
 
-    fn can_spare(&self, _: &DirectoryState, _: NodeNo) -> bool {
+    fn can_spare(&self, _: &MetadataState, _: NodeNo) -> bool {
         true
     }
 
@@ -141,7 +141,7 @@ impl ReconcilerNode for Leader {
         &self.work
     }
 
-    fn away(&self) -> &Away {
+    fn away(&self) -> &AbsenceTracker {
         &self.away
     }
 
@@ -149,13 +149,13 @@ impl ReconcilerNode for Leader {
         self.boot_ns
     }
 
-    fn world(&self) -> World {
-        World { sleep: |_| Box::pin(async {}), spawn: drop, ..World::default() }
+    fn env(&self) -> Env {
+        Env { sleep: |_| Box::pin(async {}), spawn: drop, ..Env::default() }
     }
 }
 
-fn copy(node: u32, incarnation: u32) -> CopyId {
-    CopyId { node: NodeNo(node), incarnation: Incarnation(incarnation) }
+fn replica(node: u32, incarnation: u32) -> ReplicaId {
+    ReplicaId { node: NodeNo(node), incarnation: Incarnation(incarnation) }
 }
 
 fn register(name: u8, incarnation: u32) -> Command {
@@ -180,9 +180,9 @@ fn register_at(port: u16, name: u8, incarnation: u32) -> Command {
 }
 
 /// Nodes 1 to `count`, all up, and two partitions whose replicas should be on the nodes of `target`.
-fn running(count: u8, target: &[u32]) -> DirectoryState {
+fn running(count: u8, target: &[u32]) -> MetadataState {
     let settings = Settings { partitions: 2, replicas: 3, hash_seed: [1; 16] };
-    let mut state = DirectoryState::default();
+    let mut state = MetadataState::default();
     let mut apply = |command| state.apply(command).unwrap();
     apply(Command::CreateCluster { id: [9; 20], settings });
     for name in 1..=count {
@@ -195,15 +195,15 @@ fn running(count: u8, target: &[u32]) -> DirectoryState {
 }
 
 /// The report of a replica whose log ends with entry `index` and these voters.
-fn standing(index: u64, configs: &[&Vec<CopyId>]) -> Standing {
+fn standing(index: u64, configs: &[&Vec<ReplicaId>]) -> ReplicaStatus {
     let configs = configs.iter().copied().cloned().collect();
-    Standing { last: (1, 1, index), configs, ..Standing::default() }
+    ReplicaStatus { last: (1, 1, index), configs, ..ReplicaStatus::default() }
 }
 
-fn leader(state: DirectoryState, standings: impl Into<BTreeMap<NodeNo, Standing>>) -> Arc<Leader> {
+fn leader(state: MetadataState, standings: impl Into<BTreeMap<NodeNo, ReplicaStatus>>) -> Arc<Leader> {
     let standings = Mutex::new(standings.into());
     Arc::new(Leader {
-        directory: Decided(Mutex::new(state)),
+        metadata: InstantMetadata(Mutex::new(state)),
         standings,
         hangs: None,
         foremost: None,
@@ -211,19 +211,20 @@ fn leader(state: DirectoryState, standings: impl Into<BTreeMap<NodeNo, Standing>
         cut_off: BTreeSet::new(),
         unreachable: BTreeSet::new(),
         boot_ns: 0,
-        away: Away::default(),
+        away: AbsenceTracker::default(),
         orders: Mutex::default(),
         work: Mutex::default(),
         saved: Mutex::default(),
-        logs_changes: false,
+        has_wal: false,
     })
 }
 
 /// The voters of partition 0 have lost their majority, but the planned ones have taken over. So it gets no new
 /// generation, and partition 1 is still reconciled.
 #[tokio::test]
-async fn a_partition_that_is_not_begun_anew_holds_up_no_other() {
-    let (voters, planned) = (vec![copy(1, 1), copy(2, 1), copy(4, 1)], vec![copy(1, 1), copy(2, 2), copy(4, 1)]);
+async fn a_partition_that_keeps_its_generation_blocks_no_other() {
+    let (voters, planned) =
+        (vec![replica(1, 1), replica(2, 1), replica(4, 1)], vec![replica(1, 1), replica(2, 2), replica(4, 1)]);
     let mut state = running(4, &[1, 2, 4]);
     let mut apply = |command| state.apply(command).unwrap();
     let membership = FIRST_MEMBERSHIP;
@@ -241,13 +242,14 @@ async fn a_partition_that_is_not_begun_anew_holds_up_no_other() {
     begin_partitions(&leader, &before).await.unwrap();
     let after = leader.state();
     assert_eq!(after.partitions[0], before.partitions[0], "the planned voters may decide");
-    assert_eq!(after.partitions[1].voters, [copy(1, 2)], "its first replica is created");
+    assert_eq!(after.partitions[1].voters, [replica(1, 2)], "its first replica is created");
 }
 
 /// Partition 0 is changing its voters from 1, 2 and 3 to 1, 2 and 4, and 1 and 4 are dead. `two` and `three` are the
 /// memberships at the end of the logs of 2 and 3.
 fn half_moved(two: &[&[u32]], three: &[&[u32]]) -> Arc<Leader> {
-    let (voters, planned) = (vec![copy(1, 1), copy(2, 1), copy(3, 1)], vec![copy(1, 1), copy(2, 1), copy(4, 1)]);
+    let (voters, planned) =
+        (vec![replica(1, 1), replica(2, 1), replica(3, 1)], vec![replica(1, 1), replica(2, 1), replica(4, 1)]);
     let mut state = running(5, &[1, 2, 4]);
     let mut apply = |command| state.apply(command).unwrap();
     for partition in 0..2 {
@@ -258,8 +260,8 @@ fn half_moved(two: &[&[u32]], three: &[&[u32]]) -> Arc<Leader> {
     apply(register(1, 2));
     apply(register(4, 2));
     let stand = |configs: &[&[u32]]| {
-        let configs: Vec<Vec<CopyId>> =
-            configs.iter().map(|config| config.iter().map(|no| copy(*no, 1)).collect()).collect();
+        let configs: Vec<Vec<ReplicaId>> =
+            configs.iter().map(|config| config.iter().map(|no| replica(*no, 1)).collect()).collect();
         standing(8 + configs.len() as u64, &configs.iter().collect::<Vec<_>>())
     };
     leader(state, [(NodeNo(2), stand(two)), (NodeNo(3), stand(three))])
@@ -273,18 +275,18 @@ const OLD: &[u32] = &[1, 2, 3];
 const NEW: &[u32] = &[1, 2, 4];
 
 #[tokio::test]
-async fn a_change_that_nobody_can_end_ends_with_its_generation() {
+async fn a_stuck_change_ends_with_its_generation() {
     let leader = half_moved(&[OLD], &[OLD, NEW]);
     begin_partitions(&leader, &leader.state()).await.unwrap();
     let record = leader.state().partitions[0].clone();
-    assert_eq!((record.generation, record.voters, record.planned), (2, vec![copy(3, 1)], None));
+    assert_eq!((record.generation, record.voters, record.planned), (2, vec![replica(3, 1)], None));
     assert_eq!(record.losses, 1, "the planned voters may have decided something that only 1 and 4 knew");
     assert_eq!(leader.state().partitions[1].generation, 1, "it has its majority");
     assert_eq!(sealed(&leader), [true, true]);
 }
 
 #[tokio::test]
-async fn voters_who_can_call_a_change_off_are_left_to_it() {
+async fn voters_that_can_cancel_a_change_are_not_sealed() {
     let leader = half_moved(&[OLD], &[OLD]);
     let before = leader.state();
     begin_partitions(&leader, &before).await.unwrap();
@@ -293,7 +295,7 @@ async fn voters_who_can_call_a_change_off_are_left_to_it() {
 }
 
 #[tokio::test]
-async fn no_copy_that_lives_is_left_out() {
+async fn no_replica_that_lives_is_left_out() {
     let mut leader = half_moved(&[OLD], &[OLD, NEW]);
     Arc::get_mut(&mut leader).unwrap().hangs = Some(NodeNo(2));
     let before = leader.state();
@@ -306,28 +308,28 @@ async fn no_copy_that_lives_is_left_out() {
 fn settled() -> Arc<Leader> {
     let mut state = running(4, &[1, 2, 4]);
     for partition in 0..2 {
-        let voters = vec![copy(1, 1), copy(2, 1), copy(4, 1)];
+        let voters = vec![replica(1, 1), replica(2, 1), replica(4, 1)];
         let settle = Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters };
         state.apply(settle).unwrap();
     }
-    leader(state, [1, 2, 4].map(|no| (NodeNo(no), Standing::default())))
+    leader(state, [1, 2, 4].map(|no| (NodeNo(no), ReplicaStatus::default())))
 }
 
 #[tokio::test]
-async fn of_two_that_do_not_hear_each_other_neither_leads() {
+async fn neither_side_of_a_partial_partition_leads() {
     let mut leader = settled();
     let given = Arc::get_mut(&mut leader).unwrap();
     (given.foremost, given.cut_off) = (Some(NodeNo(1)), BTreeSet::from([NodeNo(1), NodeNo(2)]));
-    Leaderships::default().spread(&leader, &leader.state()).await.unwrap();
-    assert_eq!(*leader.orders.lock(), [(NodeNo(1), OrderKind::Transfer { to: copy(4, 1) })]);
+    Leaderships::default().balance(&leader, &leader.state()).await.unwrap();
+    assert_eq!(*leader.orders.lock(), [(NodeNo(1), OrderKind::Transfer { to: replica(4, 1) })]);
     // If no replica reaches all nodes, leaderships are balanced as usual.
     Arc::get_mut(&mut leader).unwrap().cut_off.insert(NodeNo(4));
-    Leaderships::default().spread(&leader, &leader.state()).await.unwrap();
+    Leaderships::default().balance(&leader, &leader.state()).await.unwrap();
     assert_eq!(leader.orders.lock().len(), 2, "spread as ever");
 }
 
 #[tokio::test]
-async fn leaderships_are_spread_once_leaders_stay() {
+async fn leaderships_are_balanced_once_stable() {
     let mut leader = settled();
     let mut leaderships = Leaderships::default();
     // Both partitions always have the same leader, so one leadership has to move. The columns are the time in seconds,
@@ -350,15 +352,15 @@ async fn leaderships_are_spread_once_leaders_stay() {
     for (second, no, term, moves) in looks {
         let given = Arc::get_mut(&mut leader).unwrap();
         (given.boot_ns, given.foremost, given.term) = (second * 1_000_000_000, Some(NodeNo(no)), term);
-        leaderships.look(&*leader, &leader.state());
-        leaderships.spread(&leader, &leader.state()).await.unwrap();
+        leaderships.observe(&*leader, &leader.state());
+        leaderships.balance(&leader, &leader.state()).await.unwrap();
         assert_eq!(leader.orders.lock().drain(..).count(), usize::from(moves), "after {second} s");
     }
     // A leader that should not lead is not left there until then.
     let given = Arc::get_mut(&mut leader).unwrap();
     (given.foremost, given.term, given.cut_off) = (Some(NodeNo(1)), 5, BTreeSet::from([NodeNo(1)]));
-    leaderships.look(&*leader, &leader.state());
-    leaderships.spread(&leader, &leader.state()).await.unwrap();
+    leaderships.observe(&*leader, &leader.state());
+    leaderships.balance(&leader, &leader.state()).await.unwrap();
     assert_eq!(leader.orders.lock().len(), 1);
 }
 
@@ -367,12 +369,12 @@ async fn leaderships_are_spread_once_leaders_stay() {
 async fn a_node_that_has_come_back_leads_a_little_later() {
     let mut leader = settled();
     let mut leaderships = Leaderships::default();
-    leaderships.look(&*leader, &leader.state());
+    leaderships.observe(&*leader, &leader.state());
     {
-        let mut state = leader.directory.0.lock();
+        let mut state = leader.metadata.0.lock();
         state.apply(register(1, 2)).unwrap();
         for partition in 0..2 {
-            let voters = vec![copy(1, 2), copy(2, 1)];
+            let voters = vec![replica(1, 2), replica(2, 1)];
             state
                 .apply(Command::SettlePartition {
                     partition,
@@ -386,24 +388,24 @@ async fn a_node_that_has_come_back_leads_a_little_later() {
     for (second, moves) in [(100, false), (105, false), (106, true)] {
         let given = Arc::get_mut(&mut leader).unwrap();
         (given.boot_ns, given.foremost) = (second * 1_000_000_000, Some(NodeNo(2)));
-        leaderships.look(&*leader, &leader.state());
-        leaderships.spread(&leader, &leader.state()).await.unwrap();
+        leaderships.observe(&*leader, &leader.state());
+        leaderships.balance(&leader, &leader.state()).await.unwrap();
         assert_eq!(leader.orders.lock().drain(..).count(), usize::from(moves), "after {second} s");
     }
 }
 
 #[tokio::test]
-async fn a_plan_whose_copy_leads_is_carried_out_though_another_copy_of_it_has_died() {
+async fn a_plan_whose_replica_leads_completes_despite_a_dead_replica() {
     let mut state = running(4, &[1, 3, 4]);
     let mut apply = |command| state.apply(command).unwrap();
-    let copies = |nos: &[u32]| nos.iter().map(|no| copy(*no, 1)).collect::<Vec<_>>();
-    let (membership, planned) = (FIRST_MEMBERSHIP, copies(&[1, 3, 4]));
-    apply(Command::SettlePartition { partition: 0, generation: 1, membership, voters: copies(&[1, 2, 4]) });
+    let replicas = |nos: &[u32]| nos.iter().map(|no| replica(*no, 1)).collect::<Vec<_>>();
+    let (membership, planned) = (FIRST_MEMBERSHIP, replicas(&[1, 3, 4]));
+    apply(Command::SettlePartition { partition: 0, generation: 1, membership, voters: replicas(&[1, 2, 4]) });
     apply(Command::PlanVoters { partition: 0, generation: 1, expected: membership, voters: planned.clone() });
     apply(register(1, 2));
-    let mut leader = leader(state, [2, 3, 4].map(|no| (NodeNo(no), Standing::default())));
-    let ordered = |target: Vec<CopyId>| OrderKind::Reshape { expected: membership, target, anew: true };
-    for (foremost, target) in [(3, planned), (4, copies(&[1, 2, 4]))] {
+    let mut leader = leader(state, [2, 3, 4].map(|no| (NodeNo(no), ReplicaStatus::default())));
+    let ordered = |target: Vec<ReplicaId>| OrderKind::Reshape { expected: membership, target, anew: true };
+    for (foremost, target) in [(3, planned), (4, replicas(&[1, 2, 4]))] {
         Arc::get_mut(&mut leader).unwrap().foremost = Some(NodeNo(foremost));
         assert!(change_voters(&leader, PartitionId(0), 1).await.is_err(), "the order is not executed here");
         assert_eq!(leader.orders.lock().pop(), Some((NodeNo(foremost), ordered(target))));
@@ -412,44 +414,44 @@ async fn a_plan_whose_copy_leads_is_carried_out_though_another_copy_of_it_has_di
 
 /// After a power cut one machine of three stays off. Its replicas are waited for, but not for ever.
 #[tokio::test]
-async fn a_copy_that_could_decide_nothing_is_waited_for_half_a_minute() {
+async fn a_replica_that_could_decide_nothing_is_waited_for_half_a_minute() {
     let mut state = running(3, &[1, 2, 3]);
     let mut apply = |command| state.apply(command).unwrap();
-    apply(Command::RaiseLevel { to: Level::NEWEST });
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
     for partition in 0..2 {
-        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
         apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
     }
     apply(register(1, 2));
-    let mut leader = leader(state, [1, 2].map(|no| (NodeNo(no), Standing::default())));
+    let mut leader = leader(state, [1, 2].map(|no| (NodeNo(no), ReplicaStatus::default())));
     Arc::get_mut(&mut leader).unwrap().unreachable = BTreeSet::from([NodeNo(3)]);
-    let look = |leader: &mut Arc<Leader>, seconds: u64| {
+    let observe = |leader: &mut Arc<Leader>, seconds: u64| {
         Arc::get_mut(leader).unwrap().boot_ns = seconds * 1_000_000_000;
-        leader.away.look(&**leader, &leader.state());
+        leader.away.observe(&**leader, &leader.state());
         leader.state()
     };
-    look(&mut leader, 1);
-    let before = look(&mut leader, 60);
+    observe(&mut leader, 1);
+    let before = observe(&mut leader, 60);
     begin_partitions(&leader, &before).await.unwrap();
     assert_eq!(leader.state().partitions, before.partitions, "2 and 3 are a majority that may live");
-    leader.directory.0.lock().apply(register(2, 2)).unwrap();
+    leader.metadata.0.lock().apply(register(2, 2)).unwrap();
     Arc::get_mut(&mut leader).unwrap().unreachable.clear();
-    look(&mut leader, 61);
+    observe(&mut leader, 61);
     Arc::get_mut(&mut leader).unwrap().unreachable.insert(NodeNo(3));
-    look(&mut leader, 62);
-    let before = look(&mut leader, 91);
+    observe(&mut leader, 62);
+    let before = observe(&mut leader, 91);
     begin_partitions(&leader, &before).await.unwrap();
     assert_eq!(leader.state().partitions, before.partitions, "too soon: it was there at 61");
-    let now = look(&mut leader, 92);
+    let now = observe(&mut leader, 92);
     begin_partitions(&leader, &now).await.unwrap();
     let begun = leader.state();
     assert!(begun.partitions.iter().all(|record| (record.generation, record.losses) == (2, 1)));
     begin_partitions(&leader, &begun).await.unwrap();
     let begun = leader.state();
-    assert_eq!(begun.partitions[0].voters, [copy(1, 2)], "a first replica, on a node that is there");
-    assert_eq!(desired(&*leader, &begun, &begun.partitions[0]), BTreeSet::from([copy(1, 2), copy(2, 2)]));
+    assert_eq!(begun.partitions[0].voters, [replica(1, 2)], "a first replica, on a node that is there");
+    assert_eq!(desired(&*leader, &begun, &begun.partitions[0]), BTreeSet::from([replica(1, 2), replica(2, 2)]));
     Arc::get_mut(&mut leader).unwrap().unreachable.clear();
-    let back = look(&mut leader, 93);
+    let back = observe(&mut leader, 93);
     assert_eq!(desired(&*leader, &back, &back.partitions[0]).len(), 3);
 }
 
@@ -462,8 +464,8 @@ async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
     for (second, waits) in [(Some(whole), false), (Some(broken), true), (Some(earlier), true), (None, true)] {
         let mut state = running(3, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
-        apply(Command::RaiseLevel { to: Level::NEWEST });
-        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
         apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
         apply(register(1, 2));
         apply(register(2, 2));
@@ -476,16 +478,16 @@ async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
         }
         for seconds in [1, 600] {
             let this = Arc::get_mut(&mut leader).unwrap();
-            (this.logs_changes, this.unreachable) = (true, BTreeSet::from([NodeNo(3)]));
+            (this.has_wal, this.unreachable) = (true, BTreeSet::from([NodeNo(3)]));
             this.boot_ns = seconds * 1_000_000_000;
-            leader.away.look(&*leader, &leader.state());
+            leader.away.observe(&*leader, &leader.state());
         }
         let generation = async || {
             begin_partitions(&leader, &leader.state()).await.unwrap();
             leader.state().partitions[0].generation
         };
         assert_eq!(generation().await, if waits { 1 } else { 2 }, "{second:?}");
-        leader.directory.0.lock().nodes.get_mut(&NodeNo(3)).unwrap().state = NodeState::Down;
+        leader.metadata.0.lock().nodes.get_mut(&NodeNo(3)).unwrap().state = NodeState::Down;
         assert_eq!(generation().await, 2, "it was removed; {second:?}");
         assert_eq!(leader.state().partitions[0].losses, u32::from(waits), "{second:?}");
     }
@@ -493,23 +495,23 @@ async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
 
 /// Two nodes of three have crashed. What they alone had acknowledged is on their disks.
 #[tokio::test]
-async fn a_disk_goes_before_a_living_copy_that_has_less() {
-    for (logs_changes, on_disk, survivors, losses) in
-        [(true, 70, &[][..], 0), (true, 60, &[copy(3, 1)], 0), (false, 70, &[], 1)]
+async fn a_disk_goes_before_a_living_replica_that_has_less() {
+    for (has_wal, on_disk, survivors, losses) in
+        [(true, 70, &[][..], 0), (true, 60, &[replica(3, 1)], 0), (false, 70, &[], 1)]
     {
         let mut state = running(3, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
-        apply(Command::RaiseLevel { to: Level::NEWEST });
-        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
         apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
         apply(register(1, 2));
         apply(register(2, 2));
         let mut leader = leader(state, []);
-        Arc::get_mut(&mut leader).unwrap().logs_changes = logs_changes;
-        leader.standings.lock().insert(NodeNo(3), Standing { last: (1, 1, 60), ..Standing::default() });
+        Arc::get_mut(&mut leader).unwrap().has_wal = has_wal;
+        leader.standings.lock().insert(NodeNo(3), ReplicaStatus { last: (1, 1, 60), ..ReplicaStatus::default() });
         for (no, index) in [(1, 50), (2, on_disk)] {
             let position =
-                Position { generation: 1, applied: (1, 1, index), is_logged: logs_changes, ..Position::default() };
+                Position { generation: 1, applied: (1, 1, index), is_logged: has_wal, ..Position::default() };
             leader.saved.lock().insert(NodeNo(no), Some(vec![(PartitionId(0), position)]));
         }
         begin_partitions(&leader, &leader.state()).await.unwrap();
@@ -517,19 +519,19 @@ async fn a_disk_goes_before_a_living_copy_that_has_less() {
         assert_eq!((record.generation, &record.voters[..], record.losses), (2, survivors, losses), "{on_disk}");
         if survivors.is_empty() {
             begin_partitions(&leader, &leader.state()).await.unwrap();
-            assert_eq!(leader.state().partitions[0].voters, [copy(2, 2)]);
+            assert_eq!(leader.state().partitions[0].voters, [replica(2, 2)]);
         }
     }
 }
 
 /// All nodes have restarted. No partition starts before it is known which disk has its latest state.
 #[tokio::test]
-async fn who_has_saved_the_latest_items_begins() {
+async fn the_most_recent_disk_starts_the_generation() {
     let mut state = running(3, &[1, 2, 3]);
     let mut apply = |command| state.apply(command).unwrap();
-    apply(Command::RaiseLevel { to: Level::NEWEST });
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
     for partition in 0..2 {
-        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
         apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
     }
     for name in 1..=3 {
@@ -557,37 +559,38 @@ async fn who_has_saved_the_latest_items_begins() {
         begin_partitions(&leader, &leader.state()).await.unwrap();
     }
     let begun = leader.state();
-    assert_eq!(begun.partitions[0].voters, [copy(3, 2)]);
-    assert_eq!(begun.partitions[1].voters, [copy(1, 2)]);
+    assert_eq!(begun.partitions[0].voters, [replica(3, 2)]);
+    assert_eq!(begun.partitions[1].voters, [replica(1, 2)]);
 }
 
 /// A node with all items was killed while others got replicas of them. It is back, and has them on its disk.
 #[tokio::test]
-async fn copies_that_were_still_being_filled_do_not_win_over_a_disk() {
+async fn replicas_that_were_still_being_filled_do_not_win_over_a_disk() {
     for (disk, filled, from_disk) in [(70, 0, true), (70, 69, true), (70, 70, false), (70, 71, false)] {
         let mut state = running(3, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
-        apply(Command::RaiseLevel { to: Level::NEWEST });
-        let voters = vec![copy(1, 1)];
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1)];
         apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
-        let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
         apply(Command::PlanVoters { partition: 0, generation: 1, expected: FIRST_MEMBERSHIP, voters });
         apply(register(1, 2));
-        let standing = Standing { last: (u64::from(filled > 0), u64::from(filled > 0), filled), ..Standing::default() };
-        let leader = leader(state, [(NodeNo(2), standing), (NodeNo(3), Standing::default())]);
+        let standing =
+            ReplicaStatus { last: (u64::from(filled > 0), u64::from(filled > 0), filled), ..ReplicaStatus::default() };
+        let leader = leader(state, [(NodeNo(2), standing), (NodeNo(3), ReplicaStatus::default())]);
         let position = Position { generation: 1, applied: (1, 1, disk), is_logged: true, ..Position::default() };
         leader.saved.lock().insert(NodeNo(1), Some(vec![(PartitionId(0), position)]));
         for _ in 0..2 {
             begin_partitions(&leader, &leader.state()).await.unwrap();
         }
         let record = leader.state().partitions[0].clone();
-        let expected = if from_disk { copy(1, 2) } else { copy(2, 1) };
+        let expected = if from_disk { replica(1, 2) } else { replica(2, 1) };
         assert_eq!((record.generation, record.voters), (2, vec![expected]), "{disk}, {filled}");
     }
 }
 
 #[tokio::test]
-async fn a_new_node_takes_the_place_of_one_that_is_out_of_reach_at_its_address() {
+async fn a_new_node_replaces_an_unreachable_one_at_its_address() {
     let mut state = running(3, &[1, 2, 3]);
     state.apply(register_at(3, 4, 1)).unwrap();
     state.apply(Command::SetNodeState { no: NodeNo(4), state: NodeState::Up }).unwrap();
@@ -596,26 +599,26 @@ async fn a_new_node_takes_the_place_of_one_that_is_out_of_reach_at_its_address()
     nodes::replace_nodes(&leader, &leader.state()).await.unwrap();
     assert_eq!(standing_of(&leader, 3), NodeState::Up, "two that live have one address: no matter");
     Arc::get_mut(&mut leader).unwrap().unreachable = BTreeSet::from([NodeNo(2), NodeNo(3)]);
-    leader.directory.0.lock().apply(Command::RaiseLevel { to: Level::NEWEST }).unwrap();
+    leader.metadata.0.lock().apply(Command::RaiseLevel { to: FeatureLevel::NEWEST }).unwrap();
     nodes::replace_nodes(&leader, &leader.state()).await.unwrap();
     assert_eq!(standing_of(&leader, 3), NodeState::Draining);
     assert_eq!(standing_of(&leader, 2), NodeState::Up, "no node has taken its address");
     // Node 3 was not dead after all, but has another address now.
-    leader.directory.0.lock().apply(register_at(5, 3, 2)).unwrap();
+    leader.metadata.0.lock().apply(register_at(5, 3, 2)).unwrap();
     assert_eq!(standing_of(&leader, 3), NodeState::Up);
 }
 
 /// Node 3 becomes unreachable. Its replicas are rebuilt only after a minute, as observed by a node that reached the
 /// others throughout.
 #[tokio::test]
-async fn copies_are_rebuilt_after_a_minute_and_only_by_who_saw_it() {
+async fn replicas_are_rebuilt_after_a_minute_of_observed_absence() {
     let begin = |count: u8| {
         let mut state = running(count, &[1, 2, 3]);
         let mut apply = |command| state.apply(command).unwrap();
-        apply(Command::RaiseLevel { to: Level::NEWEST });
-        apply(Command::ShareSettings { settings: [("repair-after".into(), "60".into())].into(), only_new: false });
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        apply(Command::SetClusterSettings { settings: [("repair-after".into(), "60".into())].into(), only_new: false });
         for partition in 0..2 {
-            let voters = vec![copy(1, 1), copy(2, 1), copy(3, 1)];
+            let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
             apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
         }
         leader(state, BTreeMap::new())
@@ -627,8 +630,8 @@ async fn copies_are_rebuilt_after_a_minute_and_only_by_who_saw_it() {
         for second in seconds {
             let now = Arc::get_mut(leader).unwrap();
             (now.boot_ns, now.unreachable) = (second * 1_000_000_000, lost.iter().copied().map(NodeNo).collect());
-            leader.away.look(&**leader, &leader.state());
-            repair::look_after(leader, &leader.state()).await.unwrap();
+            leader.away.observe(&**leader, &leader.state());
+            repair::record_absences(leader, &leader.state()).await.unwrap();
             if is_away(leader) != before {
                 return Some(second);
             }

@@ -1,6 +1,6 @@
 //! BITOP: <https://redis.io/docs/latest/commands/bitop/>
 
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, Work};
 use larder_keyspace::Deadline;
@@ -42,7 +42,7 @@ enum Operation {
 }
 
 impl Operation {
-    fn parse(word: &[u8], level: Level) -> Result<Self, CommandError> {
+    fn parse(word: &[u8], level: FeatureLevel) -> Result<Self, CommandError> {
         let named: [(&[u8], Self); 8] = [
             (b"AND", Self::And),
             (b"OR", Self::Or),
@@ -53,7 +53,7 @@ impl Operation {
             (b"ANDOR", Self::AndOr),
             (b"ONE", Self::One),
         ];
-        let known = if level < Level::LATER_COMMANDS { &named[..4] } else { &named[..] };
+        let known = if level < FeatureLevel::LATER_COMMANDS { &named[..4] } else { &named[..] };
         let found = known.iter().find(|(name, _)| word.eq_ignore_ascii_case(name));
         found.map(|(_, operation)| *operation).ok_or(CommandError::Syntax)
     }
@@ -167,7 +167,7 @@ mod tests {
 
     /// The results are those of Redis 8.8.
     #[test]
-    fn later_operations_take_the_first_string_for_another_part() {
+    fn diff_diff1_andor_and_one_match_redis() {
         Bench::new().expect(&[
             ("SET a 12", "+OK|"),
             ("SET b a", "+OK|"),

@@ -65,7 +65,7 @@ mod tests {
     use larder_engine::client::session::PortKind;
 
     #[test]
-    fn messages_of_nodes_are_told() {
+    fn peer_message_counts_are_reported() {
         let node = StubNode::new();
         let info = node.run(&mut node.connect(PortKind::Cluster), "CLUSTER INFO");
         let end = "cluster_stats_messages_sent:7\r\ncluster_stats_messages_received:5\r\n\r\n";
@@ -87,9 +87,9 @@ mod tests {
         assert!(text.contains("state:fail") && text.contains("_pfail:8192") && text.contains("_fail:4096"), "{text}");
         // Two of three replicas cannot be reached: there is a leader, but no slot takes writes.
         topology.nodes[2].connected = false;
-        let copies: Vec<_> = topology.nodes.iter().map(|node| node.no).collect();
+        let replicas: Vec<_> = topology.nodes.iter().map(|node| node.no).collect();
         for owners in &mut topology.owners {
-            (owners.leader, owners.copies) = (Some(topology.me), copies.clone());
+            (owners.leader, owners.replicas) = (Some(topology.me), replicas.clone());
         }
         let text = fields(&topology);
         assert!(text.contains("state:fail") && text.contains("slots_ok:0\r\n"), "{text}");

@@ -65,7 +65,7 @@ fn nodes(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     }
     let topology = context.node.topology();
     if context.session.port == PortKind::Cluster {
-        context.session.wanted_file.slots = Some(shape::ranges_of(&shape::ranges(&topology), topology.me).collect());
+        context.session.sync_options.slots = Some(shape::ranges_of(&shape::ranges(&topology), topology.me).collect());
     }
     reply.verbatim(lines(&topology).as_bytes());
     Ok(Flow::Done)
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_exchange_is_told_that_the_client_port_is_no_cluster() {
+    fn stack_exchange_sees_no_cluster_on_the_client_port() {
         let node = StubNode::new();
         *node.topology.lock() = Arc::new(topology(1, &[1]));
         for labelled in ["CLIENT SETINFO LIB-NAME SE.Redis", "CLIENT SETNAME web1(SE.Redis-v2.8.0)"] {

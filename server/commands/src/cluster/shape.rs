@@ -16,7 +16,7 @@ pub(super) struct SlotRange<'a> {
 /// node. The last two are for times without a known leader: a hole would break clients (see the parent module).
 fn shown_owner(topology: &Topology, partition: usize) -> Option<&NodeInfo> {
     let owners = &topology.owners[partition];
-    let candidates = owners.leader.into_iter().chain(owners.copies.iter().copied()).chain([topology.me]);
+    let candidates = owners.leader.into_iter().chain(owners.replicas.iter().copied()).chain([topology.me]);
     candidates.filter_map(|no| topology.node(no)).next()
 }
 
@@ -45,8 +45,8 @@ pub(super) fn replicas<'a>(
     let of_slot = |slot| PartitionId::of_slot(slot, topology.partitions()).index();
     let owners = &topology.owners[of_slot(range.first)..=of_slot(range.last)];
     let leads = |no| ranges.iter().any(|range| range.node.no == no);
-    let has_copy = move |no| owners.iter().any(|owners| owners.copies.contains(&no));
-    topology.nodes.iter().filter(move |node| node.is_well() && !leads(node.no) && has_copy(node.no))
+    let has_replica = move |no| owners.iter().any(|owners| owners.replicas.contains(&no));
+    topology.nodes.iter().filter(move |node| node.is_healthy() && !leads(node.no) && has_replica(node.no))
 }
 
 /// The ranges of one node.
@@ -63,11 +63,11 @@ mod tests {
     fn every_slot_is_covered_whatever_is_known() {
         let mut topology = topology(3, &[1, 1, 2, 3]);
         topology.owners[3].leader = None;
-        topology.owners[3].copies = vec![NodeNo(9), NodeNo(2)];
+        topology.owners[3].replicas = vec![NodeNo(9), NodeNo(2)];
         let ranges: Vec<_> = ranges(&topology).iter().map(|r| (r.first, r.last, r.node.no.0)).collect();
         assert_eq!(ranges, [(0, 8191, 1), (8192, 16383, 2)], "joined, and shown with the first replica that is known");
         topology.owners[0].leader = Some(NodeNo(7));
-        topology.owners[0].copies.clear();
+        topology.owners[0].replicas.clear();
         assert_eq!(super::ranges(&topology)[0].node.no, topology.me);
     }
 }

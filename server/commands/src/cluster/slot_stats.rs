@@ -23,14 +23,14 @@ pub(super) static SLOT_STATS: CommandSpec = CommandSpec {
 };
 
 /// The parsed arguments.
-struct Plan {
+struct SlotQuery {
     first: u16,
     last: u16,
-    order: Option<Order>,
+    order: Option<SlotOrder>,
     limit: usize,
 }
 
-struct Order {
+struct SlotOrder {
     by: fn(&SlotSize) -> u64,
     descending: bool,
 }
@@ -40,14 +40,14 @@ fn slot(argument: &[u8]) -> Result<u16, CommandError> {
     slot.ok_or(CommandError::text("ERR Invalid or out of range slot"))
 }
 
-fn parse(args: Args<'_>) -> Result<Plan, CommandError> {
+fn parse(args: Args<'_>) -> Result<SlotQuery, CommandError> {
     if is(&args[2], "SLOTSRANGE") && args.len() == 5 {
         let (first, last) = (slot(&args[3])?, slot(&args[4])?);
         if first > last {
             let text = format!("ERR Start slot number {first} is greater than end slot number {last}");
             return Err(CommandError::repeating(&[text.as_bytes()]));
         }
-        return Ok(Plan { first, last, order: None, limit: usize::from(SLOTS) });
+        return Ok(SlotQuery { first, last, order: None, limit: usize::from(SLOTS) });
     }
     if !is(&args[2], "ORDERBY") {
         return Err(CommandError::text(
@@ -77,8 +77,8 @@ fn parse(args: Args<'_>) -> Result<Plan, CommandError> {
             return Err(CommandError::text("ERR Multiple filters of the same type are disallowed."));
         }
     }
-    let order = Order { by, descending: descending.unwrap_or(true) };
-    Ok(Plan { first: 0, last: SLOTS - 1, order: Some(order), limit: limit.unwrap_or(usize::from(SLOTS)) })
+    let order = SlotOrder { by, descending: descending.unwrap_or(true) };
+    Ok(SlotQuery { first: 0, last: SLOTS - 1, order: Some(order), limit: limit.unwrap_or(usize::from(SLOTS)) })
 }
 
 fn slot_stats(
@@ -86,13 +86,13 @@ fn slot_stats(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let Plan { first, last, order, limit } = parse(args)?;
+    let SlotQuery { first, last, order, limit } = parse(args)?;
     let topology = context.node.topology();
     let ranges = shape::ranges(&topology);
     let own = shape::ranges_of(&ranges, topology.me).flat_map(|(from, to)| from.max(first)..=to.min(last));
     let version = reply.version();
     let found = context.node.slot_sizes(context.session.database, own.collect()).map(move |mut sizes| {
-        if let Some(Order { by, descending }) = order {
+        if let Some(SlotOrder { by, descending }) = order {
             // Among equals, the lower slot comes first either way.
             sizes.sort_by(|(_, one), (_, other)| match descending {
                 true => by(other).cmp(&by(one)),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_arguments_are_told() {
+    fn wrong_arguments_are_refused() {
         let node = StubNode::new();
         let mut session = node.connect(PortKind::Cluster);
         for (line, error) in [

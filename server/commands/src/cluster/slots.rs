@@ -95,7 +95,7 @@ fn describe(node: &NodeInfo, reply: &mut ReplyBuffer) {
     texts(reply, "role", "master");
     reply.bulk(b"replication-offset");
     reply.integer(0);
-    texts(reply, "health", if node.is_well() { "online" } else { "fail" });
+    texts(reply, "health", if node.is_healthy() { "online" } else { "fail" });
 }
 
 /// Whether a host is an address rather than a name.
@@ -123,7 +123,7 @@ mod tests {
         assert!(slots.starts_with(&first), "{slots}");
         // A client that has lost the leader needs to know another node.
         let mut one_leads = topology(3, &[1, 1, 1, 1]);
-        one_leads.owners.iter_mut().for_each(|owners| owners.copies = [1, 2, 3].map(NodeNo).to_vec());
+        one_leads.owners.iter_mut().for_each(|owners| owners.replicas = [1, 2, 3].map(NodeNo).to_vec());
         *node.topology.lock() = Arc::new(one_leads);
         let slots = node.run(&mut session, "CLUSTER SLOTS");
         assert!(slots.starts_with("*1\r\n*5\r\n:0\r\n:16383\r\n*4\r\n"), "{slots}");

@@ -2,7 +2,7 @@
 
 use larder_base::ids::DatabaseNo;
 use larder_engine::acl::user::DEFAULT;
-use larder_engine::client::session::{Farewell, ReplyMode};
+use larder_engine::client::session::{HandoffMode, ReplyMode};
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, Flags, ProtocolVersion, ReplyBuffer};
@@ -46,7 +46,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.reply_mode = ReplyMode::default();
     session.client.no_touch.store(false, Ordering::Relaxed);
     session.client.no_evict.store(false, Ordering::Relaxed);
-    session.client.farewell.set(Farewell::Nothing);
+    session.client.farewell.set(HandoffMode::Nothing);
     session.client.labels.lock().name.clear();
     reply.set_version(ProtocolVersion::Resp2);
     reply.simple("RESET");

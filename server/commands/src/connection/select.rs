@@ -33,7 +33,7 @@ mod tests {
     use larder_engine::client::session::PortKind;
 
     #[test]
-    fn one_of_so_many_is_selected() {
+    fn select_checks_the_database_range() {
         let node = StubNode::new();
         for port in [PortKind::Client, PortKind::Cluster] {
             let mut session = node.connect(port);

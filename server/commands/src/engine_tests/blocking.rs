@@ -32,7 +32,7 @@ fn timeouts_are_read_as_redis_reads_them() {
 }
 
 #[test]
-fn who_may_wait_says_so() {
+fn the_blocking_flag_matches_the_blocking_description() {
     for (name, spec) in larder_engine::spec::table::named() {
         // WAIT and WAITAOF work on no data.
         let expected = spec.flags.contains(Flags::BLOCKING) && spec.id != 0;

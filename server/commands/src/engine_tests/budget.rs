@@ -4,12 +4,11 @@ use crate::list::pop::LPOP;
 use crate::string::get::GET;
 use crate::string::mget::MGET;
 use crate::testing::Bench;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_config::Settings;
-use larder_engine::CommandError;
-use larder_engine::Context;
 use larder_engine::exec::budget::*;
+use larder_engine::{CommandError, Context};
 use larder_keyspace::collections::limits::Limits;
 
 #[test]
@@ -60,6 +59,6 @@ fn no_value_grows_beyond_maxmemory() {
 fn entries_of_an_earlier_level_know_no_memory_limit() {
     let mut bench = Bench::new();
     bench.keyspace.set_limits(Limits { memory_bytes: 10, ..Limits::DEFAULT });
-    let context = Context { level: Level::SECOND, ..bench.context() };
+    let context = Context { level: FeatureLevel::SECOND, ..bench.context() };
     assert_eq!((context.admit_growth(None, 11), context.result_bytes_max()), (Ok(()), usize::MAX));
 }

@@ -4,7 +4,7 @@ use crate::testing::Bench;
 use larder_keyspace::Deadline;
 
 #[test]
-fn a_due_item_is_gone_for_writers() {
+fn an_expired_item_is_absent_for_writes() {
     let mut bench = Bench::new();
     bench.keyspace.set_string(b"k", b"v", Deadline::At(bench.now), None);
     let mut context = bench.context();

@@ -4,7 +4,7 @@ use crate::stream::xgroup::CREATE;
 use crate::testing::Bench;
 
 #[test]
-fn whoever_names_a_consumer_first_creates_it() {
+fn the_first_use_of_a_consumer_creates_it() {
     let mut bench = Bench::new();
     bench.call(&CREATE, "XGROUP CREATE s g 0 MKSTREAM");
     for (line, events) in [
@@ -18,7 +18,7 @@ fn whoever_names_a_consumer_first_creates_it() {
 }
 
 #[test]
-fn a_value_that_owes_nothing_to_the_last_one_overwrites_it() {
+fn replacing_a_value_reports_overwritten() {
     let mut bench = Bench::new();
     for (line, events) in [
         ("SET a 1", "new a, set a"),

@@ -4,7 +4,7 @@ use crate::testing::Bench;
 use larder_engine::internal::evict::*;
 
 #[test]
-fn whatever_is_there_goes() {
+fn existing_keys_are_evicted() {
     let mut bench = Bench::new();
     bench.expect(&[("SET a 1", "+OK|"), ("SET b 1 EX 5", "+OK|"), ("SET c 1", "+OK|")]);
     assert_eq!(bench.call(&EVICT, "EVICT a b x"), ":2|");

@@ -17,5 +17,8 @@ fn every_container_lists_what_it_has() {
             assert!(help.contains(line.trim_end()) && help.contains(sub.summary), "{line} in {help}");
         }
     }
-    assert!(node.run(&mut session, "MEMORY HELP").contains("+MEMORY USAGE key [SAMPLES count]\r\n+    Tell how many"));
+    assert!(
+        node.run(&mut session, "MEMORY HELP")
+            .contains("+MEMORY USAGE key [SAMPLES count]\r\n+    Get the memory usage")
+    );
 }

@@ -2,8 +2,7 @@
 
 use crate::string::get::GET;
 use larder_engine::exec::key_costs::*;
-use larder_protocol::Args;
-use larder_protocol::slot_of;
+use larder_protocol::{Args, slot_of};
 use std::time::Instant;
 
 fn count(hot: &HotKeys, key: &str, reply_bytes: usize) {
@@ -16,7 +15,7 @@ fn count(hot: &HotKeys, key: &str, reply_bytes: usize) {
 fn the_keys_that_cost_most_come_first_however_many_there_are() {
     let hot = HotKeys::default();
     assert!(hot.report().is_none() && !hot.stop());
-    hot.start(Plan { traffic: true, count: 2, ratio: 1, ..Plan::default() });
+    hot.start(HotKeysOptions { traffic: true, count: 2, ratio: 1, ..HotKeysOptions::default() });
     for number in 0..3 * KEYS_MAX {
         count(&hot, &format!("cold{number}"), 5);
         count(&hot, ["hot", "warm"][usize::from(number % 3 == 0)], 1000);
@@ -36,7 +35,13 @@ fn the_keys_that_cost_most_come_first_however_many_there_are() {
 #[test]
 fn samples_are_about_as_many_as_asked_for_and_only_of_chosen_slots() {
     let hot = HotKeys::default();
-    hot.start(Plan { traffic: true, count: 10, ratio: 10, slots: vec![slot_of(b"k")], ..Plan::default() });
+    hot.start(HotKeysOptions {
+        traffic: true,
+        count: 10,
+        ratio: 10,
+        slots: vec![slot_of(b"k")],
+        ..HotKeysOptions::default()
+    });
     (0..5000).for_each(|_| count(&hot, "k", 100));
     count(&hot, "other", 100);
     let [all, chosen, sampled] = hot.report().unwrap().costs.map(|cost| cost.bytes);

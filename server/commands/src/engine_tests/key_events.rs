@@ -2,18 +2,16 @@
 
 use crate::stub_node::StubNode;
 use futures::FutureExt;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, NodeNo};
-use larder_base::level::Level;
 use larder_config::key_events::Classes;
-use larder_engine::bus::exchange;
-use larder_engine::bus::hearing;
+use larder_engine::bus::{exchange, receiver};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::node::NodePort;
 use larder_engine::pubsub::key_events::*;
-use larder_engine::tracking::vigil;
-use larder_protocol::ReplyBuffer;
-use larder_protocol::slot_of;
+use larder_engine::tracking::watchdog;
+use larder_protocol::{ReplyBuffer, slot_of};
 use std::sync::Arc;
 
 fn event(name: &'static str, class: Classes) -> KeyEvent {
@@ -21,15 +19,15 @@ fn event(name: &'static str, class: Classes) -> KeyEvent {
 }
 
 #[test]
-fn whoever_asks_is_told_of_the_next_change() {
+fn a_polling_node_is_notified_of_the_next_change() {
     let node = StubNode::new();
-    let peer = hearing::link_made(node.clients(), NodeNo(2));
-    peer.feed.take().unwrap();
-    tell(&*node, Level::NEWEST, &[event("set", Classes::STRING)]);
-    assert!(peer.feed.take().is_none());
-    vigil::answer(&*node, &peer);
-    tell(&*node, Level::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
-    let (request, _) = peer.feed.take().unwrap();
+    let peer = receiver::link_made(node.clients(), NodeNo(2));
+    peer.send_queue.take().unwrap();
+    notify(&*node, FeatureLevel::NEWEST, &[event("set", Classes::STRING)]);
+    assert!(peer.send_queue.take().is_none());
+    watchdog::answer(&*node, &peer);
+    notify(&*node, FeatureLevel::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
+    let (request, _) = peer.send_queue.take().unwrap();
     assert_eq!(request[0], exchange::KEY_EVENTS);
     assert_eq!(decode(&request[1..]).collect::<Vec<_>>(), [(2, 0, &b""[..], &b"k"[..])]);
 }
@@ -49,9 +47,11 @@ fn events_reach_subscribers_here_and_elsewhere() {
     };
     let subscriber = messages(&here, PortKind::Client);
     let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
-    let peer = hearing::link_made(here.clients(), NodeNo(2));
-    tell(&*here, Level::NEWEST, &events);
-    hearing::hear(&*there, (NodeNo(1), &Default::default()), &peer.feed.take().unwrap().0).now_or_never().unwrap();
+    let peer = receiver::link_made(here.clients(), NodeNo(2));
+    notify(&*here, FeatureLevel::NEWEST, &events);
+    receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0)
+        .now_or_never()
+        .unwrap();
     let taken = |session: &larder_engine::client::session::Session| {
         let mut out = ReplyBuffer::default();
         session.client.open_inbox().take(&mut out, usize::MAX);

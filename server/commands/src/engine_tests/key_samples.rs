@@ -7,8 +7,7 @@ use larder_engine::Context;
 use larder_engine::exec::key_samples::*;
 use larder_engine::exec::run::run_one;
 use larder_keyspace::{Deadline, HashSeed, Keyspace};
-use larder_protocol::Args;
-use larder_protocol::ReplyBuffer;
+use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 
 #[test]
@@ -24,6 +23,6 @@ fn keys_are_counted_with_what_was_found() {
         run_one(spec, run, context, Args::new(text, &ranges), &mut ReplyBuffer::default(), 1000);
     }
     let prefixes = stats.key_use.report(clock::boot_ns()).prefixes;
-    let figures: Vec<_> = prefixes.iter().map(|(name, one)| (&name[..], one.hits, one.misses)).collect();
-    assert_eq!(figures, [(&b"a"[..], 7, 0), (b"b", 0, 7)]);
+    let stats: Vec<_> = prefixes.iter().map(|(name, one)| (&name[..], one.hits, one.misses)).collect();
+    assert_eq!(stats, [(&b"a"[..], 7, 0), (b"b", 0, 7)]);
 }

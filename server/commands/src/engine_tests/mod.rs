@@ -1,16 +1,16 @@
 //! Tests of `larder-engine` that need real commands. They are here because that crate cannot depend on this one.
 
 mod acl;
-mod block;
 mod blocking;
 mod budget;
+mod bus_receiver;
 mod change_count;
 mod context;
-mod dice;
-mod effort;
+mod cost;
+mod encoded_batch;
 mod events;
 mod evict;
-mod hearing;
+mod expire;
 mod help;
 mod key_costs;
 mod key_events;
@@ -18,7 +18,7 @@ mod key_samples;
 mod logged_commands;
 mod lookup;
 mod reading;
-mod reap;
+mod rng;
 mod run;
 mod secrets;
 mod settle;

@@ -1,25 +1,23 @@
 //! Tests of [`larder_engine::exec::run`].
 
 use crate::string::mget::MGET;
-use larder_engine::CommandError;
-use larder_engine::Context;
 use larder_engine::exec::run::*;
+use larder_engine::{CommandError, Context};
 use larder_keyspace::{Deadline, HashSeed, Keyspace};
-use larder_protocol::Args;
-use larder_protocol::ReplyBuffer;
+use larder_protocol::{Args, ReplyBuffer};
 
 #[test]
-fn a_reply_has_no_more_room_than_it_is_given() {
+fn a_reply_is_limited_to_its_budget() {
     let mut keyspace = Keyspace::new(HashSeed::default());
     keyspace.set_string(b"k", &[b'x'; 60], Deadline::Clear, None);
     let ranges = [(0, 4), (4, 5), (4, 5), (4, 5)];
     let mut out = ReplyBuffer::default();
-    let mut mget = |out: &mut ReplyBuffer, room, writes| {
+    let mut mget = |out: &mut ReplyBuffer, reply_bytes_max, writes| {
         let context = Context { seed: 1, ..Context::new(&mut keyspace, 1) };
         let (run, _) = MGET.handler.data().unwrap();
-        run_one(&MGET, (run, writes), context, Args::new(b"MGETk", &ranges), out, room)
+        run_one(&MGET, (run, writes), context, Args::new(b"MGETk", &ranges), out, reply_bytes_max)
     };
-    assert_eq!(mget(&mut out, 100, false), Ran { failed: true, cut: true, hits: 3, ..Ran::default() });
+    assert_eq!(mget(&mut out, 100, false), RunOutcome { failed: true, cut: true, hits: 3, ..RunOutcome::default() });
     assert_eq!(
         out.as_slice(),
         b"-ERR the reply is longer than 1 GiB, or than maxmemory and maxmemory-clients allow\r\n"

@@ -4,10 +4,9 @@ use crate::stub_node::StubNode;
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::node::NodePort;
 use larder_engine::tracking::*;
-use larder_protocol::ProtocolVersion;
-use larder_protocol::ReplyBuffer;
+use larder_protocol::{ProtocolVersion, ReplyBuffer};
 
-fn heard(session: &Session) -> String {
+fn received(session: &Session) -> String {
     let mut out = ReplyBuffer::new(ProtocolVersion::Resp3);
     session.client.open_inbox().take(&mut out, usize::MAX);
     String::from_utf8_lossy(out.as_slice()).replace("\r\n", "|").replace(">2|$10|invalidate|", "!")
@@ -18,7 +17,7 @@ fn options(mode: Mode) -> Options {
 }
 
 #[test]
-fn readers_are_told_once_and_prefixes_always() {
+fn readers_are_invalidated_once_and_prefixes_always() {
     let node = StubNode::new();
     let [mut reader, mut other] = [(); 2].map(|()| node.connect(PortKind::Client));
     for session in [&mut reader, &mut other] {
@@ -32,11 +31,11 @@ fn readers_are_told_once_and_prefixes_always() {
     for key in [&b"k1"[..], b"k1", b"x", b"z"] {
         tracking.changed(clients, &[(key, 0)]);
     }
-    assert_eq!(heard(&reader), "!*1|$2|k1|");
-    assert_eq!(heard(&other), "!*1|$2|k1|!*1|$2|k1|!*1|$1|x|");
-    assert_eq!(tracking.figures(), [2, 1, 1, 2]);
+    assert_eq!(received(&reader), "!*1|$2|k1|");
+    assert_eq!(received(&other), "!*1|$2|k1|!*1|$2|k1|!*1|$1|x|");
+    assert_eq!(tracking.stats(), [2, 1, 1, 2]);
     tracking.forget_all(clients);
-    assert_eq!((heard(&reader), heard(&other), tracking.bytes()), ("!_|".into(), "!_|".into(), 0));
+    assert_eq!((received(&reader), received(&other), tracking.bytes()), ("!_|".into(), "!_|".into(), 0));
     tracking.unset(&reader.client);
     tracking.unset(&other.client);
     assert!(!tracking.any());
@@ -52,11 +51,11 @@ fn beyond_the_limit_the_oldest_keys_are_given_up() {
     for key in [b"a", b"b", b"a", b"c"] {
         tracking.remember(clients, reader.client.id, [&key[..]].into_iter(), 2);
     }
-    assert_eq!((heard(&reader), tracking.figures()[1]), ("!*1|$1|a|".into(), 2));
+    assert_eq!((received(&reader), tracking.stats()[1]), ("!*1|$1|a|".into(), 2));
 }
 
 #[test]
-fn messages_may_go_to_another_client_and_not_to_who_wrote() {
+fn redirect_and_noloop_choose_the_receiver() {
     let node = StubNode::new();
     let [reader, mut target] = [(); 2].map(|()| node.connect(PortKind::Client));
     node.run(&mut target, "SUBSCRIBE __redis__:invalidate");
@@ -67,7 +66,7 @@ fn messages_may_go_to_another_client_and_not_to_who_wrote() {
         tracking.remember(clients, reader.client.id, [&b"k"[..]].into_iter(), 0);
         tracking.changed(clients, &[(b"k", by)]);
     }
-    assert_eq!(heard(&target), "*3|$7|message|$20|__redis__:invalidate|*1|$1|k|");
+    assert_eq!(received(&target), "*3|$7|message|$20|__redis__:invalidate|*1|$1|k|");
     clients.unregister(target.client.id);
     tracking.forget_all(clients);
     assert!(tracking.options(&reader.client).unwrap().1, "the other one is gone");

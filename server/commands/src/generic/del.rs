@@ -41,7 +41,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let mut removed = 0;
     for key in args.iter().skip(1) {
         // An item that has expired is removed, too, but does not count as deleted.
-        let alive = !context.keyspace.is_due(key, context.now);
+        let alive = !context.keyspace.is_expired(key, context.now);
         removed += i64::from(context.keyspace.remove(key) && alive);
     }
     reply.integer(removed);

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_sent_goes() {
+    fn only_an_unchanged_key_is_removed() {
         let mut bench = Bench::new();
         bench.expect(&[("SET s 1", "+OK|"), ("RPUSH l a b", ":2|"), ("SET t 1 PX 50", "+OK|")]);
         let payload = |bench: &mut Bench, key: &str| {

@@ -3,7 +3,7 @@
 use larder_engine::exec::events::Event;
 use larder_engine::spec::Databases;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
-use larder_keyspace::changes::{Change, How};
+use larder_keyspace::changes::{Change, ChangeKind};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static MOVE: CommandSpec = CommandSpec {
@@ -24,7 +24,7 @@ pub static MOVE: CommandSpec = CommandSpec {
 };
 
 fn events(_: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
-    if change.how == How::Removed { (0, &["move_from"]) } else { (1, &["move_to"]) }
+    if change.how == ChangeKind::Removed { (0, &["move_from"]) } else { (1, &["move_to"]) }
 }
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {

@@ -2,10 +2,10 @@
 
 use super::{payload_hashes as hashes, stream_payload};
 use larder_engine::Context;
-use larder_keyspace::Built;
+use larder_keyspace::DetachedCollection;
 use larder_keyspace::collections::list::End;
 use larder_keyspace::collections::stream::LargeStream;
-use larder_rdb::{Accepted, Malformed, Opened, Reader, packed, ziplist};
+use larder_rdb::{Malformed, PayloadVersions, Reader, VerifiedPayload, packed, ziplist};
 use std::borrow::Cow;
 use std::collections::HashSet;
 
@@ -30,14 +30,14 @@ pub(super) enum Value<'a> {
 
 /// Why a payload cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Unreadable {
+pub(super) enum DecodeError {
     /// The bytes are not a valid value of the type that they declare.
     Malformed,
     /// Larder does not have this type.
     Type(u8),
 }
 
-impl From<Malformed> for Unreadable {
+impl From<Malformed> for DecodeError {
     fn from(_: Malformed) -> Self {
         Self::Malformed
     }
@@ -50,35 +50,37 @@ impl<'a> Value<'a> {
     /// # Errors
     /// If there is no valid value, if a collection is empty or has a member twice, and for types that Larder does not
     /// have.
-    pub(super) fn read(payload: Opened<'a>, accepted: Accepted) -> Result<Self, Unreadable> {
+    pub(super) fn read(payload: VerifiedPayload<'a>, accepted: PayloadVersions) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(payload.body);
         let type_byte = reader.byte()?;
-        if !accepted.allows_type(type_byte) || payload.is_valkey_s() && type_byte > larder_rdb::TYPE_VALKEY_TIMED_HASH {
-            return Err(Unreadable::Type(type_byte));
+        if !accepted.allows_type(type_byte)
+            || payload.is_from_valkey() && type_byte > larder_rdb::TYPE_VALKEY_TIMED_HASH
+        {
+            return Err(DecodeError::Type(type_byte));
         }
         let value = match type_byte {
-            larder_rdb::TYPE_VALKEY_TIMED_HASH if payload.is_valkey_s() => hashes::valkey_s(&mut reader),
+            larder_rdb::TYPE_VALKEY_TIMED_HASH if payload.is_from_valkey() => hashes::valkey_timed(&mut reader),
             larder_rdb::TYPE_STRING => reader.string().map(Self::String),
             larder_rdb::TYPE_LIST => plain(&mut reader, 1).map(Self::List),
             larder_rdb::TYPE_LIST_QUICKLIST => quicklist(&mut reader).map(Self::List),
             larder_rdb::TYPE_LIST_QUICKLIST_ZIPLIST => ziplists(&mut reader).map(Self::List),
             larder_rdb::TYPE_LIST_ZIPLIST => unpacked(&mut reader, ziplist::ziplist).map(Self::List),
-            larder_rdb::TYPE_SET => plain(&mut reader, 1).and_then(|members| different(members, 1)).map(Self::Set),
+            larder_rdb::TYPE_SET => plain(&mut reader, 1).and_then(|members| check_unique(members, 1)).map(Self::Set),
             larder_rdb::TYPE_SET_INTSET => {
-                unpacked(&mut reader, packed::intset).and_then(|members| different(members, 1)).map(Self::Set)
+                unpacked(&mut reader, packed::intset).and_then(|members| check_unique(members, 1)).map(Self::Set)
             }
             larder_rdb::TYPE_SET_LISTPACK => {
-                unpacked(&mut reader, packed::listpack).and_then(|members| different(members, 1)).map(Self::Set)
+                unpacked(&mut reader, packed::listpack).and_then(|members| check_unique(members, 1)).map(Self::Set)
             }
-            larder_rdb::TYPE_HASH => plain(&mut reader, 2).and_then(|pairs| different(pairs, 2)).map(Self::Hash),
+            larder_rdb::TYPE_HASH => plain(&mut reader, 2).and_then(|pairs| check_unique(pairs, 2)).map(Self::Hash),
             larder_rdb::TYPE_HASH_LISTPACK => {
-                unpacked(&mut reader, packed::listpack).and_then(|pairs| different(pairs, 2)).map(Self::Hash)
+                unpacked(&mut reader, packed::listpack).and_then(|pairs| check_unique(pairs, 2)).map(Self::Hash)
             }
             larder_rdb::TYPE_HASH_ZIPLIST => {
-                unpacked(&mut reader, ziplist::ziplist).and_then(|pairs| different(pairs, 2)).map(Self::Hash)
+                unpacked(&mut reader, ziplist::ziplist).and_then(|pairs| check_unique(pairs, 2)).map(Self::Hash)
             }
             larder_rdb::TYPE_HASH_ZIPMAP => {
-                unpacked(&mut reader, ziplist::zipmap).and_then(|pairs| different(pairs, 2)).map(Self::Hash)
+                unpacked(&mut reader, ziplist::zipmap).and_then(|pairs| check_unique(pairs, 2)).map(Self::Hash)
             }
             larder_rdb::TYPE_HASH_METADATA_PRE_GA => hashes::timed(&mut reader, None),
             larder_rdb::TYPE_HASH_METADATA => {
@@ -112,13 +114,13 @@ impl<'a> Value<'a> {
                 let record = larder_rdb::stream::Stream::read(&mut reader, type_byte)?;
                 stream_payload::build(&record).map(|stream| Self::Stream(Box::new(stream)))
             }
-            _ => return Err(Unreadable::Type(type_byte)),
+            _ => return Err(DecodeError::Type(type_byte)),
         };
         Ok(value?)
     }
 
     /// Builds the value for the keyspace. A string needs no building, and is returned in `Err`.
-    pub(super) fn build(self, context: &Context<'_>) -> Result<Built, Cow<'a, [u8]>> {
+    pub(super) fn build(self, context: &Context<'_>) -> Result<DetachedCollection, Cow<'a, [u8]>> {
         Ok(match self {
             Self::String(bytes) => return Err(bytes),
             Self::List(elements) => context.build_list(|list| {
@@ -214,7 +216,7 @@ fn not_empty(elements: packed::Elements<'_>) -> Result<packed::Elements<'_>, Mal
 
 /// Treats the elements as groups of `each`: checks that the last group is complete, and that no two groups have the
 /// same first element.
-pub(super) fn different(elements: packed::Elements<'_>, each: usize) -> Result<packed::Elements<'_>, Malformed> {
+pub(super) fn check_unique(elements: packed::Elements<'_>, each: usize) -> Result<packed::Elements<'_>, Malformed> {
     let mut seen = HashSet::with_capacity(elements.len() / each);
     let fine = elements.len().is_multiple_of(each) && elements.iter().step_by(each).all(|element| seen.insert(element));
     drop(seen);
@@ -223,7 +225,7 @@ pub(super) fn different(elements: packed::Elements<'_>, each: usize) -> Result<p
 
 /// Pairs members with their scores, which are texts here.
 fn with_scores(elements: packed::Elements<'_>) -> Result<Value<'_>, Malformed> {
-    let mut elements = different(elements, 2)?.into_iter();
+    let mut elements = check_unique(elements, 2)?.into_iter();
     let mut pairs = Vec::new();
     while let (Some(member), Some(score)) = (elements.next(), elements.next()) {
         let score = std::str::from_utf8(&score).ok().and_then(|score| score.parse().ok());

@@ -3,7 +3,7 @@
 use super::payload::{TimedField, Value};
 use super::stream_payload;
 use larder_base::clock::UnixMs;
-use larder_rdb::Accepted;
+use larder_rdb::PayloadVersions;
 use std::borrow::Cow;
 
 /// Whether `other` has the value of `one`; `None` stands for no value. Fields of hashes that have expired at `now` do
@@ -37,21 +37,23 @@ fn read(payload: &[u8], now: UnixMs) -> Option<Value<'_>> {
         let own = |bytes: Cow<'_, [u8]>| Cow::Owned(bytes.into_owned());
         Value::TimedHash(fields.into_iter().map(|(field, value, at)| (own(field), own(value), at)).collect())
     };
-    Some(match Value::read(larder_rdb::open(payload, Accepted::AnyVersion)?, Accepted::AnyVersion).ok()? {
-        Value::Set(mut members) => {
-            members.sort_unstable();
-            Value::Set(members)
-        }
-        Value::Hash(pairs) => {
-            timed(pairs.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone(), None)).collect())
-        }
-        Value::TimedHash(fields) => timed(fields),
-        Value::SortedSet(mut pairs) => {
-            pairs.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-            Value::SortedSet(pairs)
-        }
-        value => value,
-    })
+    Some(
+        match Value::read(larder_rdb::open(payload, PayloadVersions::AnyVersion)?, PayloadVersions::AnyVersion).ok()? {
+            Value::Set(mut members) => {
+                members.sort_unstable();
+                Value::Set(members)
+            }
+            Value::Hash(pairs) => {
+                timed(pairs.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone(), None)).collect())
+            }
+            Value::TimedHash(fields) => timed(fields),
+            Value::SortedSet(mut pairs) => {
+                pairs.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+                Value::SortedSet(pairs)
+            }
+            value => value,
+        },
+    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Decodes hashes in payloads of RESTORE whose fields have deadlines, or whose field names are stored separately.
 
-use super::payload::{TimedField, Value, different, plain, unpacked};
+use super::payload::{TimedField, Value, check_unique, plain, unpacked};
 use larder_rdb::{Malformed, Reader, packed};
 use std::collections::HashSet;
 
@@ -22,7 +22,7 @@ pub(super) fn timed<'a>(reader: &mut Reader<'a>, soonest: Option<u64>) -> Result
 
 /// Reads a listpack of fields, values and deadlines.
 pub(super) fn timed_listpack<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
-    let mut elements = different(unpacked(reader, packed::listpack)?, 3)?.into_iter();
+    let mut elements = check_unique(unpacked(reader, packed::listpack)?, 3)?.into_iter();
     let mut fields = Vec::new();
     while let (Some(field), Some(value), Some(deadline)) = (elements.next(), elements.next(), elements.next()) {
         let deadline: u64 = std::str::from_utf8(&deadline).ok().and_then(|text| text.parse().ok()).ok_or(Malformed)?;
@@ -44,7 +44,7 @@ fn timed_fields(fields: Vec<TimedField<'_>>) -> Result<Value<'_>, Malformed> {
 }
 
 /// Reads a count, and as many times a field, its value and a deadline, as Valkey 9 writes them.
-pub(super) fn valkey_s<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
+pub(super) fn valkey_timed<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, Malformed> {
     const NONE: u64 = u64::MAX;
     let count = reader.length()?;
     let mut fields = Vec::new();
@@ -81,5 +81,5 @@ fn paired<'a>(names: packed::Elements<'a>, values: packed::Elements<'a>) -> Resu
     if names.len() != values.len() {
         return Err(Malformed);
     }
-    different(names.into_iter().zip(values).flat_map(|(name, value)| [name, value]).collect(), 2).map(Value::Hash)
+    check_unique(names.into_iter().zip(values).flat_map(|(name, value)| [name, value]).collect(), 2).map(Value::Hash)
 }

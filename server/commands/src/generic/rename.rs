@@ -2,7 +2,7 @@
 
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
-use larder_keyspace::changes::{Change, How};
+use larder_keyspace::changes::{Change, ChangeKind};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static RENAME: CommandSpec = CommandSpec {
@@ -40,7 +40,7 @@ pub static RENAMENX: CommandSpec = CommandSpec {
 };
 
 fn events(_: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
-    if change.how == How::Removed { (0, &["rename_from"]) } else { (1, &["rename_to"]) }
+    if change.how == ChangeKind::Removed { (0, &["rename_from"]) } else { (1, &["rename_to"]) }
 }
 
 fn rename(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {

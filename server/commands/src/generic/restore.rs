@@ -1,14 +1,14 @@
 //! RESTORE: <https://redis.io/docs/latest/commands/restore/>
 
-use super::payload::{Unreadable, Value};
+use super::payload::{DecodeError, Value};
 use larder_base::clock;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::Deadline;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
-use larder_rdb::Accepted;
+use larder_rdb::PayloadVersions;
 
 pub static RESTORE: CommandSpec = CommandSpec {
     name: "restore",
@@ -93,9 +93,9 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     // Below this feature level, RESTORE accepts only the payloads that Larder 0.1 accepts, because all replicas must
     // apply an entry identically.
-    let accepted = match context.level >= Level::LATER_PAYLOADS {
-        true => Accepted::AnyVersion,
-        false => Accepted::UpToRedis74,
+    let accepted = match context.level >= FeatureLevel::LATER_PAYLOADS {
+        true => PayloadVersions::AnyVersion,
+        false => PayloadVersions::UpToRedis74,
     };
     let key = &args[1];
     let options = parse(args.from(4))?;
@@ -129,8 +129,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     Ok(())
 }
 
-fn refusal(why: Unreadable) -> CommandError {
-    let Unreadable::Type(type_byte) = why else { return BAD_DATA };
+fn refusal(why: DecodeError) -> CommandError {
+    let DecodeError::Type(type_byte) = why else { return BAD_DATA };
     let name = match type_byte {
         6 | 7 => " (a module's)",
         28 => " (an array)",

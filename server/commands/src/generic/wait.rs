@@ -5,7 +5,7 @@
 
 use crate::tips;
 use larder_engine::exec::number::{integer, parse_i64};
-use larder_engine::node::LogFigures;
+use larder_engine::node::WalStats;
 use larder_engine::spec::blocking::{WaitFor, milliseconds};
 use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
 use larder_protocol::{Args, Arity, Flags};
@@ -49,10 +49,10 @@ pub fn read_wait(args: Args<'_>) -> Result<(i64, WaitFor), CommandError> {
 ///
 /// # Errors
 /// The errors of a Redis server without AOF, unless every write is synced before it is acknowledged.
-pub fn read_waitaof(args: Args<'_>, log: Option<LogFigures>) -> Result<(i64, WaitFor), CommandError> {
+pub fn read_waitaof(args: Args<'_>, log: Option<WalStats>) -> Result<(i64, WaitFor), CommandError> {
     const RANGE: CommandError = CommandError::text("ERR value is out of range, value must between 0 and 1");
     let local = Some(integer(&args[1])?).filter(|local| (0..=1).contains(local)).ok_or(RANGE)?;
-    let copies = parse_i64(&args[2]).filter(|copies| *copies >= 0).ok_or(CommandError::NotPositive)?;
+    let replicas = parse_i64(&args[2]).filter(|replicas| *replicas >= 0).ok_or(CommandError::NotPositive)?;
     let wait = milliseconds(&args[3])?;
     match log {
         _ if local == 0 => {}
@@ -64,7 +64,7 @@ pub fn read_waitaof(args: Args<'_>, log: Option<LogFigures>) -> Result<(i64, Wai
             ));
         }
     }
-    Ok((copies, wait))
+    Ok((replicas, wait))
 }
 
 #[cfg(test)]
@@ -97,9 +97,9 @@ mod tests {
         ] {
             assert_eq!(read(line), Err(error.to_string()), "{line}");
         }
-        log.set(Some(LogFigures::default()));
+        log.set(Some(WalStats::default()));
         assert!(read("WAITAOF 1 0 5").unwrap_err().contains("appendfsync always"));
-        log.set(Some(LogFigures { is_synced: true, ..LogFigures::default() }));
+        log.set(Some(WalStats { is_synced: true, ..WalStats::default() }));
         assert_eq!(read("WAITAOF 1 2 0"), Ok((2, WaitFor::Ever)));
     }
 }

@@ -1,11 +1,11 @@
 //! The area of a geo search, and the cells of the grid that may contain its members.
 
-use super::hash::{Cell, EARTH_RADIUS_M, Place, degrees, distance, distance_north, radians};
+use super::hash::{Cell, Coordinates, EARTH_RADIUS_M, degrees, distance, distance_north, radians};
 use smallvec::SmallVec;
 
 /// The shape of an area, in metres.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Shape {
+pub(super) enum AreaShape {
     Circle {
         radius: f64,
     },
@@ -20,8 +20,8 @@ pub(super) enum Shape {
 /// A shape around a place.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Area {
-    pub(super) centre: Place,
-    pub(super) shape: Shape,
+    pub(super) centre: Coordinates,
+    pub(super) shape: AreaShape,
 }
 
 /// Half of the earth's circumference in the Mercator projection.
@@ -29,14 +29,14 @@ const MERCATOR_MAX_M: f64 = 20_037_726.37;
 
 impl Area {
     /// The distance of a place from the centre; `None` if it lies outside of the area.
-    pub(super) fn distance(&self, place: Place) -> Option<f64> {
+    pub(super) fn distance(&self, place: Coordinates) -> Option<f64> {
         let inside = match self.shape {
-            Shape::Circle { radius } => {
+            AreaShape::Circle { radius } => {
                 let distance = distance(self.centre, place);
                 return (distance <= radius).then_some(distance);
             }
-            Shape::Rectangle { width, height } => {
-                let across = Place { longitude: self.centre.longitude, latitude: place.latitude };
+            AreaShape::Rectangle { width, height } => {
+                let across = Coordinates { longitude: self.centre.longitude, latitude: place.latitude };
                 distance_north(place.latitude, self.centre.latitude) <= height / 2.0
                     && distance(place, across) <= width / 2.0
             }
@@ -47,25 +47,25 @@ impl Area {
     /// How far the area reaches from its centre.
     fn reach(&self) -> f64 {
         match self.shape {
-            Shape::Circle { radius } => radius,
-            Shape::Rectangle { width, height } => {
+            AreaShape::Circle { radius } => radius,
+            AreaShape::Rectangle { width, height } => {
                 ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
             }
         }
     }
 
     /// South-west and north-east corners of a box around the area.
-    fn corners(&self) -> (Place, Place) {
+    fn corners(&self) -> (Coordinates, Coordinates) {
         let (half_width, half_height) = match self.shape {
-            Shape::Circle { radius } => (radius, radius),
-            Shape::Rectangle { width, height } => (width / 2.0, height / 2.0),
+            AreaShape::Circle { radius } => (radius, radius),
+            AreaShape::Rectangle { width, height } => (width / 2.0, height / 2.0),
         };
-        let Place { longitude, latitude } = self.centre;
+        let Coordinates { longitude, latitude } = self.centre;
         let north = degrees(half_height / EARTH_RADIUS_M);
         // In degrees, the box is widest at its edge next to a pole, where meridians are closest to each other.
         let widest = if latitude < 0.0 { latitude - north } else { latitude + north };
         let east = degrees(half_width / EARTH_RADIUS_M / libm::cos(radians(widest)));
-        let corner = |sign: f64| Place { longitude: longitude + sign * east, latitude: latitude + sign * north };
+        let corner = |sign: f64| Coordinates { longitude: longitude + sign * east, latitude: latitude + sign * north };
         (corner(-1.0), corner(1.0))
     }
 
@@ -138,10 +138,10 @@ mod tests {
             east in -1.0..1.0,
             north in -1.0..1.0,
         ) {
-            let centre = Place { longitude, latitude };
-            let area = Area { centre, shape: Shape::Circle { radius } };
+            let centre = Coordinates { longitude, latitude };
+            let area = Area { centre, shape: AreaShape::Circle { radius } };
             let reach = degrees(radius / EARTH_RADIUS_M);
-            let place = Place { longitude: longitude + east * reach, latitude: latitude + north * reach };
+            let place = Coordinates { longitude: longitude + east * reach, latitude: latitude + north * reach };
             let score = Cell::of(place, super::super::hash::STEPS_MAX).bits() as f64;
             if area.distance(super::super::hash::place_of(score)).is_some() {
                 let cells = area.cells();

@@ -1,6 +1,6 @@
 //! Parses and writes coordinates, units and distances.
 
-use super::hash::{LATITUDES, LONGITUDES, Place};
+use super::hash::{Coordinates, LATITUDES, LONGITUDES};
 use crate::sorted_set::score;
 use larder_engine::CommandError;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
@@ -9,13 +9,13 @@ use larder_protocol::{ProtocolVersion, ReplyBuffer};
 ///
 /// # Errors
 /// If one is no number, or lies outside of [`LONGITUDES`] or [`LATITUDES`].
-pub(super) fn place(longitude: &[u8], latitude: &[u8]) -> Result<Place, CommandError> {
+pub(super) fn place(longitude: &[u8], latitude: &[u8]) -> Result<Coordinates, CommandError> {
     let (longitude, latitude) = (score::score(longitude)?, score::score(latitude)?);
     if !(LONGITUDES.min..=LONGITUDES.max).contains(&longitude) || !(LATITUDES.min..=LATITUDES.max).contains(&latitude) {
         let text = format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
         return Err(CommandError::Other(text.into()));
     }
-    Ok(Place { longitude, latitude })
+    Ok(Coordinates { longitude, latitude })
 }
 
 /// The length of a unit in metres.
@@ -46,7 +46,7 @@ pub(super) fn write_distance(distance: f64, reply: &mut ReplyBuffer) {
 }
 
 /// Writes longitude and latitude with 17 decimals, without trailing zeros.
-pub(super) fn write_place(place: Place, reply: &mut ReplyBuffer) {
+pub(super) fn write_place(place: Coordinates, reply: &mut ReplyBuffer) {
     reply.array_header(2);
     for coordinate in [place.longitude, place.latitude] {
         let text = format!("{coordinate:.17}");

@@ -1,7 +1,7 @@
 //! GEOPOS and GEOHASH: <https://redis.io/docs/latest/commands/geopos/>
 
 use super::arguments::write_place;
-use super::hash::{ALL_LATITUDES, Cell, Place, STEPS_MAX, place_of};
+use super::hash::{ALL_LATITUDES, Cell, Coordinates, STEPS_MAX, place_of};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -49,7 +49,7 @@ fn geohash(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
 
 /// The standard geohash, which covers all latitudes, in base 32. The 52 bits suffice for ten of the eleven characters;
 /// the last one is always 0.
-fn text(place: Place) -> [u8; 11] {
+fn text(place: Coordinates) -> [u8; 11] {
     const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
     let bits = Cell::within(ALL_LATITUDES, place, STEPS_MAX).bits();
     let mut text = [ALPHABET[0]; 11];

@@ -108,7 +108,7 @@ fn by_member(
     Ok(())
 }
 
-fn answer(found: &[search::Found], query: &Query<'_>, context: &mut Context<'_>, reply: &mut ReplyBuffer) {
+fn answer(found: &[search::GeoMatch], query: &Query<'_>, context: &mut Context<'_>, reply: &mut ReplyBuffer) {
     match query.destination {
         Some(destination) => search::store(context, destination, found, query, reply),
         None => search::show(found, query, reply),

@@ -9,22 +9,22 @@
 
 /// A range of longitudes or latitudes.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Span {
+pub(super) struct DegreeRange {
     pub(super) min: f64,
     pub(super) max: f64,
 }
 
-pub(super) const LONGITUDES: Span = Span { min: -180.0, max: 180.0 };
+pub(super) const LONGITUDES: DegreeRange = DegreeRange { min: -180.0, max: 180.0 };
 /// The latitudes that scores can express: those of the Web Mercator projection.
-pub(super) const LATITUDES: Span = Span { min: -85.051_128_78, max: 85.051_128_78 };
+pub(super) const LATITUDES: DegreeRange = DegreeRange { min: -85.051_128_78, max: 85.051_128_78 };
 /// The latitudes of standard geohashes, which GEOHASH replies with.
-pub(super) const ALL_LATITUDES: Span = Span { min: -90.0, max: 90.0 };
+pub(super) const ALL_LATITUDES: DegreeRange = DegreeRange { min: -90.0, max: 90.0 };
 /// Steps of the geohash in a score.
 pub(super) const STEPS_MAX: u32 = 26;
 pub(super) const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub(super) struct Place {
+pub(super) struct Coordinates {
     pub(super) longitude: f64,
     pub(super) latitude: f64,
 }
@@ -39,7 +39,7 @@ pub(super) struct Cell {
     pub(super) steps: u32,
 }
 
-impl Span {
+impl DegreeRange {
     /// The number of the cell in which `value` lies.
     fn cell_of(self, value: f64, steps: u32) -> u64 {
         let offset = (value - self.min) / (self.max - self.min);
@@ -57,12 +57,12 @@ impl Span {
 
 impl Cell {
     /// The cell of a place in the grid of scores, which covers [`LATITUDES`].
-    pub(super) fn of(place: Place, steps: u32) -> Self {
+    pub(super) fn of(place: Coordinates, steps: u32) -> Self {
         Self::within(LATITUDES, place, steps)
     }
 
     /// The cell of a place in a grid over `latitudes`.
-    pub(super) fn within(latitudes: Span, place: Place, steps: u32) -> Self {
+    pub(super) fn within(latitudes: DegreeRange, place: Coordinates, steps: u32) -> Self {
         let column = LONGITUDES.cell_of(place.longitude, steps);
         Self { column, row: latitudes.cell_of(place.latitude, steps), steps }
     }
@@ -87,17 +87,18 @@ impl Cell {
         Self { column: moved(self.column, east), row: moved(self.row, north), steps: self.steps }
     }
 
-    pub(super) fn longitudes(self) -> Span {
+    pub(super) fn longitudes(self) -> DegreeRange {
         LONGITUDES.cell(self.column, self.steps)
     }
 
-    pub(super) fn latitudes(self) -> Span {
+    pub(super) fn latitudes(self) -> DegreeRange {
         LATITUDES.cell(self.row, self.steps)
     }
 
-    pub(super) fn middle(self) -> Place {
-        let middle = |cell: Span, within: Span| ((cell.min + cell.max) / 2.0).clamp(within.min, within.max);
-        Place { longitude: middle(self.longitudes(), LONGITUDES), latitude: middle(self.latitudes(), LATITUDES) }
+    pub(super) fn middle(self) -> Coordinates {
+        let middle =
+            |cell: DegreeRange, within: DegreeRange| ((cell.min + cell.max) / 2.0).clamp(within.min, within.max);
+        Coordinates { longitude: middle(self.longitudes(), LONGITUDES), latitude: middle(self.latitudes(), LATITUDES) }
     }
 
     /// The scores of members in the cell: from the first, up to but excluding the second.
@@ -108,7 +109,7 @@ impl Cell {
 }
 
 /// The place that a score stands for.
-pub(super) fn place_of(score: f64) -> Place {
+pub(super) fn place_of(score: f64) -> Coordinates {
     Cell::of_score(score).middle()
 }
 
@@ -152,7 +153,7 @@ pub(super) fn distance_north(one: f64, other: f64) -> f64 {
 }
 
 /// The great-circle distance between two places, in metres, by the haversine formula.
-pub(super) fn distance(one: Place, other: Place) -> f64 {
+pub(super) fn distance(one: Coordinates, other: Coordinates) -> f64 {
     let v = libm::sin((radians(other.longitude) - radians(one.longitude)) / 2.0);
     if v == 0.0 {
         return distance_north(one.latitude, other.latitude);
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const PALERMO: Place = Place { longitude: 13.361389, latitude: 38.115556 };
+    const PALERMO: Coordinates = Coordinates { longitude: 13.361389, latitude: 38.115556 };
 
     #[test]
     fn a_place_has_redis_s_score() {
@@ -183,7 +184,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_score_leads_back_to_its_cell(longitude in -180.0..180.0, latitude in -85.0..85.0, steps in 1u32..=26) {
-            let place = Place { longitude, latitude };
+            let place = Coordinates { longitude, latitude };
             let cell = Cell::of(place, STEPS_MAX);
             prop_assert_eq!(Cell::of_score(cell.bits() as f64), cell);
             let (low, high) = Cell::of(place, steps).scores();

@@ -1,8 +1,8 @@
 //! Parses the arguments of GEORADIUS, GEOSEARCH and their variants.
 
-use super::area::{Area, Shape};
+use super::area::{Area, AreaShape};
 use super::arguments::{number, place, unit};
-use super::hash::{Place, place_of};
+use super::hash::{Coordinates, place_of};
 use larder_engine::CommandError;
 use larder_engine::exec::number as integers;
 use larder_keyspace::collections::sorted_set::SortedSetRef;
@@ -35,8 +35,8 @@ pub(super) enum Order {
 
 /// The arguments of a search. Centre or shape is missing only if the source key does not exist.
 pub(super) struct Query<'a> {
-    pub(super) centre: Option<Place>,
-    pub(super) shape: Option<Shape>,
+    pub(super) centre: Option<Coordinates>,
+    pub(super) shape: Option<AreaShape>,
     /// Length in metres of the unit in which distances are given.
     pub(super) metres: f64,
     pub(super) order: Order,
@@ -56,29 +56,29 @@ pub(super) struct Query<'a> {
 
 const UNDECODED: CommandError = CommandError::text("ERR could not decode requested zset member");
 
-fn place_of_member(set: SortedSetRef<'_>, member: &[u8]) -> Result<Place, CommandError> {
+fn place_of_member(set: SortedSetRef<'_>, member: &[u8]) -> Result<Coordinates, CommandError> {
     set.score(member).map(place_of).ok_or(UNDECODED)
 }
 
 /// Parses a radius and its unit. Returns the circle, and the unit's length in metres.
-fn circle(radius: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CommandError> {
+fn circle(radius: &[u8], unit_name: &[u8]) -> Result<(AreaShape, f64), CommandError> {
     let radius = number(radius, "ERR need numeric radius")?;
     if radius < 0.0 {
         return Err(CommandError::text("ERR radius cannot be negative"));
     }
     let metres = unit(unit_name)?;
-    Ok((Shape::Circle { radius: radius * metres }, metres))
+    Ok((AreaShape::Circle { radius: radius * metres }, metres))
 }
 
 /// Parses width, height and their unit. Returns the rectangle, and the unit's length in metres.
-fn rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CommandError> {
+fn rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(AreaShape, f64), CommandError> {
     let width = number(width, "ERR need numeric width")?;
     let height = number(height, "ERR need numeric height")?;
     if width < 0.0 || height < 0.0 {
         return Err(CommandError::text("ERR height or width cannot be negative"));
     }
     let metres = unit(unit_name)?;
-    Ok((Shape::Rectangle { width: width * metres, height: height * metres }, metres))
+    Ok((AreaShape::Rectangle { width: width * metres, height: height * metres }, metres))
 }
 
 impl<'a> Query<'a> {
@@ -136,7 +136,7 @@ impl<'a> Query<'a> {
         query.checked(form, &args[0])
     }
 
-    fn set_shape(&mut self, (shape, metres): (Shape, f64)) {
+    fn set_shape(&mut self, (shape, metres): (AreaShape, f64)) {
         (self.shape, self.metres) = (Some(shape), metres);
     }
 
@@ -179,11 +179,11 @@ impl<'a> Query<'a> {
                     self.centre = Some(place(&args[at + 1], &args[at + 2])?);
                     2
                 }
-                b"BYRADIUS" if searches && follow >= 2 && !matches!(self.shape, Some(Shape::Rectangle { .. })) => {
+                b"BYRADIUS" if searches && follow >= 2 && !matches!(self.shape, Some(AreaShape::Rectangle { .. })) => {
                     self.set_shape(circle(&args[at + 1], &args[at + 2])?);
                     2
                 }
-                b"BYBOX" if searches && follow >= 3 && !matches!(self.shape, Some(Shape::Circle { .. })) => {
+                b"BYBOX" if searches && follow >= 3 && !matches!(self.shape, Some(AreaShape::Circle { .. })) => {
                     self.set_shape(rectangle(&args[at + 1], &args[at + 2], &args[at + 3])?);
                     3
                 }

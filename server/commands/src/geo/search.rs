@@ -2,7 +2,7 @@
 
 use super::area::Area;
 use super::arguments::{write_distance, write_place};
-use super::hash::{Place, place_of};
+use super::hash::{Coordinates, place_of};
 use super::query::{Order, Query};
 use crate::partial_sort::partial_sort;
 use larder_engine::Context;
@@ -10,9 +10,9 @@ use larder_keyspace::collections::sorted_set::SortedSetRef;
 use larder_protocol::ReplyBuffer;
 
 /// A member that was found.
-pub(super) struct Found {
+pub(super) struct GeoMatch {
     member: Vec<u8>,
-    place: Place,
+    place: Coordinates,
     score: f64,
     /// In metres.
     distance: f64,
@@ -23,9 +23,9 @@ pub(super) struct Found {
 const STRIDE: usize = 256;
 
 /// The members in an area: the first `most` that are found, or all if `most` is 0.
-fn members(set: SortedSetRef<'_>, area: &Area, most: usize) -> Vec<Found> {
-    let mut found: Vec<Found> = Vec::new();
-    let enough = |found: &Vec<Found>| most > 0 && found.len() >= most;
+fn members(set: SortedSetRef<'_>, area: &Area, most: usize) -> Vec<GeoMatch> {
+    let mut found: Vec<GeoMatch> = Vec::new();
+    let enough = |found: &Vec<GeoMatch>| most > 0 && found.len() >= most;
     for (low, high) in area.cells().iter().map(|cell| cell.scores()) {
         let mut from = set.count_before(&|score, _| score < low);
         let end = set.count_before(&|score, _| score < high);
@@ -36,7 +36,7 @@ fn members(set: SortedSetRef<'_>, area: &Area, most: usize) -> Vec<Found> {
                 if !enough(&found)
                     && let Some(distance) = area.distance(place)
                 {
-                    found.push(Found { member: member.to_vec(), place, score, distance });
+                    found.push(GeoMatch { member: member.to_vec(), place, score, distance });
                 }
             });
             from += stride;
@@ -46,7 +46,7 @@ fn members(set: SortedSetRef<'_>, area: &Area, most: usize) -> Vec<Found> {
 }
 
 /// The members that a query finds, in its order, and no more than its count.
-pub(super) fn find(set: SortedSetRef<'_>, query: &Query<'_>) -> Vec<Found> {
+pub(super) fn find(set: SortedSetRef<'_>, query: &Query<'_>) -> Vec<GeoMatch> {
     let Some(area) = query.area() else { return Vec::new() };
     let mut found = members(set, &area, if query.any { query.count } else { 0 });
     let wanted = if query.count == 0 { found.len() } else { query.count.min(found.len()) };
@@ -55,7 +55,7 @@ pub(super) fn find(set: SortedSetRef<'_>, query: &Query<'_>) -> Vec<Found> {
         Order::None if query.count > 0 && !query.any => Order::Nearest,
         order => order,
     };
-    let compare = |one: &Found, other: &Found| match order {
+    let compare = |one: &GeoMatch, other: &GeoMatch| match order {
         Order::Farthest => other.distance.total_cmp(&one.distance),
         _ => one.distance.total_cmp(&other.distance),
     };
@@ -68,7 +68,7 @@ pub(super) fn find(set: SortedSetRef<'_>, query: &Query<'_>) -> Vec<Found> {
     found
 }
 
-pub(super) fn show(found: &[Found], query: &Query<'_>, reply: &mut ReplyBuffer) {
+pub(super) fn show(found: &[GeoMatch], query: &Query<'_>, reply: &mut ReplyBuffer) {
     let options = [query.with_distance, query.with_hash, query.with_place];
     let options = options.into_iter().filter(|option| *option).count();
     reply.array_header(found.len());
@@ -93,7 +93,7 @@ pub(super) fn show(found: &[Found], query: &Query<'_>, reply: &mut ReplyBuffer) 
 pub(super) fn store(
     context: &mut Context<'_>,
     destination: &[u8],
-    found: &[Found],
+    found: &[GeoMatch],
     query: &Query<'_>,
     reply: &mut ReplyBuffer,
 ) {

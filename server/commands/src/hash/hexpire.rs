@@ -5,7 +5,7 @@ use larder_base::clock::UnixMs;
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
 use larder_keyspace::changes;
-use larder_keyspace::changes::How;
+use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// The fields common to the specs below.
@@ -134,7 +134,7 @@ fn apply(
         // Record these events before the change of the hash itself, so that `del` comes last.
         for (event, result) in [("hdel", DELETED), ("hexpire", SET)] {
             if results.contains(&result) {
-                changes::note(database, &args[1], How::Named(event));
+                changes::note(database, &args[1], ChangeKind::Named(event));
             }
         }
         Ok(results)
@@ -152,7 +152,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn fields_pass_away_one_by_one() {
+    fn fields_expire_one_by_one() {
         let mut bench = Bench::new();
         bench.expect(&[
             ("HSET h a 1 b 2 c 3", ":3|"),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_arguments_are_refused() {
         Bench::new().expect(&[
             ("SET s 1", "+OK|"),
             ("HEXPIRE s x FIELDS 1 a", "-WRONGTYPE Operation against a key holding the wrong kind of value|"),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_value_takes_the_deadline_and_a_sum_keeps_it() {
+    fn hset_clears_the_deadline_and_hincrby_keeps_it() {
         let mut bench = Bench::new();
         bench.expect(&[
             ("HSET h a 1 b 2 c 3", ":3|"),

@@ -4,7 +4,7 @@ use super::field_deadlines::{self, NOT_POSITIVE, TimeForm};
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, OrCreate};
 use larder_keyspace::changes;
-use larder_keyspace::changes::How;
+use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HGETEX: CommandSpec = CommandSpec {
@@ -54,7 +54,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             }
         }
         if let Some(event) = event {
-            changes::note(database, &args[1], How::Named(event));
+            changes::note(database, &args[1], ChangeKind::Named(event));
         }
         Ok(())
     })?;

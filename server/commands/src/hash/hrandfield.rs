@@ -1,8 +1,8 @@
 //! HRANDFIELD: <https://redis.io/docs/latest/commands/hrandfield/>
 
 use crate::tips;
-use larder_engine::exec::dice;
-use larder_engine::exec::dice::{Dice, Sample};
+use larder_engine::exec::rng;
+use larder_engine::exec::rng::{RandomSample, SeededRng};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ProtocolVersion, ReplyBuffer};
 
@@ -25,7 +25,7 @@ pub static HRANDFIELD: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = Dice::new(context);
+    let mut dice = SeededRng::new(context);
     if args.len() == 2 {
         match context.read_hash(&args[1])? {
             Some(hash) => reply.bulk(hash.at(dice.below(hash.len())).0.bytes(&mut Default::default())),
@@ -33,7 +33,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
         return Ok(());
     }
-    let count = dice::count(&args[2])?;
+    let count = rng::count(&args[2])?;
     let with_values = match args.get(3) {
         Some(word) if args.len() == 4 && word.eq_ignore_ascii_case(b"WITHVALUES") => true,
         Some(_) => return Err(CommandError::Syntax),
@@ -46,10 +46,10 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    let sample = Sample::new(&mut dice, count, hash.len())?;
+    let sample = RandomSample::new(&mut dice, count, hash.len())?;
     let length = match &sample {
-        Sample::All => hash.len(),
-        Sample::Places(places) => places.len(),
+        RandomSample::All => hash.len(),
+        RandomSample::Positions(places) => places.len(),
     };
     let nested = with_values && reply.version() == ProtocolVersion::Resp3;
     reply.array_header(if with_values && !nested { 2 * length } else { length });
@@ -65,11 +65,11 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
     };
     match sample {
-        Sample::All => hash.pairs().for_each(show),
-        Sample::Places(places) if hash.is_indexed() || places.len() < dice::FEW => {
+        RandomSample::All => hash.pairs().for_each(show),
+        RandomSample::Positions(places) if hash.is_indexed() || places.len() < rng::FEW => {
             places.into_iter().for_each(|place| show(hash.at(place)));
         }
-        Sample::Places(places) => {
+        RandomSample::Positions(places) => {
             let pairs: Vec<_> = hash.pairs().collect();
             places.into_iter().for_each(|place| show(pairs[place]));
         }

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_is_met_while_others_come_and_go() {
+    fn a_scan_returns_all_stable_fields() {
         let mut bench = Bench::new();
         (0..700).for_each(|n| drop(bench.run(&format!("HSET h stays{n} {n}"))));
         let (mut cursor, mut seen, mut round) = (String::from("0"), HashSet::new(), 0);

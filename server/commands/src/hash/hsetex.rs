@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_arguments_are_refused() {
         Bench::new().expect(&[
             (
                 "HSETEX h EX 10 PX 10 FIELDS 1 a 1",

@@ -3,8 +3,8 @@
 use crate::testing::Bench;
 use bytes::BytesMut;
 use larder_base::clock::UnixMs;
-use larder_engine::internal::reap::REAP;
-use larder_keyspace::{Arriving, HashSeed, Keyspace};
+use larder_engine::internal::expire::REAP;
+use larder_keyspace::{HashSeed, Keyspace, SnapshotLoader};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -36,9 +36,9 @@ impl Model {
     }
 }
 
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (self.0 >> 33) % bound
@@ -50,26 +50,26 @@ impl Dice {
 }
 
 /// Two replicas that get the same writes, and the model.
-struct World {
-    copies: [Bench; 2],
+struct Harness {
+    replicas: [Bench; 2],
     model: Model,
-    dice: Dice,
+    rng: TestRng,
     /// How many different field names the key `large` gets.
     different: u64,
 }
 
-impl World {
+impl Harness {
     fn new(seed: u64, different: u64) -> Self {
-        Self { copies: [Bench::new(), Bench::new()], model: Model::default(), dice: Dice(seed), different }
+        Self { replicas: [Bench::new(), Bench::new()], model: Model::default(), rng: TestRng(seed), different }
     }
 
     fn now(&self) -> UnixMs {
-        self.copies[0].now
+        self.replicas[0].now
     }
 
     /// Runs a write on both replicas.
     fn write(&mut self, line: &str, reply: &str) {
-        for copy in &mut self.copies {
+        for copy in &mut self.replicas {
             assert_eq!(copy.run(line), reply, "{line}");
         }
     }
@@ -77,25 +77,25 @@ impl World {
     fn field(&mut self, key: &str) -> String {
         let different = if key == "large" { self.different } else { 12 };
         // In the hash `other`, some names are too long for a small hash.
-        let long = key == "other" && self.dice.below(60) == 0;
-        format!("{}{}", if long { "x".repeat(70) } else { "f".into() }, self.dice.below(different))
+        let long = key == "other" && self.rng.below(60) == 0;
+        format!("{}{}", if long { "x".repeat(70) } else { "f".into() }, self.rng.below(different))
     }
 
     fn value(&mut self) -> String {
-        match self.dice.below(3) {
-            0 => self.dice.below(1000).to_string(),
-            _ => format!("value{}", self.dice.below(1000)),
+        match self.rng.below(3) {
+            0 => self.rng.below(1000).to_string(),
+            _ => format!("value{}", self.rng.below(1000)),
         }
     }
 
     fn step(&mut self) {
         let now = self.now();
         self.model.pass(now);
-        let key = self.dice.one_of(&KEYS);
+        let key = self.rng.one_of(&KEYS);
         let (field, value) = (self.field(key), self.value());
         let old = self.model.get(key, &field).cloned();
-        let ttl = 1 + self.dice.below(400);
-        match self.dice.below(16) {
+        let ttl = 1 + self.rng.below(400);
+        match self.rng.below(16) {
             0..=3 => {
                 self.write(&format!("HSET {key} {field} {value}"), if old.is_none() { ":1|" } else { ":0|" });
                 self.model.set(key, &field, &value, None);
@@ -117,7 +117,7 @@ impl World {
                 self.write(&format!("HPERSIST {key} FIELDS 1 {field}"), &format!("*1|:{result}|"));
             }
             10 => {
-                let deadline = if self.dice.below(4) == 0 { now - 1 } else { now + ttl };
+                let deadline = if self.rng.below(4) == 0 { now - 1 } else { now + ttl };
                 self.write(&format!("HSETEX {key} PXAT {deadline} FIELDS 1 {field} {value}"), ":1|");
                 self.model.set(key, &field, &value, Some(deadline));
             }
@@ -127,7 +127,7 @@ impl World {
             }
             12 => {
                 let shown = old.as_ref().map_or("$-1|".into(), |(value, _)| format!("${}|{value}|", value.len()));
-                if self.dice.below(2) == 0 {
+                if self.rng.below(2) == 0 {
                     self.write(&format!("HGETEX {key} PX {ttl} FIELDS 1 {field}"), &format!("*1|{shown}"));
                     old.iter().for_each(|(value, _)| self.model.set(key, &field, value, Some(now + ttl)));
                 } else {
@@ -141,10 +141,10 @@ impl World {
                 self.write(&format!("HINCRBY {key} {field} 3"), &format!(":{}|", number + 3));
                 self.model.set(key, &field, &(number + 3).to_string(), old.and_then(|(_, deadline)| deadline));
             }
-            14 if self.dice.below(20) == 0 => {
-                let (from, to) = (key, self.dice.one_of(&KEYS));
+            14 if self.rng.below(20) == 0 => {
+                let (from, to) = (key, self.rng.one_of(&KEYS));
                 let Some(fields) = self.model.0.get(from).cloned().filter(|_| from != to) else { return };
-                if self.dice.below(2) == 0 {
+                if self.rng.below(2) == 0 {
                     self.write(&format!("COPY {from} {to} REPLACE"), ":1|");
                 } else {
                     self.write(&format!("RENAME {from} {to}"), "+OK|");
@@ -152,16 +152,16 @@ impl World {
                 }
                 self.model.0.insert(to.into(), fields);
             }
-            14 => self.reap(),
+            14 => self.remove_expired(),
             _ => {
-                let passed = self.dice.below(60);
-                self.copies.iter_mut().for_each(|copy| copy.now += passed);
+                let passed = self.rng.below(60);
+                self.replicas.iter_mut().for_each(|copy| copy.now += passed);
             }
         }
     }
 
     fn expire(&mut self, key: &str, field: &str, deadline: UnixMs) {
-        let condition = self.dice.one_of(&["", "", "", " NX", " XX", " GT", " LT"]);
+        let condition = self.rng.one_of(&["", "", "", " NX", " XX", " GT", " LT"]);
         let result = match self.model.get(key, field).cloned() {
             None => -2,
             Some((value, old)) => {
@@ -182,24 +182,24 @@ impl World {
     }
 
     /// Removes expired fields with REAP, as the leader does ten times a second.
-    fn reap(&mut self) {
-        let due = self.copies[0].keyspace.due(self.now(), 64);
+    fn remove_expired(&mut self) {
+        let due = self.replicas[0].keyspace.expired_keys(self.now(), 64);
         if due.is_empty() {
             return;
         }
         let mut words: Vec<&[u8]> = vec![b"REAP"];
         words.extend(due.iter().map(|(_, key)| key.as_slice()));
-        let replies = self.copies.each_mut().map(|copy| copy.call_args(&REAP, &words));
+        let replies = self.replicas.each_mut().map(|copy| copy.call_args(&REAP, &words));
         assert_eq!(replies[0], replies[1]);
     }
 
     /// Compares reads on the first replica with the model, then the replicas with each other: reads must not change
     /// anything.
-    fn look(&mut self) {
+    fn compare_reads(&mut self) {
         let now = self.now();
         self.model.pass(now);
         for key in KEYS {
-            let copy = &mut self.copies[0];
+            let copy = &mut self.replicas[0];
             let fields = self.model.0.get(key).cloned().unwrap_or_default();
             assert_eq!(copy.run(&format!("HLEN {key}")), format!(":{}|", fields.len()));
             assert_eq!(copy.run(&format!("EXISTS {key}")), format!(":{}|", usize::from(!fields.is_empty())));
@@ -213,7 +213,7 @@ impl World {
                 let at = deadline.map_or("-1".into(), |deadline| deadline.to_string());
                 assert_eq!(copy.run(&format!("HPEXPIRETIME {key} FIELDS 1 {field}")), format!("*1|:{at}|"));
             }
-            let gone = format!("f{}", self.dice.below(self.different));
+            let gone = format!("f{}", self.rng.below(self.different));
             if !fields.contains_key(&gone) {
                 assert_eq!(copy.run(&format!("HMGET {key} {gone}")), "*1|$-1|");
                 assert_eq!(copy.run(&format!("HTTL {key} FIELDS 1 {gone}")), "*1|:-2|");
@@ -228,7 +228,7 @@ impl World {
     fn scan(&mut self, key: &str) -> Vec<String> {
         let (mut cursor, mut seen) = (String::from("0"), Vec::new());
         loop {
-            let reply = self.copies[0].run(&format!("HSCAN {key} {cursor} COUNT 20 NOVALUES"));
+            let reply = self.replicas[0].run(&format!("HSCAN {key} {cursor} COUNT 20 NOVALUES"));
             let words: Vec<&str> = reply.split('|').collect();
             seen.extend(words[4..].iter().skip(1).step_by(2).map(|field| field.to_string()));
             cursor = words[2].into();
@@ -242,11 +242,11 @@ impl World {
 
     /// Checks that both replicas are equal, and so is a third one that loads a snapshot.
     fn alike(&mut self) {
-        self.copies.iter_mut().for_each(|copy| copy.keyspace.check_invariants());
-        let [one, other] = &mut self.copies;
+        self.replicas.iter_mut().for_each(|copy| copy.keyspace.check_invariants());
+        let [one, other] = &mut self.replicas;
         assert_eq!(one.keyspace.digest(), other.keyspace.digest());
-        one.keyspace.open_view();
-        let mut loaded = read_view(&mut one.keyspace);
+        one.keyspace.open_snapshot();
+        let mut loaded = read_snapshot_part(&mut one.keyspace);
         loaded.check_invariants();
         assert_eq!(loaded.digest(), one.keyspace.digest());
         assert_eq!(loaded.next_deadline(), one.keyspace.next_deadline());
@@ -254,58 +254,58 @@ impl World {
 
     /// Checks that a snapshot shows the time at which it was started, regardless of later changes.
     fn snapshot(&mut self) {
-        let digest = self.copies[0].keyspace.digest();
-        self.copies[0].keyspace.open_view();
+        let digest = self.replicas[0].keyspace.digest();
+        self.replicas[0].keyspace.open_snapshot();
         (0..40).for_each(|_| self.step());
-        self.reap();
-        let loaded = read_view(&mut self.copies[0].keyspace);
+        self.remove_expired();
+        let loaded = read_snapshot_part(&mut self.replicas[0].keyspace);
         assert_eq!(loaded.digest(), digest);
     }
 }
 
 /// Loads the rest of the open snapshot into a new keyspace, and closes the reader.
-fn read_view(from: &mut Keyspace) -> Keyspace {
-    let mut into = Arriving::new(HashSeed::default());
+fn read_snapshot_part(from: &mut Keyspace) -> Keyspace {
+    let mut into = SnapshotLoader::new(HashSeed::default());
     loop {
         let mut piece = BytesMut::new();
-        let more = from.read_view(2000, &mut piece);
+        let more = from.read_snapshot_part(2000, &mut piece);
         into.load(&piece, 1).expect("a piece");
         if !more {
             break;
         }
     }
-    drop(from.close_view());
+    drop(from.close_snapshot());
     into.finish().expect("all parts")
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn fields_pass_as_in_the_model(seed: u64, large: bool) {
-        let mut world = World::new(seed, if large { 1500 } else { 30 });
+    fn fields_expire_as_in_the_model(seed: u64, large: bool) {
+        let mut harness = Harness::new(seed, if large { 1500 } else { 30 });
         if large {
             // Starts with more fields than a small hash holds.
             for number in 0..700 {
-                world.write(&format!("HSET large f{number} {number}"), ":1|");
-                world.model.set("large", &format!("f{number}"), &number.to_string(), None);
+                harness.write(&format!("HSET large f{number} {number}"), ":1|");
+                harness.model.set("large", &format!("f{number}"), &number.to_string(), None);
             }
         }
         for round in 0..12 {
-            (0..120).for_each(|_| world.step());
+            (0..120).for_each(|_| harness.step());
             if round % 3 == 2 {
                 // Many fields expire at once, without being written to.
-                world.copies.iter_mut().for_each(|copy| copy.now += 300);
+                harness.replicas.iter_mut().for_each(|copy| copy.now += 300);
             }
-            world.look();
-            world.snapshot();
+            harness.compare_reads();
+            harness.snapshot();
         }
         // In the end all deadlines pass, and REAP removes the fields in slices.
-        world.copies.iter_mut().for_each(|copy| copy.now += 1000);
-        world.look();
+        harness.replicas.iter_mut().for_each(|copy| copy.now += 1000);
+        harness.compare_reads();
         for _ in 0..20 {
-            world.reap();
+            harness.remove_expired();
         }
-        world.look();
-        prop_assert!(world.copies[1].keyspace.next_deadline().is_none_or(|at| at > world.now()));
+        harness.compare_reads();
+        prop_assert!(harness.replicas[1].keyspace.next_deadline().is_none_or(|at| at > harness.now()));
     }
 }

@@ -40,7 +40,7 @@ fn plan(value: &[u8], observed: &[Observation], sparse_bytes: u32) -> Result<Pla
         let rises = |observation: &Observation| observation.count > dense::get(registers, observation.index);
         return Ok(if observed.iter().any(rises) { Plan::InPlace } else { Plan::Nothing });
     }
-    let mut copy = HyperLogLog::copy_of(value, sparse_bytes)?;
+    let mut copy = HyperLogLog::from_value(value, sparse_bytes)?;
     let mut changed = false;
     for observation in observed {
         changed |= copy.raise(*observation)?;

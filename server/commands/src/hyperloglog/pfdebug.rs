@@ -55,7 +55,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 /// Makes the HyperLogLog at `key` dense. Returns whether it was sparse.
 fn make_dense(context: &mut Context<'_>, key: &[u8]) -> Result<bool, CommandError> {
     let sparse_bytes = context.keyspace.limits().sparse_bytes;
-    let copy = context.string_for_write(key, |value| HyperLogLog::copy_of(value, sparse_bytes))?;
+    let copy = context.string_for_write(key, |value| HyperLogLog::from_value(value, sparse_bytes))?;
     let mut copy = copy.ok_or(NO_KEY)??;
     let sparse = copy.encoding() == Encoding::Sparse;
     if sparse {

@@ -96,14 +96,14 @@ pub(super) fn each(bytes: &[u8], mut visit: impl FnMut(usize, Run)) -> Result<()
 
 /// Where a run begins: the position of its first byte, and its first register.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Place {
+pub(super) struct RunPosition {
     at: usize,
     first: usize,
 }
 
 /// What [`raise`] did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Raised {
+pub(super) enum RaiseOutcome {
     /// Nothing: the register was high enough.
     Unchanged,
     /// The register was raised.
@@ -123,10 +123,10 @@ pub(super) fn raise(
     bytes: &mut Vec<u8>,
     Observation { index, count }: Observation,
     bytes_max: usize,
-    from: &mut Place,
-) -> Result<Raised, Corrupt> {
+    from: &mut RunPosition,
+) -> Result<RaiseOutcome, Corrupt> {
     if count > VALUE_MAX {
-        return Ok(Raised::NotSparse);
+        return Ok(RaiseOutcome::NotSparse);
     }
     let (mut place, mut before) = (*from, None);
     let run = loop {
@@ -137,10 +137,10 @@ pub(super) fn raise(
         // `from` stays two runs behind: joining starts one run back, so a run still begins at `from` afterwards.
         *from = before.unwrap_or(*from);
         before = Some(place);
-        place = Place { at: place.at + run.bytes, first: place.first + run.length };
+        place = RunPosition { at: place.at + run.bytes, first: place.first + run.length };
     };
     if run.value >= count {
-        return Ok(Raised::Unchanged);
+        return Ok(RaiseOutcome::Unchanged);
     }
     let mut split = Vec::with_capacity(5);
     let last = place.first + run.length - 1;
@@ -152,11 +152,11 @@ pub(super) fn raise(
         push(&mut split, run.value, last - index);
     }
     if split.len() > run.bytes && bytes.len() + split.len() - run.bytes > bytes_max {
-        return Ok(Raised::NotSparse);
+        return Ok(RaiseOutcome::NotSparse);
     }
     bytes.splice(place.at..place.at + run.bytes, split);
     join(bytes, before.unwrap_or(place).at);
-    Ok(Raised::Changed)
+    Ok(RaiseOutcome::Changed)
 }
 
 /// Joins equal neighbours among the first five runs from `at` on.
@@ -195,8 +195,8 @@ mod tests {
             let mut expected = vec![0; REGISTERS];
             for (index, count) in observed {
                 let higher = count > expected[index];
-                let raised = raise(&mut bytes, Observation { index, count }, 3000, &mut Place::default()).unwrap();
-                prop_assert_eq!(raised, if higher { Raised::Changed } else { Raised::Unchanged });
+                let raised = raise(&mut bytes, Observation { index, count }, 3000, &mut RunPosition::default()).unwrap();
+                prop_assert_eq!(raised, if higher { RaiseOutcome::Changed } else { RaiseOutcome::Unchanged });
                 expected[index] = expected[index].max(count);
             }
             prop_assert_eq!(registers(&bytes), expected);
@@ -204,18 +204,18 @@ mod tests {
 
         /// A search that continues from the last change gives the same bytes as one from the start.
         #[test]
-        fn ascending_order_may_go_on(
+        fn a_resumed_search_gives_the_same_bytes(
             before in prop::collection::vec((0usize..200, 1u8..4), 0..100),
             after in prop::collection::btree_map(0usize..200, 1u8..4, 0..100),
         ) {
             let mut bytes = empty();
             for (index, count) in before {
-                raise(&mut bytes, Observation { index, count }, 3000, &mut Place::default()).unwrap();
+                raise(&mut bytes, Observation { index, count }, 3000, &mut RunPosition::default()).unwrap();
             }
-            let (mut afresh, mut place) = (bytes.clone(), Place::default());
+            let (mut afresh, mut place) = (bytes.clone(), RunPosition::default());
             for (index, count) in after {
                 let observation = Observation { index, count };
-                let expected = raise(&mut afresh, observation, 3000, &mut Place::default()).unwrap();
+                let expected = raise(&mut afresh, observation, 3000, &mut RunPosition::default()).unwrap();
                 prop_assert_eq!(raise(&mut bytes, observation, 3000, &mut place).unwrap(), expected);
                 prop_assert_eq!(&bytes, &afresh);
             }
@@ -224,7 +224,7 @@ mod tests {
         #[test]
         fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..40), index in 0usize..REGISTERS, count in 1u8..52) {
             let mut changed = bytes.clone();
-            let _ = raise(&mut changed, Observation { index, count }, 3000, &mut Place::default());
+            let _ = raise(&mut changed, Observation { index, count }, 3000, &mut RunPosition::default());
             let _ = each(&bytes, |_, _| ());
         }
     }
@@ -233,11 +233,11 @@ mod tests {
     fn what_is_too_high_or_too_long_is_not_sparse() {
         let mut bytes = empty();
         let observation = Observation { index: 5, count: 33 };
-        assert_eq!(raise(&mut bytes, observation, 3000, &mut Place::default()), Ok(Raised::NotSparse));
+        assert_eq!(raise(&mut bytes, observation, 3000, &mut RunPosition::default()), Ok(RaiseOutcome::NotSparse));
         let observation = Observation { index: 5, count: 32 };
-        assert_eq!(raise(&mut bytes, observation, 3, &mut Place::default()), Ok(Raised::NotSparse));
+        assert_eq!(raise(&mut bytes, observation, 3, &mut RunPosition::default()), Ok(RaiseOutcome::NotSparse));
         assert_eq!(bytes, empty());
-        assert_eq!(raise(&mut bytes, observation, 4, &mut Place::default()), Ok(Raised::Changed));
+        assert_eq!(raise(&mut bytes, observation, 4, &mut RunPosition::default()), Ok(RaiseOutcome::Changed));
         assert_eq!(bytes, [4, 0xFC, 0x7F, 0xF9]);
     }
 }

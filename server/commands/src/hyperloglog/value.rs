@@ -4,7 +4,7 @@ use super::REGISTERS;
 use super::dense::{self, BYTES};
 use super::element::Observation;
 use super::estimate::Histogram;
-use super::sparse::{self, Place, Raised};
+use super::sparse::{self, RaiseOutcome, RunPosition};
 use larder_engine::CommandError;
 
 const MAGIC: &[u8] = b"HYLL";
@@ -102,7 +102,7 @@ pub(super) struct HyperLogLog {
     header: [u8; HEADER_BYTES],
     registers: Vec<u8>,
     encoding: Encoding,
-    place: Place,
+    place: RunPosition,
     /// Bytes of registers up to which it stays sparse.
     sparse_bytes_max: usize,
 }
@@ -113,7 +113,7 @@ impl HyperLogLog {
         let mut header = [0; HEADER_BYTES];
         header[..MAGIC.len()].copy_from_slice(MAGIC);
         header[ENCODING_AT] = Encoding::Sparse as u8;
-        let (registers, encoding, place) = (sparse::empty(), Encoding::Sparse, Place::default());
+        let (registers, encoding, place) = (sparse::empty(), Encoding::Sparse, RunPosition::default());
         Self { header, registers, encoding, place, sparse_bytes_max: registers_of(sparse_bytes) }
     }
 
@@ -121,13 +121,13 @@ impl HyperLogLog {
     ///
     /// # Errors
     /// If the value is no HyperLogLog, or is longer than a valid one can be.
-    pub(super) fn copy_of(value: &[u8], sparse_bytes: u32) -> Result<Self, CommandError> {
+    pub(super) fn from_value(value: &[u8], sparse_bytes: u32) -> Result<Self, CommandError> {
         let encoding = Encoding::of(value)?;
         let (header, registers) = value.split_first_chunk().ok_or(NOT_ONE)?;
         if registers.len() > sparse::BYTES_MAX {
             return Err(Corrupt.into());
         }
-        let (header, registers, place) = (*header, registers.to_vec(), Place::default());
+        let (header, registers, place) = (*header, registers.to_vec(), RunPosition::default());
         Ok(Self { header, registers, encoding, place, sparse_bytes_max: registers_of(sparse_bytes) })
     }
 
@@ -154,7 +154,7 @@ impl HyperLogLog {
 
     /// Raises a register to the observed count if it is lower. Returns whether it was.
     pub(super) fn raise(&mut self, observation: Observation) -> Result<bool, Corrupt> {
-        self.place = Place::default();
+        self.place = RunPosition::default();
         self.raise_next(observation)
     }
 
@@ -162,9 +162,9 @@ impl HyperLogLog {
     fn raise_next(&mut self, observation: Observation) -> Result<bool, Corrupt> {
         if self.encoding == Encoding::Sparse {
             match sparse::raise(&mut self.registers, observation, self.sparse_bytes_max, &mut self.place)? {
-                Raised::Unchanged => return Ok(false),
-                Raised::Changed => return Ok(true),
-                Raised::NotSparse => self.make_dense()?,
+                RaiseOutcome::Unchanged => return Ok(false),
+                RaiseOutcome::Changed => return Ok(true),
+                RaiseOutcome::NotSparse => self.make_dense()?,
             }
         }
         Ok(dense::raise(&mut self.registers, observation))
@@ -172,7 +172,7 @@ impl HyperLogLog {
 
     /// Raises every register that is lower than in `registers`.
     pub(super) fn raise_all(&mut self, registers: &[u8; REGISTERS]) -> Result<(), Corrupt> {
-        self.place = Place::default();
+        self.place = RunPosition::default();
         for (index, count) in registers.iter().enumerate().filter(|(_, count)| **count > 0) {
             self.raise_next(Observation { index, count: *count })?;
         }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused() {
+    fn other_strings_are_refused() {
         let value = HyperLogLog::new(3000).to_value(false);
         let cut = |length: usize| Encoding::of(&value[..length]);
         assert_eq!(cut(15), Err(NOT_ONE));

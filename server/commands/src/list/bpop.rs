@@ -98,7 +98,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn the_first_list_that_is_there_gives() {
+    fn pops_from_the_first_non_empty_list() {
         Bench::new().expect(&[
             ("BLPOP a b 0", "*-1|"),
             ("RPUSH b 1 2 3 4", ":4|"),

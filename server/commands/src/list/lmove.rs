@@ -58,7 +58,7 @@ pub(super) fn shift(
         return Ok(());
     }
     context.peek_list(source)?;
-    context.drop_due(destination);
+    context.drop_expired(destination);
     context.peek_list(destination)?;
     if source == destination {
         context.edit_list(source, OrCreate::No, |list| {

@@ -1,6 +1,6 @@
 //! LPOS: <https://redis.io/docs/latest/commands/lpos/>
 
-use larder_engine::exec::{dice, number};
+use larder_engine::exec::{number, rng};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::listpack::{Element, Needle};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -38,7 +38,7 @@ impl Options {
         while let Some(word) = words.next() {
             let value = words.next().ok_or(CommandError::Syntax)?;
             if word.eq_ignore_ascii_case(b"RANK") {
-                options.rank = dice::count(value)?;
+                options.rank = rng::count(value)?;
                 if options.rank == 0 {
                     return Err(RANK_ZERO);
                 }

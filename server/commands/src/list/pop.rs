@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_list_that_is_there_gives() {
+    fn pops_from_the_first_non_empty_list() {
         Bench::new().expect(&[
             ("LMPOP 2 a b LEFT", "*-1|"),
             ("RPUSH b 1 2 3", ":3|"),

@@ -1,7 +1,7 @@
 //! PUBLISH and SPUBLISH: <https://redis.io/docs/latest/commands/publish/>
 
 use super::BASE;
-use larder_engine::bus::feed::Sender;
+use larder_engine::bus::send_queue::Backpressure;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::pubsub::delivery::{counts_all_nodes, send};
 use larder_engine::pubsub::subscriptions::Topic;
@@ -18,7 +18,7 @@ pub static PUBLISH: CommandSpec = CommandSpec {
     complexity: "O(N+M), N subscribers of the channel, M patterns",
     paused_as_write: true,
     channels: Channels::First,
-    answers_late: true,
+    has_deferred_reply: true,
     in_scripts: InScripts::Publish(Topic::Channel),
     handler: Handler::Connection(|context, args, reply| publish(context, args, reply, Topic::Channel)),
     ..BASE
@@ -44,14 +44,14 @@ fn publish(
     reply: &mut ReplyBuffer,
     topic: Topic,
 ) -> Result<Flow, CommandError> {
-    let (here, told) = send(&**context.node, (topic, &args[1], &args[2]), Sender::Waits);
-    if !told.is_awaited() {
+    let (here, pending) = send(&**context.node, (topic, &args[1], &args[2]), Backpressure::Waits);
+    if !pending.is_awaited() {
         reply.integer(here as i64);
         return Ok(Flow::Done);
     }
     let counts_all = counts_all_nodes(topic, context.session.port);
     Ok(Flow::Wait(Box::pin(async move {
-        let there = told.arrived().await;
+        let there = pending.arrived().await;
         let mut reply = ReplyBuffer::default();
         reply.integer((here + if counts_all { there } else { 0 }) as i64);
         reply.take()

@@ -1,7 +1,7 @@
 //! SUBSCRIBE, PSUBSCRIBE and SSUBSCRIBE: <https://redis.io/docs/latest/commands/subscribe/>
 
 use super::BASE;
-use larder_engine::bus::other_nodes::Told;
+use larder_engine::bus::peers::PendingAcks;
 use larder_engine::client::session::PortKind;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::pubsub::subscriptions::Topic;
@@ -17,7 +17,7 @@ pub static SUBSCRIBE: CommandSpec = CommandSpec {
     summary: "Receive the messages that are published to these channels, on any node.",
     complexity: "O(N), N channels",
     for_subscribers: true,
-    answers_late: true,
+    has_deferred_reply: true,
     channels: Channels::Names,
     handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::Channel)),
     ..BASE
@@ -54,16 +54,16 @@ fn subscribe(
 ) -> Result<Flow, CommandError> {
     let (client, clients) = (&context.session.client, context.node.clients());
     let (word, mut confirmations) = (format!("{}subscribe", prefix(topic)), ReplyBuffer::new(reply.version()));
-    let mut told = Told::default();
+    let mut pending = PendingAcks::default();
     if context.session.port == PortKind::Cluster && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
         client.open_inbox().follow_led_partitions(&context.node.topology());
     }
     for name in args.from(1).iter() {
-        told = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(told);
+        pending = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(pending);
         confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
     }
     context.session.note_subscriptions();
-    Ok(told.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
+    Ok(pending.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
 }
 
 /// What the names of a topic's commands begin with.

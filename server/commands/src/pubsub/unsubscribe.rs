@@ -1,7 +1,7 @@
 //! UNSUBSCRIBE, PUNSUBSCRIBE and SUNSUBSCRIBE: <https://redis.io/docs/latest/commands/unsubscribe/>
 
 use super::subscribe::{PSUBSCRIBE, SSUBSCRIBE, SUBSCRIBE, confirm, prefix};
-use larder_engine::bus::other_nodes::Told;
+use larder_engine::bus::peers::PendingAcks;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::pubsub::subscriptions::Topic;
 use larder_engine::spec::Channels;
@@ -47,11 +47,11 @@ fn unsubscribe(
 ) -> Result<Flow, CommandError> {
     let (client, in_exec) = (&context.session.client, context.session.in_exec);
     let word = format!("{}unsubscribe", prefix(topic));
-    let (clients, mut told) = (context.node.clients(), Told::default());
+    let (clients, mut pending) = (context.node.clients(), PendingAcks::default());
     let confirmations = &mut ReplyBuffer::new(reply.version());
     let mut end = |name: &[u8]| {
         if let Some(later) = clients.subscriptions.remove((topic, name), client, &clients.other_nodes) {
-            told = later;
+            pending = later;
         }
         // Queued messages precede the confirmation. In EXEC's reply they would be taken for its elements, so there they
         // follow it.
@@ -70,5 +70,5 @@ fn unsubscribe(
         }
     }
     context.session.note_subscriptions();
-    Ok(told.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
+    Ok(pending.confirm(reply, |reply| reply.raw(confirmations.as_slice())))
 }

@@ -4,13 +4,13 @@ use super::BASE;
 use larder_base::clock;
 use larder_engine::exec::number;
 use larder_engine::scripting::functions::{Library, Loader};
+use larder_engine::scripting::propagation;
 use larder_engine::scripting::runner::{Permits, Runner, holds_all};
 use larder_engine::scripting::scripts::{Script, Scripts};
-use larder_engine::scripting::sharing;
 use larder_engine::scripting::vm::with_vm;
 use larder_engine::{CommandError, CommandSpec, Context, Handler, KeyAccess, Work};
 use larder_lua::shebang::ScriptFlags;
-use larder_lua::{Failure, Registered};
+use larder_lua::{Failure, FunctionInfo};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use std::sync::Arc;
 
@@ -78,7 +78,7 @@ pub(super) fn learn(scripts: &Scripts, text: &[u8], loaded: bool) -> Result<Arc<
     with_vm(scripts, |vm| vm.compile(script.number, script.code()))?.map_err(does_not_compile)?;
     let (script, is_new) = scripts.keep(script, loaded);
     if is_new {
-        scripts.outbox.push(sharing::tell(&script));
+        scripts.outbox.push(propagation::add_request(&script));
     }
     Ok(script)
 }
@@ -109,9 +109,9 @@ fn evalsha(
 ) -> Result<(), CommandError> {
     let keys = count_keys(args)?;
     let scripts = context.scripts.ok_or(NO_SCRIPTS)?;
-    let script = scripts.by_digest(&args[1]).ok_or(match context.may_begin_again {
+    let script = scripts.by_digest(&args[1]).ok_or(match context.may_restart_offloaded {
         // Another node may have the script.
-        true => CommandError::BeginAgain,
+        true => CommandError::RestartOffloaded,
         false => CommandError::text("NOSCRIPT No matching script. Please use EVAL."),
     })?;
     run(context, scripts, Code::Script(&script), (args, keys), writes, reply)
@@ -143,7 +143,7 @@ pub(super) fn check_count(count: i64, args: Args<'_>) -> Result<usize, CommandEr
 #[derive(Clone, Copy)]
 pub(super) enum Code<'a> {
     Script(&'a Script),
-    Function(&'a Library, &'a Registered),
+    Function(&'a Library, &'a FunctionInfo),
 }
 
 impl Code<'_> {
@@ -201,8 +201,8 @@ pub(super) fn run(
         ));
     }
     let slow = if let Code::Script(script) = code { script.is_slow() } else { false };
-    if slow && context.may_begin_again {
-        return Err(CommandError::BeginAgain);
+    if slow && context.may_restart_offloaded {
+        return Err(CommandError::RestartOffloaded);
     }
     let keys = args.between(COUNT + 1, COUNT + 1 + keys);
     let arguments = args.from(COUNT + 1 + keys.len());
@@ -226,7 +226,7 @@ pub(super) fn run(
         script.cost(spent);
     }
     if again {
-        return Err(CommandError::BeginAgain);
+        return Err(CommandError::RestartOffloaded);
     }
     if let (Some(elsewhere), Some(node)) = (elsewhere, scripts.node()) {
         let command = if let Code::Script(_) = code { "eval" } else { "fcall" };

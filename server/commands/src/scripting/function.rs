@@ -6,7 +6,7 @@ use crate::tips;
 use larder_engine::exec::glob;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::scripting::functions::Library;
-use larder_engine::scripting::sharing;
+use larder_engine::scripting::propagation;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::Arc;
@@ -175,7 +175,7 @@ fn restore(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuf
         Some(b"replace") => (true, true),
         Some(_) => return Err(POLICY),
     };
-    let opened = larder_rdb::open(&args[2], larder_rdb::Accepted::AnyVersion)
+    let opened = larder_rdb::open(&args[2], larder_rdb::PayloadVersions::AnyVersion)
         .ok_or(CommandError::text("ERR DUMP payload version or checksum are wrong"))?;
     let mut reader = larder_rdb::Reader::new(opened.body);
     let mut libraries = Vec::new();
@@ -266,5 +266,5 @@ fn stats(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
 
 fn kill(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let node = Arc::clone(context.node);
-    Ok(Flow::Wait(Box::pin(async move { sharing::kill(&node, true).await.reply(true) })))
+    Ok(Flow::Wait(Box::pin(async move { propagation::kill(&node, true).await.reply(true) })))
 }

@@ -1,15 +1,15 @@
 //! How FUNCTION LOAD, RESTORE, DELETE and FLUSH change the libraries of the cluster.
 
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::{BYTES_MAX, Libraries};
 use larder_base::shared_map::SharedMap;
 use larder_base::text::Text;
 use larder_engine::CommandError;
 use larder_engine::client::session::PortKind;
-use larder_engine::node::agreement::agree;
+use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::scripting::functions::{Functions, Library};
-use larder_engine::scripting::sharing;
+use larder_engine::scripting::propagation;
 use larder_protocol::ReplyBuffer;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Edit {
     async fn commit(&self, node: &Arc<dyn NodePort>, port: PortKind) -> Result<(), CommandError> {
         let scripts = &node.clients().scripts;
         let next = || {
-            scripts.hear(&node.libraries());
+            scripts.install(&node.libraries());
             let before = scripts.functions();
             let texts = self.applied(&before, |name| port == PortKind::Cluster && before.repeats.is_expected(name))?;
             match texts.bytes() > BYTES_MAX {
@@ -53,15 +53,15 @@ impl Edit {
             }
         };
         let libraries = agree("functions", &scripts.changes, next, |libraries| node.set_libraries(libraries)).await?;
-        scripts.hear(&libraries);
+        scripts.install(&libraries);
         let names = match self {
             Self::Add { libraries, .. } => Some(libraries.iter().map(|one| one.name.clone().into_bytes()).collect()),
             Self::Delete(name) => Some(vec![name.clone()]),
             Self::Reset(_) => None,
         };
         scripts.functions().repeats.acknowledged(names.as_deref());
-        if node.level() < Level::LIBRARY_CHANGES {
-            sharing::tell_libraries(node, &libraries).await;
+        if node.level() < FeatureLevel::LIBRARY_CHANGES {
+            propagation::send_libraries(node, &libraries).await;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use super::{BASE, eval};
 use crate::tips;
 use futures::FutureExt;
 use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::scripting::sharing;
+use larder_engine::scripting::propagation;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::Arc;
@@ -102,7 +102,7 @@ fn exists(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuff
         let mut reply = ReplyBuffer::default();
         reply.array_header(digests.len());
         for digest in digests {
-            reply.integer(i64::from(sharing::find(&node, &digest).await.is_some()));
+            reply.integer(i64::from(propagation::find(&node, &digest).await.is_some()));
         }
         reply.take()
     })))
@@ -119,21 +119,21 @@ fn flush(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffe
     }
     context.node.clients().scripts.flush();
     let node = Arc::clone(context.node);
-    Ok(Flow::Wait(Box::pin(async move { sharing::flush(&node).map(|()| ok()).await })))
+    Ok(Flow::Wait(Box::pin(async move { propagation::flush(&node).map(|()| ok()).await })))
 }
 
 fn kill(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let node = Arc::clone(context.node);
-    Ok(Flow::Wait(Box::pin(async move { sharing::kill(&node, false).await.reply(false) })))
+    Ok(Flow::Wait(Box::pin(async move { propagation::kill(&node, false).await.reply(false) })))
 }
 
 fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let script = eval::learn(&context.node.clients().scripts, &args[2], true)?;
     // The other nodes have the script before the client gets its digest.
-    let told = context.node.ask_other_nodes(sharing::tell(&script));
+    let replies = context.node.ask_other_nodes(propagation::add_request(&script));
     Ok(Flow::Wait(Box::pin(async move {
-        if let Some(told) = told {
-            told.await;
+        if let Some(replies) = replies {
+            replies.await;
         }
         let mut reply = ReplyBuffer::default();
         reply.bulk(&script.digest);

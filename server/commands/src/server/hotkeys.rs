@@ -5,7 +5,7 @@ use crate::tips;
 use bytes::Bytes;
 use larder_engine::bus::exchange::{answer_with, ask};
 use larder_engine::client::session::PortKind;
-use larder_engine::exec::key_costs::{Cost, Plan, Report};
+use larder_engine::exec::key_costs::{HotKeysOptions, HotKeysReport, KeyCost};
 use larder_engine::exec::number;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
@@ -95,8 +95,8 @@ fn syntax(text: &'static str) -> CommandError {
 }
 
 /// Reads START's arguments.
-fn parse(args: Args<'_>, port: PortKind) -> Result<Plan, CommandError> {
-    let mut plan = Plan { count: SHOWN, ratio: 1, ..Plan::default() };
+fn parse(args: Args<'_>, port: PortKind) -> Result<HotKeysOptions, CommandError> {
+    let mut plan = HotKeysOptions { count: SHOWN, ratio: 1, ..HotKeysOptions::default() };
     let is = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
     let positive = |at: usize, error: &'static str| {
         let number = args.get(at).and_then(|text| number::integer(text).ok()).filter(|number| *number > 0);
@@ -185,17 +185,17 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
 fn get(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let reports = ask(context, Bytes::from_static(&[REQUEST, REPORTS]));
     Ok(answer_with(reports, reply, |replies, out| {
-        let mut reports = replies.iter().filter_map(|reply| serde_json::from_slice::<Report>(reply).ok());
+        let mut reports = replies.iter().filter_map(|reply| serde_json::from_slice::<HotKeysReport>(reply).ok());
         let Some(mut sum) = reports.next() else { return out.null() };
         reports.for_each(|report| sum.add(report));
         show(&sum, out);
     }))
 }
 
-fn show(report: &Report, out: &mut ReplyBuffer) {
+fn show(report: &HotKeysReport, out: &mut ReplyBuffer) {
     let plan = &report.plan;
     let [all, chosen, sampled] = report.costs;
-    let us = |cost: Cost| cost.ns / 1000;
+    let us = |cost: KeyCost| cost.ns / 1000;
     let mut numbers = Vec::new();
     let (has_slots, is_sample) = (!plan.slots.is_empty(), plan.ratio > 1);
     if has_slots && is_sample {
@@ -215,8 +215,8 @@ fn show(report: &Report, out: &mut ReplyBuffer) {
     numbers.push(("collection-start-time-unix-ms", report.began_unix_ms));
     numbers.push(("collection-duration-ms", report.lasted_ms));
     if plan.time {
-        numbers.push(("total-cpu-time-user-ms", report.processor_ms[0]));
-        numbers.push(("total-cpu-time-sys-ms", report.processor_ms[1]));
+        numbers.push(("total-cpu-time-user-ms", report.cpu_ms[0]));
+        numbers.push(("total-cpu-time-sys-ms", report.cpu_ms[1]));
     }
     if plan.traffic {
         numbers.push(("total-net-bytes", all.bytes));
@@ -244,9 +244,9 @@ fn show(report: &Report, out: &mut ReplyBuffer) {
 fn show_top(name: &str, top: &[(&[u8], u64)], out: &mut ReplyBuffer) {
     out.bulk(name.as_bytes());
     out.array_header(2 * top.len());
-    for (key, figure) in top {
+    for (key, stat) in top {
         out.bulk(key);
-        out.integer(*figure as i64);
+        out.integer(*stat as i64);
     }
 }
 
@@ -269,7 +269,7 @@ mod tests {
     use larder_engine::client::session::PortKind;
 
     #[test]
-    fn a_count_is_started_once_and_looked_at() {
+    fn a_collection_is_started_once_and_reported() {
         let node = StubNode::new();
         let mut session = node.connect(PortKind::Client);
         let mut run = |line: &str| node.run(&mut session, line);

@@ -6,10 +6,10 @@
 use super::SERVER;
 use crate::generic::memory_usage::MEMORY_USAGE;
 use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow, MemoryFigures};
+use larder_engine::node::{ConnectionContext, Flow, MemoryStats};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
-use larder_keyspace::{give_back_freed, reclaim};
+use larder_keyspace::{reclaim, release_freed_memory};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
 pub static MEMORY: CommandSpec = CommandSpec {
@@ -71,7 +71,7 @@ fn doctor(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuf
     Ok(Flow::Done)
 }
 
-fn diagnose(memory: &MemoryFigures, limit: u64, clients: u64) -> String {
+fn diagnose(memory: &MemoryStats, limit: u64, clients: u64) -> String {
     if memory.used < SMALL_BYTES {
         return "There is too little data here to judge by.\n".into();
     }
@@ -101,7 +101,7 @@ fn purge(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) ->
     let reply = reply.take();
     // It may take some milliseconds.
     Ok(Flow::Wait(Box::pin(async move {
-        let _ = tokio::task::spawn_blocking(give_back_freed).await;
+        let _ = tokio::task::spawn_blocking(release_freed_memory).await;
         reply
     })))
 }
@@ -162,7 +162,7 @@ mod tests {
     use larder_engine::client::session::PortKind;
 
     #[test]
-    fn figures_are_those_of_the_node() {
+    fn stats_are_those_of_the_node() {
         let node = StubNode::new();
         let mut session = node.connect(PortKind::Client);
         let stats = node.run(&mut session, "MEMORY STATS");
@@ -184,9 +184,8 @@ mod tests {
         session.version = larder_protocol::ProtocolVersion::Resp3;
         assert!(node.run(&mut session, "MEMORY STATS").contains("peak.percentage\r\n,50\r\n"));
         assert!(node.run(&mut session, "MEMORY DOCTOR").contains("too little data"));
-        let figures =
-            MemoryFigures { used: 100 << 20, peak: 200 << 20, resident: Some(200 << 20), ..Default::default() };
-        let report = diagnose(&figures, 50 << 20, 1);
+        let stats = MemoryStats { used: 100 << 20, peak: 200 << 20, resident: Some(200 << 20), ..Default::default() };
+        let report = diagnose(&stats, 50 << 20, 1);
         assert!(
             report.contains("At its peak") && report.contains("1.4 times") && report.contains("than maxmemory allows")
         );

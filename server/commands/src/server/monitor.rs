@@ -19,6 +19,6 @@ fn monitor(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBu
     if context.session.in_exec {
         return Err(CommandError::text("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
-    let told = context.node.clients().monitor(&context.session.client);
-    Ok(told.confirm(reply, ReplyBuffer::ok))
+    let pending = context.node.clients().monitor(&context.session.client);
+    Ok(pending.confirm(reply, ReplyBuffer::ok))
 }

@@ -10,7 +10,7 @@ use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 /// Opcode of the peer request that stops replication from an external server.
-const ALONE: u8 = 100;
+const STOP_REPLICATING: u8 = 100;
 
 const FOLLOW: CommandSpec = CommandSpec {
     name: "replicaof",
@@ -52,17 +52,17 @@ fn replicaof(
         return Ok(Flow::Done);
     }
     // The cluster follows one server at most.
-    let told = context.node.ask_other_nodes(Bytes::from_static(&[ALONE]));
+    let replies = context.node.ask_other_nodes(Bytes::from_static(&[STOP_REPLICATING]));
     context.node.follow(source, context.session.user_name()).map_err(|reason| CommandError::Other(reason.into()))?;
     reply.ok();
-    let Some(told) = told else { return Ok(Flow::Done) };
+    let Some(replies) = replies else { return Ok(Flow::Done) };
     let ok = reply.take();
-    Ok(Flow::Wait(told.map(move |_| ok).boxed()))
+    Ok(Flow::Wait(replies.map(move |_| ok).boxed()))
 }
 
 /// Handles a peer request to stop replicating; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    (request == [ALONE]).then(|| Bytes::copy_from_slice(&[u8::from(node.follow(None, b"").is_ok())]))
+    (request == [STOP_REPLICATING]).then(|| Bytes::copy_from_slice(&[u8::from(node.follow(None, b"").is_ok())]))
 }
 
 #[cfg(test)]

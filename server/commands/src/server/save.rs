@@ -5,7 +5,7 @@ use crate::connection::arguments::is;
 use crate::tips;
 use futures::FutureExt;
 use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow, SaveOrder};
+use larder_engine::node::{CheckpointRequest, ConnectionContext, Flow};
 use larder_engine::spec::{InScripts, table};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -63,14 +63,14 @@ pub fn writes(stats: &Stats) -> u64 {
 }
 
 fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    begin(context, SaveOrder::Wait, reply, |reply, _| reply.ok())
+    begin(context, CheckpointRequest::Wait, reply, |reply, _| reply.ok())
 }
 
 fn bgsave(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     if args.len() > 2 || args.get(1).is_some_and(|word| !is(word, "SCHEDULE")) {
         return Err(CommandError::Syntax);
     }
-    let order = if args.len() == 2 { SaveOrder::Queue } else { SaveOrder::Begin };
+    let order = if args.len() == 2 { CheckpointRequest::Queue } else { CheckpointRequest::Begin };
     begin(context, order, reply, |reply, begun| {
         reply.simple(if begun { "Background saving started" } else { "Background saving scheduled" });
     })
@@ -81,7 +81,7 @@ fn bgrewriteaof(
     _: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    begin(context, SaveOrder::Queue, reply, |reply, begun| {
+    begin(context, CheckpointRequest::Queue, reply, |reply, begun| {
         let state = if begun { "started" } else { "scheduled" };
         reply.simple(&format!("Background append only file rewriting {state}"));
     })
@@ -89,7 +89,7 @@ fn bgrewriteaof(
 
 fn begin(
     context: &ConnectionContext<'_>,
-    order: SaveOrder,
+    order: CheckpointRequest,
     reply: &ReplyBuffer,
     done: fn(&mut ReplyBuffer, bool),
 ) -> Result<Flow, CommandError> {

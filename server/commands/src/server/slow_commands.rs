@@ -1,7 +1,7 @@
 //! The slow commands of all nodes for display to operators: with their keys, but without values.
 
 use crate::cluster::larder::top::text;
-use larder_engine::client::logged_commands::{Remembered, of_all_nodes};
+use larder_engine::client::logged_commands::{CommandLogEntry, of_all_nodes};
 use larder_engine::node::NodePort;
 use larder_engine::spec::key_positions::{can_find_keys, key_positions};
 use larder_engine::spec::lookup::Lookup;
@@ -24,7 +24,7 @@ pub struct SlowCommand {
 pub async fn latest(node: &dyn NodePort, count: usize) -> Vec<SlowCommand> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let commands = of_all_nodes(node).await;
-    let shown = |command: &Remembered| SlowCommand {
+    let shown = |command: &CommandLogEntry| SlowCommand {
         command: named(&command.args),
         microseconds: command.amount,
         age_seconds: now.saturating_sub(command.unix_seconds),

@@ -13,7 +13,7 @@
 
 use super::SERVER;
 use crate::connection::arguments::is;
-use larder_engine::client::session::WantedFile;
+use larder_engine::client::session::SyncOptions;
 use larder_engine::node::{ConnectionContext, Flow, SentKeys};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -53,8 +53,8 @@ fn replconf(
     if args.len().is_multiple_of(2) {
         return Err(CommandError::Syntax);
     }
-    context.session.wanted_file.slots = None;
-    let mut wanted = context.session.wanted_file.clone();
+    context.session.sync_options.slots = None;
+    let mut wanted = context.session.sync_options.clone();
     for at in (1..args.len()).step_by(2) {
         let (option, value) = (&args[at], &args[at + 1]);
         match () {
@@ -71,17 +71,17 @@ fn replconf(
             () => return Err(NOT_FOLLOWED),
         }
     }
-    context.session.wanted_file = wanted;
+    context.session.sync_options = wanted;
     reply.ok();
     Ok(Flow::Done)
 }
 
 fn sync(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let keys = match &context.session.wanted_file {
-        WantedFile { alone: true, functions_only: true, .. } => SentKeys::None,
-        WantedFile { alone: true, .. } => SentKeys::All,
-        WantedFile { slots: Some(slots), .. } => SentKeys::OfSlots(slots.clone()),
-        WantedFile { .. } => return Err(NOT_FOLLOWED),
+    let keys = match &context.session.sync_options {
+        SyncOptions { alone: true, functions_only: true, .. } => SentKeys::None,
+        SyncOptions { alone: true, .. } => SentKeys::All,
+        SyncOptions { slots: Some(slots), .. } => SentKeys::OfSlots(slots.clone()),
+        SyncOptions { .. } => return Err(NOT_FOLLOWED),
     };
     let sent = context.node.send_items(&context.session.client, context.session.user_name(), keys);
     sent.map_err(|reason| CommandError::Other(reason.into()))?;
@@ -94,7 +94,7 @@ mod tests {
     use larder_engine::client::session::PortKind;
 
     #[test]
-    fn only_who_wants_the_file_alone_gets_it() {
+    fn sync_requires_rdb_only() {
         let node = StubNode::new();
         let mut session = node.connect(PortKind::Client);
         let mut expect = |line: &str, expected: &str| {

@@ -4,7 +4,7 @@ use crate::tips;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, Work};
 use larder_keyspace::collections::set::SetRef;
-use larder_keyspace::{Built, ValueRef};
+use larder_keyspace::{DetachedCollection, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static SDIFF: CommandSpec = CommandSpec {
@@ -172,7 +172,7 @@ fn subtract(sets: &[Option<SetRef<'_>>], visit: &mut dyn FnMut(&[u8]) -> bool) {
 }
 
 /// Builds the result as a new set.
-fn build(operation: Operation, context: &Context<'_>, sets: &[Option<SetRef<'_>>]) -> Built {
+fn build(operation: Operation, context: &Context<'_>, sets: &[Option<SetRef<'_>>]) -> DetachedCollection {
     context.build_set(|result| {
         let mut add = |member: &[u8]| {
             if result.read().len() == 0 {

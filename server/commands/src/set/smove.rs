@@ -28,7 +28,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         return Ok(());
     }
     context.peek_set(from)?;
-    context.drop_due(to);
+    context.drop_expired(to);
     context.peek_set(to)?;
     if from == to {
         let found = context.peek_set(from)?.is_some_and(|set| set.contains(member));

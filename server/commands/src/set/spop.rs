@@ -1,8 +1,8 @@
 //! SPOP: <https://redis.io/docs/latest/commands/spop/>
 
 use crate::tips;
-use larder_engine::exec::dice::Dice;
 use larder_engine::exec::number;
+use larder_engine::exec::rng::SeededRng;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -25,7 +25,7 @@ pub static SPOP: CommandSpec = CommandSpec {
 };
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = Dice::new(context);
+    let mut dice = SeededRng::new(context);
     if args.len() == 2 {
         let popped = context.edit_set(&args[1], OrCreate::No, |set| {
             set.take(dice.below(set.read().len()), |member| reply.bulk(member));

@@ -1,8 +1,8 @@
 //! SRANDMEMBER: <https://redis.io/docs/latest/commands/srandmember/>
 
 use crate::tips;
-use larder_engine::exec::dice;
-use larder_engine::exec::dice::{Dice, Sample};
+use larder_engine::exec::rng;
+use larder_engine::exec::rng::{RandomSample, SeededRng};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::listpack::Element;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -26,7 +26,7 @@ pub static SRANDMEMBER: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = Dice::new(context);
+    let mut dice = SeededRng::new(context);
     let mut text = Default::default();
     if args.len() == 2 {
         match context.read_set(&args[1])? {
@@ -38,20 +38,20 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
     if args.len() > 3 {
         return Err(CommandError::Syntax);
     }
-    let count = dice::count(&args[2])?;
+    let count = rng::count(&args[2])?;
     let Some(set) = context.read_set(&args[1])?.filter(|_| count != 0) else {
         reply.array_header(0);
         return Ok(());
     };
-    match Sample::new(&mut dice, count, set.len())? {
-        Sample::All => {
+    match RandomSample::new(&mut dice, count, set.len())? {
+        RandomSample::All => {
             reply.array_header(set.len());
             set.members().for_each(|member| reply.bulk(member.bytes(&mut text)));
         }
-        Sample::Places(places) => {
+        RandomSample::Positions(places) => {
             reply.array_header(places.len());
             let mut show = |member: Element<'_>| reply.bulk(member.bytes(&mut text));
-            if set.is_indexed() || places.len() < dice::FEW {
+            if set.is_indexed() || places.len() < rng::FEW {
                 places.into_iter().for_each(|place| show(set.at(place)));
             } else {
                 let members: Vec<_> = set.members().collect();

@@ -1,13 +1,13 @@
 //! ZUNION, ZINTER, ZDIFF, their STORE forms and ZINTERCARD: <https://redis.io/docs/latest/commands/zunion/>
 
 use super::score;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::listpack::Element;
 use larder_keyspace::collections::set::SetRef;
 use larder_keyspace::collections::sorted_set::SortedSetRef;
-use larder_keyspace::{Built, ValueRef};
+use larder_keyspace::{DetachedCollection, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ProtocolVersion, ReplyBuffer};
 
 pub static ZDIFF: CommandSpec = CommandSpec {
@@ -229,7 +229,7 @@ impl<'a> Query<'a> {
                         b"SUM" => Aggregate::Sum,
                         b"MIN" => Aggregate::Min,
                         b"MAX" => Aggregate::Max,
-                        b"COUNT" if context.level >= Level::LATER_COMMANDS => Aggregate::Count,
+                        b"COUNT" if context.level >= FeatureLevel::LATER_COMMANDS => Aggregate::Count,
                         _ => return Err(CommandError::Syntax),
                     };
                 }
@@ -328,7 +328,7 @@ impl Source<'_> {
 }
 
 /// Builds the result as a new sorted set.
-fn build(operation: Operation, form: Form, context: &Context<'_>, query: &Query<'_>) -> Built {
+fn build(operation: Operation, form: Form, context: &Context<'_>, query: &Query<'_>) -> DetachedCollection {
     let mut sources = query.sources(context);
     if operation != Operation::Difference {
         sources.sort_by_key(Source::len);
@@ -380,7 +380,7 @@ fn intersect(sources: &[Source<'_>], aggregate: Aggregate, visit: &mut dyn FnMut
     });
 }
 
-fn result_of(built: &Built) -> Option<SortedSetRef<'_>> {
+fn result_of(built: &DetachedCollection) -> Option<SortedSetRef<'_>> {
     match built.value() {
         ValueRef::SortedSet(set) => Some(set),
         _ => None,

@@ -107,7 +107,7 @@ mod tests {
     use larder_protocol::ProtocolVersion;
 
     #[test]
-    fn the_first_set_that_is_there_gives() {
+    fn pops_from_the_first_non_empty_set() {
         let mut bench = Bench::new();
         bench.expect(&[
             ("BZPOPMIN a b 0", "*-1|"),

@@ -1,8 +1,8 @@
 //! ZRANDMEMBER: <https://redis.io/docs/latest/commands/zrandmember/>
 
 use crate::tips;
-use larder_engine::exec::dice;
-use larder_engine::exec::dice::{Dice, Sample};
+use larder_engine::exec::rng;
+use larder_engine::exec::rng::{RandomSample, SeededRng};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::listpack::Element;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ProtocolVersion, ReplyBuffer};
@@ -26,7 +26,7 @@ pub static ZRANDMEMBER: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = Dice::new(context);
+    let mut dice = SeededRng::new(context);
     if args.len() == 2 {
         match context.read_sorted_set(&args[1])? {
             Some(set) => reply.bulk(set.at(dice.below(set.len())).0.bytes(&mut Default::default())),
@@ -34,7 +34,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
         return Ok(());
     }
-    let count = dice::count(&args[2])?;
+    let count = rng::count(&args[2])?;
     let with_scores = match args.get(3) {
         Some(word) if args.len() == 4 && word.eq_ignore_ascii_case(b"WITHSCORES") => true,
         Some(_) => return Err(CommandError::Syntax),
@@ -47,10 +47,10 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    let sample = Sample::new(&mut dice, count, set.len())?;
+    let sample = RandomSample::new(&mut dice, count, set.len())?;
     let length = match &sample {
-        Sample::All => set.len(),
-        Sample::Places(places) => places.len(),
+        RandomSample::All => set.len(),
+        RandomSample::Positions(places) => places.len(),
     };
     let nested = with_scores && reply.version() == ProtocolVersion::Resp3;
     reply.array_header(if with_scores && !nested { 2 * length } else { length });
@@ -65,14 +65,14 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
     };
     match sample {
-        Sample::All => set.visit(0, set.len(), false, &mut show),
-        Sample::Places(places) if set.is_indexed() || places.len() < dice::FEW => {
+        RandomSample::All => set.visit(0, set.len(), false, &mut show),
+        RandomSample::Positions(places) if set.is_indexed() || places.len() < rng::FEW => {
             places.into_iter().for_each(|place| {
                 let (member, score) = set.at(place);
                 show(member, score);
             });
         }
-        Sample::Places(places) => {
+        RandomSample::Positions(places) => {
             let mut members = Vec::with_capacity(set.len());
             set.visit(0, set.len(), false, &mut |member, score| members.push((member, score)));
             places.into_iter().for_each(|place| {

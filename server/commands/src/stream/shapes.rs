@@ -3,17 +3,17 @@
 use super::ids::reply_id;
 use larder_engine::CommandError;
 use larder_keyspace::collections::listpack::Text;
-use larder_keyspace::collections::stream::Entry;
+use larder_keyspace::collections::stream::StreamEntry;
 use larder_protocol::ReplyBuffer;
 
 /// An entry: its id, and its fields and values.
-pub(super) fn reply_entry(reply: &mut ReplyBuffer, entry: &Entry<'_>) {
+pub(super) fn reply_entry(reply: &mut ReplyBuffer, entry: &StreamEntry<'_>) {
     reply.array_header(2);
     reply_id_and_pairs(reply, entry);
 }
 
 /// The two elements of an entry.
-pub(super) fn reply_id_and_pairs(reply: &mut ReplyBuffer, entry: &Entry<'_>) {
+pub(super) fn reply_id_and_pairs(reply: &mut ReplyBuffer, entry: &StreamEntry<'_>) {
     let pairs = entry.pairs();
     reply_id(reply, entry.id);
     reply.array_header(2 * pairs.len());
@@ -33,7 +33,7 @@ pub(super) fn reply_array(reply: &mut ReplyBuffer, write: impl FnOnce(&mut Reply
 }
 
 /// An array of entries.
-pub(super) fn reply_entries<'a>(reply: &mut ReplyBuffer, entries: impl Iterator<Item = Entry<'a>>) {
+pub(super) fn reply_entries<'a>(reply: &mut ReplyBuffer, entries: impl Iterator<Item = StreamEntry<'a>>) {
     reply_array(reply, |reply| entries.map(|entry| reply_entry(reply, &entry)).count());
 }
 

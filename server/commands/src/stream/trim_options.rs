@@ -1,7 +1,7 @@
 //! The options that XADD and XTRIM share.
 
 use super::ids::{self, NewId};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, Context};
 use larder_keyspace::collections::limits::Limits;
@@ -84,10 +84,10 @@ impl Options {
                 at += 1;
                 limit = Some(u64::try_from(number::integer(&args[at])?).map_err(|_| NEGATIVE_LIMIT)?);
             } else if let Some(given) =
-                references(word).filter(|_| references_given.is_none() && context.level >= Level::LATER_COMMANDS)
+                references(word).filter(|_| references_given.is_none() && context.level >= FeatureLevel::LATER_COMMANDS)
             {
                 references_given = Some(given);
-            } else if of == Of::Add && (is("IDMP") || is("IDMPAUTO")) && context.level >= Level::LATER_COMMANDS {
+            } else if of == Of::Add && (is("IDMP") || is("IDMPAUTO")) && context.level >= FeatureLevel::LATER_COMMANDS {
                 if options.producer.is_some() {
                     return Err(TWO_PRODUCERS);
                 }

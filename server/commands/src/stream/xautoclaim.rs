@@ -2,7 +2,7 @@
 
 use super::ids::{self, reply_id};
 use super::shapes::{no_key_or_group, reply_entry};
-use super::xreadgroup::tell_of_new_consumer;
+use super::xreadgroup::notify_new_consumer;
 use crate::tips;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
@@ -44,7 +44,7 @@ struct Claim {
 }
 
 /// The claimed entries, encoded, and the ids of pending entries that turned out to be deleted.
-struct Claimed {
+struct ClaimResult {
     next: StreamId,
     entries: ReplyBuffer,
     count: usize,
@@ -71,15 +71,15 @@ impl Claim {
         Ok(claim)
     }
 
-    fn carry_out(
+    fn execute(
         &self,
         group: &mut Group,
         stream: StreamRef<'_>,
         consumer: &[u8],
         now_ms: i64,
         mut entries: ReplyBuffer,
-    ) -> Claimed {
-        let consumer = group.hear(consumer, now_ms);
+    ) -> ClaimResult {
+        let consumer = group.get_or_create_consumer(consumer, now_ms);
         let (mut count, mut deleted) = (0, Vec::new());
         let mut left = self.count;
         let mut from = Some(self.start);
@@ -110,7 +110,7 @@ impl Claim {
             left -= 1;
         }
         let next = from.and_then(|from| group.pending_from(from).next()).map(|pending| pending.id);
-        Claimed { next: next.unwrap_or_default(), entries, count, deleted }
+        ClaimResult { next: next.unwrap_or_default(), entries, count, deleted }
     }
 }
 
@@ -118,10 +118,10 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let (key, group, consumer) = (&args[1], &args[2], &args[3]);
     let claim = Claim::parse(args)?;
     let now_ms = context.now.cast_signed();
-    tell_of_new_consumer(context, key, (group, consumer))?;
+    notify_new_consumer(context, key, (group, consumer))?;
     let entries = ReplyBuffer::new(reply.version());
     let claimed = context.edit_stream(key, OrCreate::No, |stream| {
-        Ok(stream.edit_group(group, |group, stream| claim.carry_out(group, stream, consumer, now_ms, entries)))
+        Ok(stream.edit_group(group, |group, stream| claim.execute(group, stream, consumer, now_ms, entries)))
     })?;
     let claimed = claimed.flatten().ok_or_else(|| no_key_or_group(key, group, ""))?;
     reply.array_header(3);
@@ -139,7 +139,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn what_lay_idle_is_claimed() {
+    fn idle_entries_are_claimed() {
         let mut bench = Bench::new();
         (1..=5).for_each(|n| drop(bench.run(&format!("XADD s {n} f v"))));
         bench.call(&CREATE, "XGROUP CREATE s g 0");

@@ -2,7 +2,7 @@
 //! idempotent producers.
 
 use super::ids;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 pub static XCFGSET: CommandSpec = CommandSpec {
     name: "xcfgset",
     id: 408,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(2),
     flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),
@@ -31,7 +31,7 @@ pub static XCFGSET: CommandSpec = CommandSpec {
 pub static XIDMPRECORD: CommandSpec = CommandSpec {
     name: "xidmprecord",
     id: 409,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::Exactly(5),
     flags: Flags::WRITE.union(Flags::DENYOOM).union(Flags::FAST),
     keys: KeySpec::at(1),

@@ -2,7 +2,7 @@
 
 use super::ids::{self, reply_id};
 use super::shapes::{no_key_or_group, reply_array, reply_entry, text};
-use super::xreadgroup::tell_of_new_consumer;
+use super::xreadgroup::notify_new_consumer;
 use crate::tips;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
@@ -83,7 +83,7 @@ impl Claim {
     }
 
     /// Claims the entries, writes them to `reply`, and returns their number.
-    fn carry_out(
+    fn execute(
         &self,
         group: &mut Group,
         stream: StreamRef<'_>,
@@ -92,7 +92,7 @@ impl Claim {
         reply: &mut ReplyBuffer,
     ) -> usize {
         group.last_id = group.last_id.max(self.last_id);
-        let consumer = group.hear(consumer, now_ms);
+        let consumer = group.get_or_create_consumer(consumer, now_ms);
         let mut claimed = 0;
         for id in &self.ids {
             let pending = group.pending(*id).copied();
@@ -132,10 +132,10 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         return Err(no_key_or_group(key, group, ""));
     }
     let claim = Claim::parse(args, now_ms)?;
-    tell_of_new_consumer(context, key, (group, consumer))?;
+    notify_new_consumer(context, key, (group, consumer))?;
     context.edit_stream(key, OrCreate::No, |stream| {
         stream.edit_group(group, |group, stream| {
-            reply_array(reply, |reply| claim.carry_out(group, stream, consumer, now_ms, reply));
+            reply_array(reply, |reply| claim.execute(group, stream, consumer, now_ms, reply));
         });
         Ok(())
     })?;

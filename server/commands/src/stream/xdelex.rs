@@ -2,7 +2,7 @@
 
 use super::ids;
 use super::trim_options::references;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
@@ -12,7 +12,7 @@ use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 pub static XDELEX: CommandSpec = CommandSpec {
     name: "xdelex",
     id: 405,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(5),
     flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),
@@ -31,7 +31,7 @@ pub static XDELEX: CommandSpec = CommandSpec {
 pub static XACKDEL: CommandSpec = CommandSpec {
     name: "xackdel",
     id: 406,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(6),
     flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),

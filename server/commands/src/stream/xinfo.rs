@@ -5,7 +5,7 @@ use super::shapes::{bad_subcommand, limit, no_group, reply_entries, reply_entry}
 use crate::tips;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
-use larder_keyspace::collections::stream::{Group, Pending, StreamId, StreamRef};
+use larder_keyspace::collections::stream::{Group, PendingEntry, StreamId, StreamRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static XINFO: CommandSpec = CommandSpec {
@@ -190,7 +190,7 @@ fn full_group(stream: StreamRef<'_>, group: &Group, count: usize, reply: &mut Re
     reply_number(reply, "pel-count", group.pending_count() as i64);
     reply.bulk(b"pending");
     reply.array_header(group.pending_count().min(count));
-    let delivery = |reply: &mut ReplyBuffer, pending: &Pending| {
+    let delivery = |reply: &mut ReplyBuffer, pending: &PendingEntry| {
         reply.integer(pending.delivered_ms());
         reply.integer(pending.deliveries.cast_signed());
     };
@@ -225,7 +225,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn all_is_told() {
+    fn xinfo_reports_all_fields() {
         let mut bench = Bench::new();
         assert_eq!(bench.call(&STREAM, "XINFO STREAM s FOO"), "-ERR no such key|");
         (1..=3).for_each(|n| drop(bench.run(&format!("XADD s {n} f v"))));

@@ -2,7 +2,7 @@
 
 use super::ids;
 use super::shapes::{no_key_or_group, text};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
@@ -12,7 +12,7 @@ use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 pub static XNACK: CommandSpec = CommandSpec {
     name: "xnack",
     id: 407,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(7),
     flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),
@@ -90,7 +90,7 @@ impl Release {
     }
 
     /// Releases the entries, and returns how many these were.
-    fn carry_out(&self, group: &mut Group, stream: StreamRef<'_>) -> usize {
+    fn execute(&self, group: &mut Group, stream: StreamRef<'_>) -> usize {
         let release = |id: &&StreamId| {
             let before = match group.pending(**id) {
                 Some(pending) => pending.deliveries,
@@ -116,7 +116,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     }
     let release = Release::parse(args)?;
     let released = context.edit_stream(key, OrCreate::No, |stream| {
-        let released = stream.edit_group(group, |group, stream| release.carry_out(group, stream)).unwrap_or(0);
+        let released = stream.edit_group(group, |group, stream| release.execute(group, stream)).unwrap_or(0);
         if released > 0 {
             stream.wake_consumers();
         }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn released_entries_belong_to_nobody() {
+    fn released_entries_have_no_owner() {
         delivered().expect(&[
             ("XNACK s g SILENT IDS 1 1", ":1|"),
             ("XNACK s g FAIL IDS 2 2 9", ":1|"),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_released_first_is_claimed_first() {
+    fn entries_are_claimed_in_release_order() {
         delivered().expect(&[
             ("XNACK s g FAIL IDS 2 3 2", ":2|"),
             (
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_have_the_same_order() {
+    fn replicas_have_the_same_order() {
         delivered().expect(&[
             ("XNACK s g FAIL IDS 2 3 1", ":2|"),
             ("COPY s t", ":1|"),

@@ -5,7 +5,7 @@ use super::shapes::{no_key_or_group, reply_array};
 use crate::tips;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
-use larder_keyspace::collections::stream::{Group, Pending, StreamId};
+use larder_keyspace::collections::stream::{Group, PendingEntry, StreamId};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static XPENDING: CommandSpec = CommandSpec {
@@ -98,12 +98,12 @@ fn list(group: &Group, listing: &Listing<'_>, now_ms: i64, reply: &mut ReplyBuff
 
 fn show<'a>(
     group: &Group,
-    pending: impl Iterator<Item = &'a Pending>,
+    pending: impl Iterator<Item = &'a PendingEntry>,
     listing: &Listing<'_>,
     now_ms: i64,
     reply: &mut ReplyBuffer,
 ) {
-    let idle_ms = |pending: &Pending| match pending.consumer() {
+    let idle_ms = |pending: &PendingEntry| match pending.consumer() {
         Some(_) => now_ms.saturating_sub(pending.delivered_ms()).max(0),
         None => -1,
     };

@@ -4,7 +4,7 @@ use super::ids;
 use super::read_options::{self, Of, Options};
 use super::shapes::reply_entry;
 use larder_base::clock::UnixMs;
-use larder_engine::spec::blocking::{Blocking, Settle};
+use larder_engine::spec::blocking::{ArgResolver, Blocking};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::ValueRef;
 use larder_keyspace::collections::stream::StreamId;
@@ -35,7 +35,7 @@ pub static XREAD_WAITS: Blocking = Blocking {
     timeout: |args| Ok(Options::parse(args, Of::Read)?.wait),
     keys: read_options::keys,
     worth: entries,
-    settle: Some(Settle { now: settle, earlier: last_id_at }),
+    settle: Some(ArgResolver { now: settle, earlier: last_id_at }),
     ripens: None,
 };
 
@@ -58,7 +58,7 @@ fn entries(value: Option<ValueRef<'_>>) -> usize {
     }
 }
 
-/// [`Settle::now`] of XREAD: replaces `$` by the last id that the stream has when the command arrives.
+/// [`ArgResolver::now`] of XREAD: replaces `$` by the last id that the stream has when the command arrives.
 fn settle(context: &mut Context<'_>, args: Args<'_>) -> Vec<(usize, Vec<u8>)> {
     let (from, to) = read_options::keys(args);
     let mut settled = Vec::new();
@@ -72,7 +72,7 @@ fn settle(context: &mut Context<'_>, args: Args<'_>) -> Vec<(usize, Vec<u8>)> {
     settled
 }
 
-/// [`Settle::earlier`] of XREAD. If the ids are timestamps, they show which entries were added since `then`.
+/// [`ArgResolver::earlier`] of XREAD. If the ids are timestamps, they show which entries were added since `then`.
 fn last_id_at(last: &[u8], then: UnixMs, now: UnixMs) -> Vec<u8> {
     match ids::strict(last, 0) {
         Ok(id) if (then..=now.saturating_add(CLOCKS_DIFFER_MS)).contains(&id.ms) => {

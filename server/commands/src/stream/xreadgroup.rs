@@ -5,12 +5,12 @@ use super::read_options::{self, Of, Options};
 use super::shapes::{no_key_or_group, reply_entry, reply_id_and_pairs};
 use super::xread::Parts;
 use larder_base::clock::UnixMs;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::spec::blocking::Blocking;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
 use larder_keyspace::ValueRef;
-use larder_keyspace::collections::stream::{ConsumerRef, Entry, Group, Pending, StreamId, StreamRef};
+use larder_keyspace::collections::stream::{ConsumerRef, Group, PendingEntry, StreamEntry, StreamId, StreamRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static XREADGROUP: CommandSpec = CommandSpec {
@@ -85,7 +85,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 }
 
 /// Records a keyspace notification if the command is about to create the consumer that it names.
-pub(super) fn tell_of_new_consumer(
+pub(super) fn notify_new_consumer(
     context: &mut Context<'_>,
     key: &[u8],
     (group, consumer): (&[u8], &[u8]),
@@ -103,7 +103,7 @@ pub(super) fn tell_of_new_consumer(
 /// created and marked as seen in either case.
 fn answer(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<bool, CommandError> {
     let options = Options::parse(args, Of::ReadGroup)?;
-    if options.claim_ms.is_some() && context.level < Level::LATER_COMMANDS {
+    if options.claim_ms.is_some() && context.level < FeatureLevel::LATER_COMMANDS {
         return Err(CommandError::Syntax);
     }
     let (group, consumer) = options.group.expect("it was asked for");
@@ -111,11 +111,11 @@ fn answer(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     let now_ms = context.now.cast_signed();
     let mut parts = Parts::new(reply);
     for (key, after) in options.keys.iter().zip(after) {
-        tell_of_new_consumer(context, key, (group, consumer))?;
+        notify_new_consumer(context, key, (group, consumer))?;
         context.edit_stream(key, OrCreate::No, |stream| {
             stream.edit_group(group, |group, stream| {
                 let Options { count, no_ack, claim_ms, .. } = options;
-                let reading = Reading { now_ms, count, no_ack, claim_ms, consumer };
+                let reading = GroupRead { now_ms, count, no_ack, claim_ms, consumer };
                 reading.serve(group, stream, after, key, &mut parts);
             });
             Ok(())
@@ -142,7 +142,7 @@ fn resolve(context: &mut Context<'_>, options: &Options<'_>, group: &[u8]) -> Re
 }
 
 /// Writes an entry in the reply format of CLAIM.
-fn reply_claimed(reply: &mut ReplyBuffer, entry: &Entry<'_>, idle_ms: i64, deliveries: u64) {
+fn reply_claimed(reply: &mut ReplyBuffer, entry: &StreamEntry<'_>, idle_ms: i64, deliveries: u64) {
     reply.array_header(4);
     reply_id_and_pairs(reply, entry);
     reply.integer(idle_ms);
@@ -150,7 +150,7 @@ fn reply_claimed(reply: &mut ReplyBuffer, entry: &Entry<'_>, idle_ms: i64, deliv
 }
 
 /// The parameters of one consumer's read.
-struct Reading<'a> {
+struct GroupRead<'a> {
     now_ms: i64,
     count: usize,
     no_ack: bool,
@@ -158,7 +158,7 @@ struct Reading<'a> {
     consumer: &'a [u8],
 }
 
-impl Reading<'_> {
+impl GroupRead<'_> {
     fn serve<'k>(
         &self,
         group: &mut Group,
@@ -167,7 +167,7 @@ impl Reading<'_> {
         key: &'k [u8],
         parts: &mut Parts<'k>,
     ) {
-        let consumer = group.hear(self.consumer, self.now_ms);
+        let consumer = group.get_or_create_consumer(self.consumer, self.now_ms);
         if after != NEW {
             parts.begin(key);
             self.history(group, stream, after, consumer, parts);
@@ -187,8 +187,8 @@ impl Reading<'_> {
     }
 
     /// The pending entries that have been idle for long enough, oldest first.
-    fn idle(&self, group: &mut Group, stream: StreamRef<'_>, idle_ms_min: i64) -> Vec<Pending> {
-        let is_idle = |pending: &&Pending| self.now_ms.saturating_sub(pending.delivered_ms()) >= idle_ms_min;
+    fn idle(&self, group: &mut Group, stream: StreamRef<'_>, idle_ms_min: i64) -> Vec<PendingEntry> {
+        let is_idle = |pending: &&PendingEntry| self.now_ms.saturating_sub(pending.delivered_ms()) >= idle_ms_min;
         let idle = group.oldest().take_while(is_idle);
         idle.filter(|pending| stream.entry(pending.id).is_some()).take(self.count).copied().collect()
     }
@@ -199,7 +199,7 @@ impl Reading<'_> {
         group: &mut Group,
         stream: StreamRef<'_>,
         consumer: ConsumerRef,
-        pending: &Pending,
+        pending: &PendingEntry,
         parts: &mut Parts<'_>,
     ) {
         let Some(entry) = stream.entry(pending.id) else { return };
@@ -266,7 +266,7 @@ mod tests {
     use larder_protocol::ProtocolVersion;
 
     #[test]
-    fn what_lies_idle_comes_before_what_is_new() {
+    fn idle_entries_come_before_new_ones() {
         let mut bench = Bench::new();
         (1..=4).for_each(|n| drop(bench.run(&format!("XADD s {n} f v"))));
         bench.call(&CREATE, "XGROUP CREATE s g 0");
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_share_what_is_new() {
+    fn new_entries_are_divided_among_consumers() {
         let mut bench = Bench::new();
         for n in 1..=3 {
             bench.run(&format!("XADD s {n} f v"));

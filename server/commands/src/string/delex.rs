@@ -1,7 +1,7 @@
 //! DELEX: <https://redis.io/docs/latest/commands/delex/>, and DELIFEQ: <https://valkey.io/commands/delifeq/>
 
 use super::comparison::Comparison;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::ValueRef;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -10,7 +10,7 @@ use std::borrow::Cow;
 pub static DELEX: CommandSpec = CommandSpec {
     name: "delex",
     id: 24,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(2),
     flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),
@@ -28,7 +28,7 @@ pub static DELEX: CommandSpec = CommandSpec {
 pub static DELIFEQ: CommandSpec = CommandSpec {
     name: "delifeq",
     id: 25,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::Exactly(3),
     flags: Flags::WRITE.union(Flags::FAST),
     keys: KeySpec::at(1),

@@ -1,6 +1,6 @@
 //! DIGEST: <https://redis.io/docs/latest/commands/digest/>
 
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use xxhash_rust::xxh3::xxh3_64;
@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub static DIGEST: CommandSpec = CommandSpec {
     name: "digest",
     id: 23,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::Exactly(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::at(1),

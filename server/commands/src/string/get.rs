@@ -29,7 +29,7 @@ mod tests {
     use crate::testing::Bench;
 
     #[test]
-    fn what_is_due_is_absent() {
+    fn an_expired_key_is_absent() {
         let mut bench = Bench::new();
         bench.expect(&[("GET k", "$-1|"), ("SET k v PX 5", "+OK|"), ("GET k", "$1|v|")]);
         bench.now += 5;

@@ -5,7 +5,7 @@ use super::get::GET;
 use larder_engine::exec::events::Event;
 use larder_engine::spec::reading::Reading;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
-use larder_keyspace::changes::How;
+use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static GETEX: CommandSpec = CommandSpec {
@@ -21,7 +21,7 @@ pub static GETEX: CommandSpec = CommandSpec {
     reads: Some(&Reading { by: &GET, options: 2, writes: &[] }),
     event: Event::By(|args, change| match change.how {
         // The new deadline has passed already.
-        How::Removed => (0, &["del"]),
+        ChangeKind::Removed => (0, &["del"]),
         _ if args[2].eq_ignore_ascii_case(b"PERSIST") => (0, &["persist"]),
         _ => (0, &["expire"]),
     }),

@@ -2,19 +2,19 @@
 
 use super::expiry::Expiry;
 use larder_base::clock::UnixMs;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::extended::Extended;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_keyspace::Deadline;
-use larder_keyspace::changes::How;
+use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ProtocolVersion, ReplyBuffer};
 
 pub static INCREX: CommandSpec = CommandSpec {
     name: "increx",
     id: 27,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(2),
     flags: Flags::WRITE.union(Flags::DENYOOM).union(Flags::FAST),
     keys: KeySpec::at(1),
@@ -25,7 +25,7 @@ pub static INCREX: CommandSpec = CommandSpec {
     differs: "As in Redis 8.8.",
     event: Event::By(|args, change| match change.how {
         // The new deadline has passed already.
-        How::Removed => (0, &["del"]),
+        ChangeKind::Removed => (0, &["del"]),
         _ if args.iter().any(|word| word.eq_ignore_ascii_case(b"BYFLOAT")) => (0, &["incrbyfloat"]),
         _ => (0, &["incrby"]),
     }),

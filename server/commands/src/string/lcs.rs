@@ -71,8 +71,8 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
     if (a as u64 + 1) * (b as u64 + 1) * 4 > BULK_BYTES_MAX as u64 {
         return Err(TOO_LARGE);
     }
-    let a = look_again(context, &args[1]).to_vec();
-    let b = look_again(context, &args[2]);
+    let a = peek_string(context, &args[1]).to_vec();
+    let b = peek_string(context, &args[2]);
     if options.length {
         reply.integer(i64::from(Table::new(&a, b, false).length));
         return Ok(());
@@ -89,7 +89,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
 }
 
 /// The string at `key`, whose type and size were checked. This second lookup counts neither a hit nor a miss.
-fn look_again<'a>(context: &'a mut Context<'_>, key: &[u8]) -> &'a [u8] {
+fn peek_string<'a>(context: &'a mut Context<'_>, key: &[u8]) -> &'a [u8] {
     match context.keyspace.get(key, context.now, None).map(|item| item.value) {
         Some(ValueRef::String(bytes)) => bytes,
         _ => b"",

@@ -1,13 +1,13 @@
 //! MSETEX: <https://redis.io/docs/latest/commands/msetex/>
 
 use super::expiry::Expiry;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::spec::key_positions::count;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::Deadline;
-use larder_keyspace::changes::{Change, How};
+use larder_keyspace::changes::{Change, ChangeKind};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// Position of the number of keys.
@@ -16,7 +16,7 @@ const COUNT: usize = 1;
 pub static MSETEX: CommandSpec = CommandSpec {
     name: "msetex",
     id: 26,
-    level: Level::LATER_COMMANDS,
+    level: FeatureLevel::LATER_COMMANDS,
     arity: Arity::AtLeast(4),
     flags: Flags::WRITE.union(Flags::DENYOOM).union(Flags::MOVABLEKEYS),
     keys: KeySpec::CountedPairs { count: COUNT as u16 },
@@ -33,7 +33,7 @@ pub static MSETEX: CommandSpec = CommandSpec {
 };
 
 fn events(args: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
-    if change.how == How::Removed {
+    if change.how == ChangeKind::Removed {
         return (0, &[]);
     }
     let options = count(MSETEX.keys, args).map(|keys| Options::parse(args.from(COUNT + 1 + 2 * keys)));
@@ -90,7 +90,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         for (key, value) in pairs.map(|at| (&args[at], &args[at + 1])) {
             if keep_ttl {
                 // The new value would inherit a deadline that has passed.
-                context.drop_due(key);
+                context.drop_expired(key);
             }
             context.store_string(key, value, deadline);
             if matches!(deadline, Deadline::At(at) if at <= context.now) {

@@ -2,11 +2,11 @@
 
 use super::comparison::Comparison;
 use super::expiry::Expiry;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::Deadline;
-use larder_keyspace::changes::{Change, How};
+use larder_keyspace::changes::{Change, ChangeKind};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static SET: CommandSpec = CommandSpec {
@@ -27,7 +27,7 @@ pub static SET: CommandSpec = CommandSpec {
 };
 
 fn events(args: Args<'_>, change: &Change) -> (u8, &'static [&'static str]) {
-    if change.how == How::Removed {
+    if change.how == ChangeKind::Removed {
         // If the deadline has already passed, `apply` records the events itself.
         return (0, &[]);
     }
@@ -91,7 +91,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         return Ok(());
     }
     let options = Options::parse(args.from(3))?;
-    if matches!(options.condition, Some(Condition::Compared(_))) && context.level < Level::LATER_COMMANDS {
+    if matches!(options.condition, Some(Condition::Compared(_))) && context.level < FeatureLevel::LATER_COMMANDS {
         return Err(CommandError::Syntax);
     }
     let deadline = match options.expiry {
@@ -113,7 +113,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         Some(condition) => (condition == Condition::Present) == context.exists_for_write(key),
         None => {
             if options.keep_ttl {
-                context.drop_due(key);
+                context.drop_expired(key);
             }
             true
         }

@@ -2,7 +2,7 @@
 
 use super::RuleError;
 use crate::spec::categories::categories;
-use crate::spec::lookup::{Entry, Lookup};
+use crate::spec::lookup::{CommandEntry, Lookup};
 use crate::spec::{categories, table};
 use larder_protocol::{Args, Flags};
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,7 +101,7 @@ pub(super) struct CommandRules {
     all: bool,
     /// The later rules, oldest first. Each allows or denies a command, subcommand or category.
     since: Vec<(bool, String)>,
-    /// The resulting permission for each command, by [`Entry::index`].
+    /// The resulting permission for each command, by [`CommandEntry::index`].
     allowed: Vec<bool>,
     /// First arguments that allow a command which is otherwise denied.
     first_args: BTreeMap<usize, BTreeSet<String>>,
@@ -118,7 +118,7 @@ impl CommandRules {
         self.all && self.since.is_empty()
     }
 
-    pub fn allow(&self, entry: &Entry, args: Args<'_>) -> bool {
+    pub fn allow(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
         self.allowed.get(entry.index) == Some(&true)
             || entry.has(Flags::NO_AUTH)
             || self.first_args.get(&entry.index).is_some_and(|allowed| {
@@ -158,7 +158,7 @@ impl CommandRules {
         Ok(())
     }
 
-    fn set(&mut self, entry: &Entry, allow: bool) {
+    fn set(&mut self, entry: &CommandEntry, allow: bool) {
         self.first_args.remove(&entry.index);
         for entry in [entry].into_iter().chain(entry.subcommands()) {
             self.allowed[entry.index] = allow;

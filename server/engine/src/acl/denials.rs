@@ -67,7 +67,7 @@ pub struct Denial {
 
 /// An entry of ACL LOG.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Logged {
+pub struct AclLogEntry {
     pub id: u64,
     pub count: u64,
     pub denial: Denial,
@@ -80,7 +80,7 @@ pub struct Logged {
 /// The latest entries, the latest last, and the counters.
 #[derive(Debug, Default)]
 pub struct Denials {
-    log: Mutex<(u64, VecDeque<Logged>)>,
+    log: Mutex<(u64, VecDeque<AclLogEntry>)>,
     counters: [AtomicU64; 6],
 }
 
@@ -90,20 +90,27 @@ impl Denials {
     pub fn add(&self, denial: Denial, client: String, now_ms: u64, length_max: usize) {
         self.counters[denial.reason as usize].fetch_add(1, Relaxed);
         let (next, entries) = &mut *self.log.lock();
-        let is_same = |entry: &Logged| entry.denial == denial && now_ms.saturating_sub(entry.created_ms) < SAME_MS;
+        let is_same = |entry: &AclLogEntry| entry.denial == denial && now_ms.saturating_sub(entry.created_ms) < SAME_MS;
         if let Some(mut entry) = entries.iter().rposition(is_same).and_then(|at| entries.remove(at)) {
             entry.count += 1;
             (entry.client, entry.updated_ms) = (client, now_ms);
             entries.push_back(entry);
         } else {
-            entries.push_back(Logged { id: *next, count: 1, denial, client, created_ms: now_ms, updated_ms: now_ms });
+            entries.push_back(AclLogEntry {
+                id: *next,
+                count: 1,
+                denial,
+                client,
+                created_ms: now_ms,
+                updated_ms: now_ms,
+            });
             *next += 1;
         }
         let surplus = entries.len().saturating_sub(length_max);
         entries.drain(..surplus);
     }
 
-    pub fn entries(&self) -> Vec<Logged> {
+    pub fn entries(&self) -> Vec<AclLogEntry> {
         self.log.lock().1.iter().cloned().collect()
     }
 

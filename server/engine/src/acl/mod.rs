@@ -14,8 +14,8 @@ mod selector;
 pub mod user;
 
 pub use registry::{
-    Access, all, any, authenticate, certified, client_of, compare_password, first, hear, named, needs_password, note,
-    own_password, read, wants_login,
+    Access, all, any, authenticate, certified, client_of, compare_password, first, install, named, needs_password,
+    note, own_password, read, wants_login,
 };
 pub use selector::{Call, Refused, Selector};
 pub use user::User;

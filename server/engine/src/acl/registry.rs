@@ -202,7 +202,7 @@ pub fn certified(node: &dyn NodePort, name: Vec<u8>, client: &Client) -> Option<
 
 /// Applies the cluster's users. Disconnects clients whose user was deleted, or that subscribe to channels which they
 /// may no longer access. Ends blocking commands that are no longer permitted.
-pub fn hear(node: &dyn NodePort, users: &Users) {
+pub fn install(node: &dyn NodePort, users: &Users) {
     let clients = node.clients();
     let changed = clients.access.replace(users);
     if changed.is_empty() {
@@ -219,7 +219,7 @@ pub fn hear(node: &dyn NodePort, users: &Users) {
         }
         match (clients.access.find(name), &old) {
             (Some(user), Some(old)) if user.no != old.no => client.close_when_idle(),
-            (Some(user), _) => settle(clients, &client, &user),
+            (Some(user), _) => enforce_permissions(clients, &client, &user),
             (None, Some(_)) => client.close_when_idle(),
             (None, None) => {}
         }
@@ -256,7 +256,7 @@ pub fn note(node: &dyn NodePort, denial: Denial, client: Option<&Client>) {
     node.clients().access.denials.add(denial, line, clock::unix_ms(), length_max);
 }
 
-fn settle(clients: &Clients, client: &Client, user: &User) {
+fn enforce_permissions(clients: &Clients, client: &Client, user: &User) {
     if user.is_unlimited() {
         return;
     }

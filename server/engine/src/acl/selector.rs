@@ -4,7 +4,7 @@ use super::RuleError;
 use super::command_rules::CommandRules;
 use crate::exec::{glob, number};
 use crate::spec::key_positions::{can_find_keys, key_positions};
-use crate::spec::lookup::Entry;
+use crate::spec::lookup::CommandEntry;
 use crate::spec::{Channels, Databases, key_runs};
 use larder_base::ids::DatabaseNo;
 use larder_protocol::{Args, KeySpec};
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 /// A command invocation to check.
 #[derive(Clone, Copy)]
 pub struct Call<'a> {
-    pub entry: &'a Entry,
+    pub entry: &'a CommandEntry,
     pub args: Args<'a>,
     /// The database that is selected.
     pub database: DatabaseNo,
@@ -136,7 +136,7 @@ impl Selector {
         self.check_channels(entry, args)
     }
 
-    fn check_keys(&self, entry: &Entry, args: Args<'_>) -> Result<(), Refused> {
+    fn check_keys(&self, entry: &CommandEntry, args: Args<'_>) -> Result<(), Refused> {
         if entry.spec.reads_by_pattern.is_some_and(|reads| reads(args)) && !self.allows_key(None, true, false) {
             return Err(Refused::AnyKey);
         }
@@ -180,7 +180,7 @@ impl Selector {
         })
     }
 
-    fn check_channels(&self, entry: &Entry, args: Args<'_>) -> Result<(), Refused> {
+    fn check_channels(&self, entry: &CommandEntry, args: Args<'_>) -> Result<(), Refused> {
         let Some(allowed) = &self.channels else { return Ok(()) };
         let positions = match entry.spec.channels {
             Channels::None => return Ok(()),

@@ -31,15 +31,15 @@ use larder_telemetry::WarningLimiter;
 use std::sync::atomic::Ordering;
 
 pub const KEY_EVENTS: u8 = 5;
-pub const CHOICE: u8 = 6;
-pub const CHOOSE: u8 = 7;
+pub const GET_NOTIFICATION_SETTINGS: u8 = 6;
+pub const SET_NOTIFICATION_SETTINGS: u8 = 7;
 
 /// Request for a peer's keyspace notification settings.
-pub(crate) const ASK_CHOICE: &[u8] = &[CHOICE];
+pub(crate) const ASK_NOTIFICATION_SETTINGS: &[u8] = &[GET_NOTIFICATION_SETTINGS];
 
 /// Builds the request that makes peers adopt keyspace notification settings, as encoded by [`key_events::shared`].
 pub fn choose(settings: &[u8]) -> Bytes {
-    [&[CHOOSE], settings].concat().into()
+    [&[SET_NOTIFICATION_SETTINGS], settings].concat().into()
 }
 
 /// The names in a reply.

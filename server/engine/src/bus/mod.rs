@@ -1,8 +1,8 @@
 //! The cluster bus: requests and messages between nodes that concern clients rather than data.
 
-pub mod audience;
 pub mod exchange;
-pub mod feed;
-pub mod hearing;
-pub mod news;
-pub mod other_nodes;
+pub mod message;
+pub mod peers;
+pub mod receiver;
+pub mod remote_subscriptions;
+pub mod send_queue;

@@ -10,18 +10,18 @@
 
 use crate::node::NodePort;
 use bytes::Bytes;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_config::setting;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-const TELL: &[u8] = &[61, 1];
+const NOTIFY: &[u8] = &[61, 1];
 const ASK: &[u8] = &[61, 0];
 /// How often the time of running scripts is checked.
 const CHECK_PERIOD: Duration = Duration::from_millis(10);
 /// Interval at which the notification is repeated, for nodes that were unreachable.
-const TELL_PERIOD: Duration = Duration::from_millis(500);
+const NOTIFY_PERIOD: Duration = Duration::from_millis(500);
 
 fn is_busy_here(node: &dyn NodePort) -> bool {
     let threshold = Duration::from_millis(node.settings().number(setting!("busy-reply-threshold")));
@@ -48,7 +48,7 @@ pub async fn is_busy(node: &dyn NodePort, anywhere: bool) -> bool {
 /// Handles a peer request; `None` if its opcode belongs to another module.
 pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     match request {
-        TELL => {
+        NOTIFY => {
             node.clients().scripts.running.elsewhere.store(true, Ordering::Relaxed);
             Some(Bytes::new())
         }
@@ -59,19 +59,21 @@ pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
 
 /// Notifies the other nodes of busy scripts until this node shuts down.
 pub async fn announce(node: Weak<dyn NodePort>) {
-    let Some((scripts, world)) = node.upgrade().map(|node| (Arc::clone(&node.clients().scripts), node.world())) else {
+    let Some((scripts, env)) = node.upgrade().map(|node| (Arc::clone(&node.clients().scripts), node.env())) else {
         return;
     };
-    let mut told: Option<Instant> = None;
+    let mut notified_at: Option<Instant> = None;
     loop {
         scripts.running.until_any().await;
-        (world.sleep)(CHECK_PERIOD).await;
+        (env.sleep)(CHECK_PERIOD).await;
         let Some(node) = node.upgrade() else { return };
         if !is_busy_here(&*node) {
-            told = None;
-        } else if node.level() >= Level::BUSY_SCRIPTS && told.is_none_or(|told| told.elapsed() > TELL_PERIOD) {
-            told = Some(Instant::now());
-            scripts.outbox.push(Bytes::from_static(TELL));
+            notified_at = None;
+        } else if node.level() >= FeatureLevel::BUSY_SCRIPTS
+            && notified_at.is_none_or(|notified_at| notified_at.elapsed() > NOTIFY_PERIOD)
+        {
+            notified_at = Some(Instant::now());
+            scripts.outbox.push(Bytes::from_static(NOTIFY));
         }
     }
 }

@@ -36,16 +36,16 @@ pub struct ClientMemory {
     /// Boot time at which the client last read output, or at which output began to queue.
     taken_ns: AtomicU64,
     /// Sum of all large amounts of the node's clients.
-    much: Arc<AtomicUsize>,
+    large_bytes: Arc<AtomicUsize>,
     /// Waiting replies of all clients of the node.
     replies: Arc<WaitingReplies>,
 }
 
 impl ClientMemory {
-    /// Creates an empty account. `much` and `replies` are shared by all clients of a node.
-    pub fn new(much: Arc<AtomicUsize>, replies: Arc<WaitingReplies>) -> Self {
+    /// Creates an empty account. `large_bytes` and `replies` are shared by all clients of a node.
+    pub fn new(large_bytes: Arc<AtomicUsize>, replies: Arc<WaitingReplies>) -> Self {
         let (bytes, reply_chunks, taken_ns) = Default::default();
-        Self { bytes, reply_chunks, taken_ns, much, replies }
+        Self { bytes, reply_chunks, taken_ns, large_bytes, replies }
     }
 
     /// Bytes of one kind.
@@ -92,11 +92,11 @@ impl ClientMemory {
     #[cold]
     fn count(&self, before: u64, now: u64) {
         // A decrease is added as its two's complement, so the sum comes out right.
-        self.much.fetch_add(much(now).wrapping_sub(much(before)) as usize, Relaxed);
+        self.large_bytes.fetch_add(large_bytes(now).wrapping_sub(large_bytes(before)) as usize, Relaxed);
     }
 
     /// Sum of the small amounts, which are not charged immediately.
-    pub fn little(&self) -> u64 {
+    pub fn small_bytes(&self) -> u64 {
         self.bytes.iter().map(|bytes| bytes.load(Relaxed)).filter(|bytes| *bytes < LARGE_BYTES).sum()
     }
 
@@ -193,7 +193,7 @@ impl Drop for UnauthenticatedInput {
     }
 }
 
-fn much(bytes: u64) -> u64 {
+fn large_bytes(bytes: u64) -> u64 {
     if bytes >= LARGE_BYTES { bytes } else { 0 }
 }
 
@@ -202,24 +202,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn much_counts_at_once_and_no_longer_than_it_is_there() {
-        let (much, replies) = (Arc::new(AtomicUsize::new(0)), Arc::new(WaitingReplies::default()));
-        let client_memory = || ClientMemory::new(Arc::clone(&much), Arc::clone(&replies));
+    fn large_buffers_are_charged_and_released_immediately() {
+        let (large_bytes, replies) = (Arc::new(AtomicUsize::new(0)), Arc::new(WaitingReplies::default()));
+        let client_memory = || ClientMemory::new(Arc::clone(&large_bytes), Arc::clone(&replies));
         let (one, other) = (client_memory(), client_memory());
         let (few, many) = (LARGE_BYTES - 1, LARGE_BYTES + 1);
         one.set(ClientMemoryKind::Query, few);
-        assert_eq!((much.load(Relaxed), one.little()), (0, few));
+        assert_eq!((large_bytes.load(Relaxed), one.small_bytes()), (0, few));
         one.set(ClientMemoryKind::Query, many);
         other.set(ClientMemoryKind::Queued, 10 * many);
         one.set_replies(few, 1, true);
-        assert_eq!((much.load(Relaxed) as u64, one.little(), one.total()), (11 * many, few, many + few));
+        assert_eq!((large_bytes.load(Relaxed) as u64, one.small_bytes(), one.total()), (11 * many, few, many + few));
         one.set(ClientMemoryKind::Query, 3 * many);
-        assert_eq!(much.load(Relaxed) as u64, 13 * many);
+        assert_eq!(large_bytes.load(Relaxed) as u64, 13 * many);
         one.set(ClientMemoryKind::Query, 0);
         one.set_replies(5 * many, 1, true);
-        assert_eq!((much.load(Relaxed) as u64, one.little()), (15 * many, 0));
+        assert_eq!((large_bytes.load(Relaxed) as u64, one.small_bytes()), (15 * many, 0));
         drop((one, other));
-        assert_eq!(much.load(Relaxed), 0);
+        assert_eq!(large_bytes.load(Relaxed), 0);
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn unauthenticated_clients_have_so_many_places() {
+    fn unauthenticated_input_permits_are_limited() {
         let unauthenticated = UnauthenticatedInputs::default();
         let mut places: Vec<_> = (0..UNAUTHENTICATED_MAX).map(|_| unauthenticated.place().unwrap()).collect();
         assert!(unauthenticated.place().is_none());

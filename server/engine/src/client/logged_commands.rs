@@ -7,7 +7,7 @@
 use super::session::Client;
 use crate::bus::exchange::{answer_with, ask};
 use crate::node::{ConnectionContext, Flow, NodePort};
-use crate::spec::lookup::Entry;
+use crate::spec::lookup::CommandEntry;
 use crate::spec::secrets;
 use bytes::Bytes;
 use larder_config::{SettingName, Settings, setting};
@@ -54,7 +54,7 @@ impl Reason {
 
 /// An entry of a command log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct CommandLogEntry {
     pub id: u64,
     pub unix_seconds: u64,
     /// The measured amount: microseconds or bytes. The serialized name dates from when only the slow log existed.
@@ -66,7 +66,7 @@ pub struct Remembered {
 }
 
 /// One log: the id of its next entry, and the entries, the latest last.
-type Log = (u64, VecDeque<Remembered>);
+type Log = (u64, VecDeque<CommandLogEntry>);
 
 /// The logs of a node's clients.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl CommandLogs {
         reason: Reason,
         node: &dyn NodePort,
         client: &Client,
-        (entry, args): (&Entry, Args<'_>),
+        (entry, args): (&CommandEntry, Args<'_>),
         amount: u64,
     ) {
         if entry.has(Flags::SKIP_SLOWLOG) {
@@ -125,7 +125,7 @@ impl CommandLogs {
         let (next, commands) = &mut *self.logs[reason as usize].lock();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = if is_alone { *next } else { (now.as_micros() as u64).max(*next) };
-        commands.push_back(Remembered { id, unix_seconds: now.as_secs(), amount, args: shown, client, name });
+        commands.push_back(CommandLogEntry { id, unix_seconds: now.as_secs(), amount, args: shown, client, name });
         *next = id + 1;
         let surplus = commands.len().saturating_sub(length_max);
         commands.drain(..surplus);
@@ -168,9 +168,9 @@ fn request(kind: u8, reason: Reason) -> Bytes {
 }
 
 /// The latest `length_max` entries of several logs, the latest last.
-pub fn merge(replies: &[Bytes], length_max: usize) -> Vec<Remembered> {
-    let entries = |reply: &Bytes| serde_json::from_slice::<Vec<Remembered>>(reply).unwrap_or_default();
-    let mut all: Vec<Remembered> = replies.iter().flat_map(entries).collect();
+pub fn merge(replies: &[Bytes], length_max: usize) -> Vec<CommandLogEntry> {
+    let entries = |reply: &Bytes| serde_json::from_slice::<Vec<CommandLogEntry>>(reply).unwrap_or_default();
+    let mut all: Vec<CommandLogEntry> = replies.iter().flat_map(entries).collect();
     all.sort_by(|one, other| (one.id, &one.client).cmp(&(other.id, &other.client)));
     // Two nodes may have used the same id.
     let mut next = 0;
@@ -187,7 +187,7 @@ fn length_max(node: &dyn NodePort, reason: Reason) -> usize {
 }
 
 /// The slow commands of all nodes that answer, the latest last.
-pub async fn of_all_nodes(node: &dyn NodePort) -> Vec<Remembered> {
+pub async fn of_all_nodes(node: &dyn NodePort) -> Vec<CommandLogEntry> {
     let request = request(GET_REQUEST, Reason::Slow);
     let mut replies: Vec<Bytes> = answer(node, &request).into_iter().collect();
     if let Some(others) = node.ask_other_nodes(request) {

@@ -4,16 +4,16 @@
 pub mod busy;
 pub mod client_line;
 pub mod client_memory;
-pub mod clients;
 pub mod logged_commands;
 pub mod monitors;
 pub mod pause;
+pub mod registry;
 pub mod reply_mode;
 pub mod session;
 
 use super::pubsub::inbox::Inbox;
 use crate::acl::{Call, User};
-use crate::exec::block::BlockReader;
+use crate::exec::encoded_batch::BatchReader;
 use crate::spec::lookup::Lookup;
 use bytes::Bytes;
 use client_memory::{ClientMemory, ClientMemoryKind};
@@ -56,7 +56,7 @@ pub struct Client {
     /// CLIENT NO-EVICT.
     pub no_evict: AtomicBool,
     /// The notification that the client has requested before a shutdown.
-    pub farewell: AtomicFarewell,
+    pub farewell: AtomicHandoffMode,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: AtomicBool,
     cluster_port: AtomicBool,
@@ -81,7 +81,7 @@ pub struct Client {
 
 /// The handoff notification that a client has requested before a shutdown (CLIENT MAINT_NOTIFICATIONS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Farewell {
+pub enum HandoffMode {
     Nothing = 0,
     /// A request to reconnect; the client chooses the address.
     Leave = 1,
@@ -89,20 +89,20 @@ pub enum Farewell {
     Elsewhere = 2,
 }
 
-/// A [`Farewell`] that other tasks can read.
+/// A [`HandoffMode`] that other tasks can read.
 #[derive(Debug, Default)]
-pub struct AtomicFarewell(AtomicU8);
+pub struct AtomicHandoffMode(AtomicU8);
 
-impl AtomicFarewell {
-    pub fn get(&self) -> Farewell {
+impl AtomicHandoffMode {
+    pub fn get(&self) -> HandoffMode {
         match self.0.load(Ordering::Relaxed) {
-            0 => Farewell::Nothing,
-            1 => Farewell::Leave,
-            _ => Farewell::Elsewhere,
+            0 => HandoffMode::Nothing,
+            1 => HandoffMode::Leave,
+            _ => HandoffMode::Elsewhere,
         }
     }
 
-    pub fn set(&self, farewell: Farewell) {
+    pub fn set(&self, farewell: HandoffMode) {
         self.0.store(farewell as u8, Ordering::Relaxed);
     }
 }
@@ -171,7 +171,7 @@ impl Client {
             resp: AtomicU64::new(2),
             database: AtomicU16::new(0),
             no_evict: AtomicBool::new(false),
-            farewell: AtomicFarewell::default(),
+            farewell: AtomicHandoffMode::default(),
             no_touch: AtomicBool::new(false),
             cluster_port: AtomicBool::new(false),
             activity: AtomicU8::new(Activity::Reading as u8),
@@ -212,7 +212,7 @@ impl Client {
     }
 
     /// Creates the inbox from another task, and wakes the client's task, which may be waiting only for input.
-    pub fn open_inbox_for_it(&self) {
+    pub fn open_inbox_and_wake(&self) {
         self.open_inbox();
         self.interrupt();
     }
@@ -287,7 +287,7 @@ impl Client {
     /// Calls `look` with the command that the client is blocked in.
     pub fn waits_for<R>(&self, look: impl FnOnce(&Call<'_>) -> R) -> Option<R> {
         let block = self.waits_for.lock().clone()?;
-        let mut reader = BlockReader::new(&block);
+        let mut reader = BatchReader::new(&block);
         let command = reader.next_command().ok()??;
         let entry = Lookup::global().named(command.spec.name)?;
         Some(look(&Call { entry, args: command.args, database: command.options.database }))

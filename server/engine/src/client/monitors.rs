@@ -1,10 +1,10 @@
 //! The clients that run MONITOR, and the lines that they receive.
 
 use super::session::Client;
-use crate::bus::news::News;
-use crate::bus::other_nodes::{OtherNodes, Told};
+use crate::bus::message::BusMessage;
+use crate::bus::peers::{BusPeers, PendingAcks};
 use crate::node::NodePort;
-use crate::spec::lookup::Entry;
+use crate::spec::lookup::CommandEntry;
 use crate::spec::secrets;
 use bytes::Bytes;
 use larder_base::ids::DatabaseNo;
@@ -27,8 +27,8 @@ pub struct Monitors {
 }
 
 /// The bus message with the number of clients that also monitor other nodes.
-pub fn news(clients: &BTreeMap<u64, Arc<Client>>) -> News<'static> {
-    News::Monitors(clients.values().filter(|client| !client.uses_cluster_port()).count() as u32)
+pub fn count_message(clients: &BTreeMap<u64, Arc<Client>>) -> BusMessage<'static> {
+    BusMessage::Monitors(clients.values().filter(|client| !client.uses_cluster_port()).count() as u32)
 }
 
 impl Monitors {
@@ -38,21 +38,21 @@ impl Monitors {
     }
 
     /// Adds a client and notifies the other nodes.
-    pub fn add(&self, client: &Arc<Client>, others: &OtherNodes) -> Told {
+    pub fn add(&self, client: &Arc<Client>, others: &BusPeers) -> PendingAcks {
         client.open_inbox();
         let mut clients = self.clients.write();
         clients.insert(client.id, Arc::clone(client));
         self.any.store(true, Ordering::Relaxed);
-        others.tell_all(news(&clients))
+        others.notify_all(count_message(&clients))
     }
 
     /// Removes a client and notifies the other nodes.
-    pub fn remove(&self, client: &Client, others: &OtherNodes) {
+    pub fn remove(&self, client: &Client, others: &BusPeers) {
         if self.has(client) {
             let mut clients = self.clients.write();
             clients.remove(&client.id);
             self.any.store(!clients.is_empty() || self.elsewhere.load(Ordering::Relaxed), Ordering::Relaxed);
-            drop(others.tell_all(news(&clients)));
+            drop(others.notify_all(count_message(&clients)));
         }
     }
 
@@ -63,9 +63,9 @@ impl Monitors {
         self.any.store(any || !clients.is_empty(), Ordering::Relaxed);
     }
 
-    /// Passes this node's monitor count to `tell`, as a bus message.
-    pub fn tell(&self, tell: impl FnOnce(News<'_>)) {
-        tell(news(&self.clients.read()));
+    /// Passes this node's monitor count to `notify`, as a bus message.
+    pub fn notify(&self, notify: impl FnOnce(BusMessage<'_>)) {
+        notify(count_message(&self.clients.read()));
     }
 
     /// Whether a client is in MONITOR.
@@ -107,7 +107,7 @@ impl Monitors {
 /// A command as MONITOR shows it, without the time; `None` for a hidden or administrative command. `from` is an
 /// address, or `lua`.
 #[cold]
-pub fn describe(from: impl Display, database: DatabaseNo, entry: &Entry, args: Args<'_>) -> Option<Bytes> {
+pub fn describe(from: impl Display, database: DatabaseNo, entry: &CommandEntry, args: Args<'_>) -> Option<Bytes> {
     // Redis flags scripts with SKIP_MONITOR, but shows them anyway.
     let is_hidden = entry.has(Flags::ADMIN) || entry.has(Flags::SKIP_MONITOR) && !entry.spec.runs_scripts;
     (!is_hidden).then(|| line(from, database, &secrets::shown(entry, args)))
@@ -125,7 +125,7 @@ thread_local! {
 
 /// Notes a command that the script on this thread calls.
 #[cold]
-pub fn note_call(node: &dyn NodePort, database: DatabaseNo, entry: &Entry, args: Args<'_>) {
+pub fn note_call(node: &dyn NodePort, database: DatabaseNo, entry: &CommandEntry, args: Args<'_>) {
     let Some(call) = describe("lua", database, entry, args) else { return };
     let bytes = CALLS.with_borrow_mut(|(calls, bytes)| {
         *bytes += call.len();

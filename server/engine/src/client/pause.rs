@@ -15,7 +15,7 @@ use crate::node::NodePort;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::clock;
 use larder_base::clock::UnixMs;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -184,12 +184,12 @@ impl Pause {
 
 /// Whether a pause that is requested at this port holds the whole cluster.
 fn is_everywhere(node: &dyn NodePort, port: PortKind) -> bool {
-    port == PortKind::Client && node.level() >= Level::CLUSTER_PAUSE
+    port == PortKind::Client && node.level() >= FeatureLevel::CLUSTER_PAUSE
 }
 
 /// Exchanges the state with the nodes that can be reached. Returns how many writes they have in flight.
 pub async fn synchronize(node: &dyn NodePort) -> u64 {
-    if node.level() < Level::CLUSTER_PAUSE {
+    if node.level() < FeatureLevel::CLUSTER_PAUSE {
         return 0;
     }
     let (pause, mut request) = (&node.clients().pause, BytesMut::from(&[REQUEST][..]));
@@ -246,7 +246,7 @@ pub async fn drain(node: &dyn NodePort, port: PortKind) -> bool {
         if begun.elapsed() > DRAIN_TIMEOUT {
             return false;
         }
-        (node.world().sleep)(DRAIN_PERIOD).await;
+        (node.env().sleep)(DRAIN_PERIOD).await;
     }
     true
 }
@@ -260,12 +260,12 @@ pub async fn end(node: &dyn NodePort) {
 
 /// Exchanges the state whenever a peer link is established, until the node shuts down.
 pub async fn follow(node: Weak<dyn NodePort>) {
-    let Some((world, pause)) = node.upgrade().map(|node| (node.world(), Arc::clone(&node.clients().pause))) else {
+    let Some((env, pause)) = node.upgrade().map(|node| (node.env(), Arc::clone(&node.clients().pause))) else {
         return;
     };
     let mut links = 0;
     loop {
-        world.beat(LINK_PERIOD).await;
+        env.beat(LINK_PERIOD).await;
         let Some(node) = node.upgrade() else { return };
         // Only a node with an active pause starts the exchange.
         let now = node.link_changes();
@@ -279,7 +279,7 @@ pub async fn follow(node: Weak<dyn NodePort>) {
 mod tests {
     use super::*;
 
-    fn tell(from: &Pause, to: &Pause) {
+    fn merge_into(from: &Pause, to: &Pause) {
         let mut state = BytesMut::new();
         from.encode(&mut state);
         to.merge(&mut numbers(state.freeze())).unwrap();
@@ -308,11 +308,11 @@ mod tests {
         let (one, other) = (Pause::default(), Pause::default());
         one.hold(false, PauseKind::All, 600_000);
         one.hold(true, PauseKind::Writes, 600_000);
-        tell(&one, &other);
+        merge_into(&one, &other);
         assert_eq!((other.holds(true), other.holds(false)), (true, false));
         one.lift();
-        tell(&other, &one);
-        tell(&one, &other);
+        merge_into(&other, &one);
+        merge_into(&one, &other);
         assert!(!one.holds(true) && !other.holds(true));
     }
 }

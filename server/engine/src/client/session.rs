@@ -1,12 +1,12 @@
 //! The state of a connection, as far as commands are concerned.
 
-pub use super::clients::Clients;
+pub use super::registry::Clients;
 pub use super::reply_mode::ReplyMode;
-pub use super::{Activity, Client, Farewell, Labels, Unblock};
+pub use super::{Activity, Client, HandoffMode, Labels, Unblock};
 
 use crate::acl::User;
 use crate::acl::user::DEFAULT;
-use crate::node::figures::Figures;
+use crate::node::cached_stats::CachedStats;
 use crate::tracking::Mode;
 use larder_base::ids::DatabaseNo;
 use larder_protocol::ProtocolVersion;
@@ -64,11 +64,11 @@ pub struct Session {
     /// Set by CLIENT PAUSE in a transaction: EXEC then waits for the writes of other clients that are in flight.
     pub paused_in_exec: bool,
     /// Cached node stats. Set if this is the pseudo-session of a script that calls a command.
-    pub in_script: Option<Box<Figures>>,
+    pub in_script: Option<Box<CachedStats>>,
     /// Whether the reply of the last command is sent whatever CLIENT REPLY says.
     pub pushes: bool,
     /// The options that the client has set for SYNC.
-    pub wanted_file: WantedFile,
+    pub sync_options: SyncOptions,
     /// Set by RESET: the client executor then drops the transaction and the watched keys.
     pub reset: bool,
 }
@@ -105,7 +105,7 @@ impl Session {
             paused_in_exec: false,
             in_script: None,
             pushes: false,
-            wanted_file: WantedFile::default(),
+            sync_options: SyncOptions::default(),
             reset: false,
         }
     }
@@ -143,7 +143,7 @@ impl Session {
 
 /// The options that a client has set for SYNC.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WantedFile {
+pub struct SyncOptions {
     /// Whether it wants only the RDB file, without the replication stream.
     pub alone: bool,
     /// Whether it wants functions, and no items.

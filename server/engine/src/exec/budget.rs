@@ -5,14 +5,14 @@
 //! process itself does not need.
 
 use crate::{CommandError, CommandSpec, Context};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_config::Live;
 
 /// Lower bound of the budget, however small `maxmemory` is.
 const REQUEST_BYTES_MIN: u64 = 32 * 1024 * 1024;
 
-fn share_of(maxmemory: u64) -> u64 {
+fn budget_of(maxmemory: u64) -> u64 {
     maxmemory / 8 + REQUEST_BYTES_MIN
 }
 
@@ -21,7 +21,7 @@ fn share_of(maxmemory: u64) -> u64 {
 pub fn request_bytes_max(live: &Live) -> usize {
     match (live.maxmemory(), live.clients_bytes_max(0)) {
         (0, _) | (_, 0) => REPLY_BYTES_MAX,
-        (maxmemory, clients) => share_of(maxmemory).max(clients).min(REPLY_BYTES_MAX as u64) as usize,
+        (maxmemory, clients) => budget_of(maxmemory).max(clients).min(REPLY_BYTES_MAX as u64) as usize,
     }
 }
 
@@ -76,7 +76,7 @@ impl ReplyBudget {
 impl Context<'_> {
     fn maxmemory(&self) -> Option<u64> {
         let bytes = self.keyspace.limits().memory_bytes;
-        (bytes != 0 && self.level >= Level::EARLY_LIMITS).then_some(u64::from(bytes))
+        (bytes != 0 && self.level >= FeatureLevel::EARLY_LIMITS).then_some(u64::from(bytes))
     }
 
     /// Checks that a string may grow from `old` to `new` bytes.
@@ -94,8 +94,8 @@ impl Context<'_> {
     /// is built.
     pub fn result_bytes_max(&self) -> usize {
         match self.maxmemory() {
-            Some(most) => most.min(share_of(most)) as usize,
-            None if self.level >= Level::EARLY_LIMITS => REPLY_BYTES_MAX,
+            Some(most) => most.min(budget_of(most)) as usize,
+            None if self.level >= FeatureLevel::EARLY_LIMITS => REPLY_BYTES_MAX,
             None => usize::MAX,
         }
     }

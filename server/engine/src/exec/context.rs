@@ -8,17 +8,17 @@ use crate::pubsub::transactional::PendingMessage;
 use crate::scripting::effects::Effects;
 use crate::scripting::scripts::Scripts;
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, UserNo};
-use larder_base::level::Level;
 use larder_base::limits::DATABASES_DEFAULT;
-use larder_keyspace::changes::How;
+use larder_keyspace::changes::ChangeKind;
 use larder_keyspace::collections::hash::{HashMut, HashRef};
 use larder_keyspace::collections::list::{ListMut, ListRef};
 use larder_keyspace::collections::set::{SetMut, SetRef};
 use larder_keyspace::collections::sorted_set::{SortedSetMut, SortedSetRef};
 use larder_keyspace::collections::stream::{StreamMut, StreamRef};
 use larder_keyspace::collections::{CollectionKind, Edit};
-use larder_keyspace::{Built, Deadline, ItemRef, Keyspace, ValueRef, changes};
+use larder_keyspace::{Deadline, DetachedCollection, ItemRef, Keyspace, ValueRef, changes};
 
 /// One partition at one instant.
 pub struct Context<'a> {
@@ -32,7 +32,7 @@ pub struct Context<'a> {
     /// Number of databases on the node that received the command.
     pub databases: u16,
     /// The feature level that every replica running the command supports.
-    pub level: Level,
+    pub level: FeatureLevel,
     /// Seed for random choices, the same on every replica.
     pub seed: u64,
     /// Hash of the command's key, if the command has only one and the client executor has hashed it already.
@@ -54,7 +54,7 @@ pub struct Context<'a> {
     /// The user whose permissions apply to scripts. The default number means unrestricted.
     pub user: UserNo,
     /// Whether a slow command may be aborted and restarted on an offload thread.
-    pub may_begin_again: bool,
+    pub may_restart_offloaded: bool,
     /// Whether memory is full, so that a script must not call commands that need more.
     pub is_full: bool,
     /// Lookups by read commands that found a key (INFO `keyspace_hits`).
@@ -74,7 +74,7 @@ impl<'a> Context<'a> {
             now,
             touch: None,
             databases: DATABASES_DEFAULT,
-            level: Level::NEWEST,
+            level: FeatureLevel::NEWEST,
             seed: 0,
             key_hash: None,
             scripts: None,
@@ -85,7 +85,7 @@ impl<'a> Context<'a> {
             sample: None,
             by: 0,
             user: UserNo::default(),
-            may_begin_again: false,
+            may_restart_offloaded: false,
             is_full: false,
             hits: 0,
             misses: 0,
@@ -106,22 +106,22 @@ impl Context<'_> {
 impl Context<'_> {
     /// The item at `key`. Renews its recency, and counts a hit or a miss.
     pub fn read(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
-        self.look(key, self.touch)
+        self.lookup_counted(key, self.touch)
     }
 
     /// Like [`Context::read`], but leaves recency alone (TTL, TYPE, EXISTS, OBJECT).
     pub fn peek(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
-        self.look(key, None)
+        self.lookup_counted(key, None)
     }
 
-    fn look(&mut self, key: &[u8], touch: Option<Tick>) -> Option<ItemRef<'_>> {
+    fn lookup_counted(&mut self, key: &[u8], touch: Option<Tick>) -> Option<ItemRef<'_>> {
         let database = self.keyspace.database();
         let item = self.keyspace.get_hashed(self.hash(key), key, self.now, touch);
         match item {
             Some(_) => self.hits += 1,
             None => {
                 self.misses += 1;
-                changes::note(database, key, How::Missed);
+                changes::note(database, key, ChangeKind::Missed);
             }
         }
         item
@@ -149,7 +149,7 @@ impl Context<'_> {
         if let Some(item) = self.keyspace.get_hashed(self.hash(key), key, self.now, None) {
             return Some(inspect(item));
         }
-        self.drop_due(key);
+        self.drop_expired(key);
         None
     }
 
@@ -166,8 +166,8 @@ impl Context<'_> {
     }
 
     /// Removes the item at `key` if it has expired. Clients already see it as absent.
-    pub fn drop_due(&mut self, key: &[u8]) {
-        if self.keyspace.is_due(key, self.now) {
+    pub fn drop_expired(&mut self, key: &[u8]) {
+        if self.keyspace.is_expired(key, self.now) {
             self.keyspace.expire(key, self.now);
         }
     }
@@ -188,7 +188,7 @@ impl Context<'_> {
     fn type_to_replace(&mut self, key: &[u8]) -> Option<(&'static str, usize)> {
         let found = self.keyspace.peek(key, self.now).map(|item| (type_name(item.value), changes::count()));
         if found.is_none() {
-            self.drop_due(key);
+            self.drop_expired(key);
         }
         found
     }
@@ -197,14 +197,14 @@ impl Context<'_> {
     fn note_replaced(&self, key: &[u8], (type_before, place): (&str, usize)) {
         let Some(item) = self.keyspace.peek(key, self.now) else { return };
         if type_name(item.value) != type_before {
-            changes::insert(place, self.keyspace.database(), key, How::Named("type_changed"));
+            changes::insert(place, self.keyspace.database(), key, ChangeKind::Named("type_changed"));
         }
-        changes::insert(place, self.keyspace.database(), key, How::Named("overwritten"));
+        changes::insert(place, self.keyspace.database(), key, ChangeKind::Named("overwritten"));
     }
 
     /// Records a notification in addition to the one that the command's row names.
     pub fn also(&self, key: &[u8], event: &'static str) {
-        changes::note(self.keyspace.database(), key, How::Named(event));
+        changes::note(self.keyspace.database(), key, ChangeKind::Named(event));
     }
 
     /// Stores a string in place of what is there. If its deadline has passed already, the key is deleted instead, as in
@@ -241,7 +241,7 @@ impl Context<'_> {
         if let ValueRef::String(bytes) = item.value {
             let bytes = bytes.to_vec();
             self.keyspace.set_string(to, &bytes, deadline, self.touch);
-        } else if let Some((copy, _)) = self.keyspace.copy_collection(from) {
+        } else if let Some((copy, _)) = self.keyspace.clone_collection(from) {
             self.keyspace.store_collection(to, copy, deadline, self.touch);
         }
     }
@@ -277,7 +277,7 @@ impl Context<'_> {
         if let ValueRef::String(bytes) = item.value {
             let bytes = bytes.to_vec();
             self.in_database(database, |there| there.store_string(to, &bytes, deadline));
-        } else if let Some((copy, _)) = self.keyspace.copy_collection(from) {
+        } else if let Some((copy, _)) = self.keyspace.clone_collection(from) {
             self.in_database(database, |there| {
                 there.replace(to, |there| there.keyspace.store_collection(to, copy, deadline, there.touch));
             });
@@ -363,7 +363,7 @@ macro_rules! collection {
             }
 
             #[doc = concat!("A new ", $name, ", for [`Context::store_built`].")]
-            pub fn $build(&self, edit: impl FnOnce(&mut $mut<'_, '_>)) -> Built {
+            pub fn $build(&self, edit: impl FnOnce(&mut $mut<'_, '_>)) -> DetachedCollection {
                 self.keyspace.build(CollectionKind::$kind, |inner| edit(&mut $mut(inner)))
             }
         }
@@ -396,7 +396,7 @@ pub enum OrCreate {
 impl Context<'_> {
     /// Stores a new collection at `key`, without a deadline, and replaces what is there. An empty collection just
     /// removes the key.
-    pub fn store_built(&mut self, key: &[u8], built: Built) {
+    pub fn store_built(&mut self, key: &[u8], built: DetachedCollection) {
         self.replace(key, |context| context.keyspace.store_collection(key, built, Deadline::Clear, context.touch));
     }
 }

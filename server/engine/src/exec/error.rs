@@ -68,7 +68,7 @@ pub enum CommandError {
     DoneReplyTooLong,
     /// The command was aborted without effect and must be restarted on an offload thread. Never sent to clients.
     #[error("ERR the command takes too long here")]
-    BeginAgain,
+    RestartOffloaded,
     /// Any other error: its whole text, prefix included.
     #[error("{0}")]
     Other(Cow<'static, str>),

@@ -10,7 +10,7 @@ use crate::{CommandSpec, Family};
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use larder_config::key_events::Classes;
-use larder_keyspace::changes::{Change, How};
+use larder_keyspace::changes::{Change, ChangeKind};
 use larder_keyspace::{Keyspace, changes};
 use larder_protocol::Args;
 use smallvec::SmallVec;
@@ -54,15 +54,15 @@ pub fn name(
     for change in changes {
         let mut names: SmallVec<[&'static str; 4]> = SmallVec::new();
         let mut order = 0;
-        if change.how == How::Added && !matches!(spec.event, Event::Silent) {
+        if change.how == ChangeKind::Added && !matches!(spec.event, Event::Silent) {
             names.push("new");
         }
         match (change.how, spec.event) {
-            (How::Expired, _) => names.push("expired"),
-            (How::FieldsExpired, _) => names.extend(["hexpired", "del"]),
-            (How::Cleared, _) => names.push(CLEARED),
-            (How::Missed, _) => names.push("keymiss"),
-            (How::Named(name), _) => names.push(name),
+            (ChangeKind::Expired, _) => names.push("expired"),
+            (ChangeKind::FieldsExpired, _) => names.extend(["hexpired", "del"]),
+            (ChangeKind::Cleared, _) => names.push(CLEARED),
+            (ChangeKind::Missed, _) => names.push("keymiss"),
+            (ChangeKind::Named(name), _) => names.push(name),
             // It has no name, and only invalidates client-side caches.
             (_, Event::Silent) => names.push(""),
             (_, Event::By(by)) => {
@@ -70,11 +70,11 @@ pub fn name(
                 order = named.0;
                 names.extend(named.1.iter().copied());
             }
-            (How::Removed, _) => names.push("del"),
+            (ChangeKind::Removed, _) => names.push("del"),
             (_, Event::Named(name)) => names.push(name),
             (_, Event::Own) => names.push(spec.name),
         }
-        if matches!(change.how, How::Added | How::Changed) && !is_there(change.database, &change.key) {
+        if matches!(change.how, ChangeKind::Added | ChangeKind::Changed) && !is_there(change.database, &change.key) {
             names.push("del");
         }
         ordered.extend(names.into_iter().map(|name| {

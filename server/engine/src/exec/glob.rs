@@ -181,7 +181,7 @@ impl<'a> Search<'a> {
             Segment::Bytes(bytes) => {
                 let mut ends = vec![0; bytes.len()];
                 for at in 1..bytes.len() {
-                    ends[at] = go_on(&bytes, &ends, ends[at - 1], bytes[at]);
+                    ends[at] = advance_prefix(&bytes, &ends, ends[at - 1], bytes[at]);
                 }
                 Self::Bytes(bytes, ends)
             }
@@ -204,7 +204,7 @@ impl<'a> Search<'a> {
             Self::Bytes(bytes, ends) => {
                 let mut matched = 0;
                 text.iter().position(|byte| {
-                    matched = go_on(bytes, ends, matched, *byte);
+                    matched = advance_prefix(bytes, ends, matched, *byte);
                     matched as usize == bytes.len()
                 })
             }
@@ -227,7 +227,7 @@ impl<'a> Search<'a> {
 }
 
 /// Length of the prefix of `bytes` that matches after one more byte, if `matched` bytes did before it.
-fn go_on(bytes: &[u8], ends: &[u32], mut matched: u32, byte: u8) -> u32 {
+fn advance_prefix(bytes: &[u8], ends: &[u32], mut matched: u32, byte: u8) -> u32 {
     while bytes.get(matched as usize) != Some(&byte) {
         if matched == 0 {
             return 0;
@@ -363,7 +363,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_matches_what_every_try_does(pattern in r"[ab*?\[\]^\\-]{0,12}", text in r"[ab\]^-]{0,12}") {
+        fn it_agrees_with_backtracking(pattern in r"[ab*?\[\]^\\-]{0,12}", text in r"[ab\]^-]{0,12}") {
             prop_assert_eq!(matches(pattern.as_bytes(), text.as_bytes()),
                             recursive(pattern.as_bytes(), text.as_bytes()));
         }

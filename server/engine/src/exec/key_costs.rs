@@ -4,7 +4,7 @@
 
 use crate::CommandSpec;
 use crate::client::logged_commands::request_bytes;
-use crate::node::cpu_time::processor_ms;
+use crate::node::cpu_time::cpu_ms;
 use crate::spec::key_positions::key_positions;
 use larder_protocol::{Args, Slot, slot_of};
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ pub const KEYS_REPORTED: usize = 1024;
 
 /// The options of HOTKEYS START.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Plan {
+pub struct HotKeysOptions {
     pub time: bool,
     pub traffic: bool,
     /// How many keys are shown.
@@ -37,12 +37,12 @@ pub struct Plan {
 
 /// Nanoseconds of CPU time, and bytes of commands and replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Cost {
+pub struct KeyCost {
     pub ns: u64,
     pub bytes: u64,
 }
 
-impl AddAssign for Cost {
+impl AddAssign for KeyCost {
     fn add_assign(&mut self, other: Self) {
         self.ns += other.ns;
         self.bytes += other.bytes;
@@ -51,55 +51,56 @@ impl AddAssign for Cost {
 
 /// The results of a collection.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Report {
-    pub plan: Plan,
+pub struct HotKeysReport {
+    pub plan: HotKeysOptions,
     pub active: bool,
     pub began_unix_ms: u64,
     pub lasted_ms: u64,
     /// User and system CPU time of the node since the start.
-    pub processor_ms: [u64; 2],
+    #[serde(rename = "processor_ms")]
+    pub cpu_ms: [u64; 2],
     /// Total costs of all commands, of those with keys in the selected slots, and of the sampled ones among these.
-    pub costs: [Cost; 3],
+    pub costs: [KeyCost; 3],
     /// The keys that cost most, in any order.
-    pub keys: Vec<(Vec<u8>, Cost)>,
+    pub keys: Vec<(Vec<u8>, KeyCost)>,
 }
 
-impl Report {
+impl HotKeysReport {
     /// Merges the report of another node.
     pub fn add(&mut self, other: Self) {
         self.active |= other.active;
         self.lasted_ms = self.lasted_ms.max(other.lasted_ms);
-        self.processor_ms.iter_mut().zip(other.processor_ms).for_each(|(sum, more)| *sum += more);
+        self.cpu_ms.iter_mut().zip(other.cpu_ms).for_each(|(sum, more)| *sum += more);
         self.costs.iter_mut().zip(other.costs).for_each(|(sum, more)| *sum += more);
-        let mut keys: HashMap<Vec<u8>, Cost> = std::mem::take(&mut self.keys).into_iter().collect();
+        let mut keys: HashMap<Vec<u8>, KeyCost> = std::mem::take(&mut self.keys).into_iter().collect();
         other.keys.into_iter().for_each(|(key, cost)| *keys.entry(key).or_default() += cost);
         self.keys = keys.into_iter().collect();
     }
 
     /// The keys with the highest values of a metric, in descending order.
-    pub fn top(&self, figure: fn(&Cost) -> u64) -> Vec<(&[u8], u64)> {
-        let mut keys: Vec<(&[u8], u64)> = self.keys.iter().map(|(key, cost)| (&key[..], figure(cost))).collect();
+    pub fn top(&self, stat: fn(&KeyCost) -> u64) -> Vec<(&[u8], u64)> {
+        let mut keys: Vec<(&[u8], u64)> = self.keys.iter().map(|(key, cost)| (&key[..], stat(cost))).collect();
         keys.sort_by(|one, other| other.1.cmp(&one.1).then(one.0.cmp(other.0)));
-        keys.retain(|(_, figure)| *figure > 0);
+        keys.retain(|(_, stat)| *stat > 0);
         keys.truncate(self.plan.count);
         keys
     }
 }
 
-struct Counting {
-    plan: Plan,
+struct Collection {
+    plan: HotKeysOptions,
     began: Instant,
     began_unix_ms: u64,
     lasted: Option<Duration>,
     /// CPU time of the node at the start and at the end.
-    processor_ms: [u64; 2],
-    processor_until_ms: Option<[u64; 2]>,
+    cpu_ms: [u64; 2],
+    cpu_until_ms: Option<[u64; 2]>,
     commands: u64,
-    costs: [Cost; 3],
-    keys: HashMap<Vec<u8>, Cost>,
+    costs: [KeyCost; 3],
+    keys: HashMap<Vec<u8>, KeyCost>,
 }
 
-impl Counting {
+impl Collection {
     /// The elapsed time, and whether the collection is still active.
     fn time(&self) -> (Duration, bool) {
         let limit = self.plan.seconds.map_or(Duration::MAX, Duration::from_secs);
@@ -110,7 +111,7 @@ impl Counting {
         }
     }
 
-    fn add(&mut self, keys: &[&[u8]], cost: Cost) {
+    fn add(&mut self, keys: &[&[u8]], cost: KeyCost) {
         self.costs[1] += cost;
         self.commands += 1;
         // Hashing the counter avoids missing keys with a periodic access pattern.
@@ -118,7 +119,7 @@ impl Counting {
             return;
         }
         self.costs[2] += cost;
-        let part = Cost { ns: cost.ns / keys.len() as u64, bytes: cost.bytes / keys.len() as u64 };
+        let part = KeyCost { ns: cost.ns / keys.len() as u64, bytes: cost.bytes / keys.len() as u64 };
         for key in keys {
             match self.keys.get_mut(*key) {
                 Some(sum) => *sum += part,
@@ -132,13 +133,13 @@ impl Counting {
     }
 
     /// The keys that cost most in time or in traffic.
-    fn hottest(&self, count: usize) -> Vec<(Vec<u8>, Cost)> {
+    fn hottest(&self, count: usize) -> Vec<(Vec<u8>, KeyCost)> {
         let all = self.costs[2];
-        let weight = |cost: &Cost| {
+        let weight = |cost: &KeyCost| {
             let part = |one: u64, all: u64| one as f64 / all.max(1) as f64;
             part(cost.ns, all.ns).max(part(cost.bytes, all.bytes))
         };
-        let mut keys: Vec<(&Vec<u8>, &Cost)> = self.keys.iter().collect();
+        let mut keys: Vec<(&Vec<u8>, &KeyCost)> = self.keys.iter().collect();
         keys.sort_by(|one, other| weight(other.1).total_cmp(&weight(one.1)));
         keys.into_iter().take(count).map(|(key, cost)| (key.clone(), *cost)).collect()
     }
@@ -148,7 +149,7 @@ impl Counting {
 #[derive(Default)]
 pub struct HotKeys {
     is_counting: AtomicBool,
-    counting: Mutex<Option<Counting>>,
+    counting: Mutex<Option<Collection>>,
 }
 
 impl std::fmt::Debug for HotKeys {
@@ -164,15 +165,15 @@ impl HotKeys {
     }
 
     /// Starts a new collection, discarding the previous one.
-    pub fn start(&self, plan: Plan) {
+    pub fn start(&self, plan: HotKeysOptions) {
         let began_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-        *self.counting.lock() = Some(Counting {
+        *self.counting.lock() = Some(Collection {
             plan,
             began: Instant::now(),
             began_unix_ms,
             lasted: None,
-            processor_ms: processor_ms(),
-            processor_until_ms: None,
+            cpu_ms: cpu_ms(),
+            cpu_until_ms: None,
             commands: 0,
             costs: Default::default(),
             keys: HashMap::new(),
@@ -187,7 +188,7 @@ impl HotKeys {
         let Some(counting) = counting.as_mut() else { return false };
         let (lasted, active) = counting.time();
         counting.lasted = Some(lasted);
-        counting.processor_until_ms.get_or_insert_with(processor_ms);
+        counting.cpu_until_ms.get_or_insert_with(cpu_ms);
         active
     }
 
@@ -198,18 +199,18 @@ impl HotKeys {
     }
 
     /// The results; `None` if no collection was started.
-    pub fn report(&self) -> Option<Report> {
+    pub fn report(&self) -> Option<HotKeysReport> {
         let counting = self.counting.lock();
         let counting = counting.as_ref()?;
         let (lasted, active) = counting.time();
-        let [user, system] = counting.processor_until_ms.unwrap_or_else(processor_ms);
-        let [user_before, system_before] = counting.processor_ms;
-        Some(Report {
+        let [user, system] = counting.cpu_until_ms.unwrap_or_else(cpu_ms);
+        let [user_before, system_before] = counting.cpu_ms;
+        Some(HotKeysReport {
             plan: counting.plan.clone(),
             active,
             began_unix_ms: counting.began_unix_ms,
             lasted_ms: lasted.as_millis() as u64,
-            processor_ms: [user.saturating_sub(user_before), system.saturating_sub(system_before)],
+            cpu_ms: [user.saturating_sub(user_before), system.saturating_sub(system_before)],
             costs: counting.costs,
             keys: counting.hottest(KEYS_REPORTED),
         })
@@ -219,7 +220,7 @@ impl HotKeys {
     #[cold]
     pub fn count(&self, spec: &CommandSpec, args: Args<'_>, begun: Instant, reply_bytes: usize) {
         let bytes = (request_bytes(args) + reply_bytes) as u64;
-        let cost = Cost { ns: begun.elapsed().as_nanos() as u64, bytes };
+        let cost = KeyCost { ns: begun.elapsed().as_nanos() as u64, bytes };
         let mut counting = self.counting.lock();
         let Some(counting) = counting.as_mut().filter(|counting| counting.time().1) else {
             self.is_counting.store(false, Ordering::Relaxed);

@@ -1,11 +1,10 @@
 //! Execution of one command on a keyspace.
 
-pub mod block;
 pub mod budget;
 pub mod change_count;
 pub mod context;
-pub mod dice;
-pub mod effort;
+pub mod cost;
+pub mod encoded_batch;
 pub mod error;
 pub mod event_stream;
 pub mod events;
@@ -15,4 +14,5 @@ pub mod key_costs;
 pub mod key_samples;
 pub mod number;
 pub mod observers;
+pub mod rng;
 pub mod run;

@@ -21,7 +21,7 @@ impl Observers {
     pub fn wanted(node: &dyn NodePort) -> Self {
         let (clients, live) = (node.clients(), node.settings().live());
         let stream = EventStream::of(node.settings()).map(Arc::new);
-        let keeps = clients.tracking.any() || clients.interest.holds(node.world());
+        let keeps = clients.tracking.any() || clients.interest.holds(node.env());
         Self {
             events: keeps || stream.is_some() || live.key_events().are_wanted(),
             stream,

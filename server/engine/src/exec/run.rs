@@ -28,7 +28,7 @@ impl Handler {
 
 /// The outcome of one or more executed commands.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Ran {
+pub struct RunOutcome {
     /// Whether the last command was answered with an error.
     pub failed: bool,
     /// Whether that error was caused by a reply that exceeded its limit.
@@ -43,7 +43,7 @@ pub struct Ran {
     pub changes: u64,
 }
 
-impl AddAssign for Ran {
+impl AddAssign for RunOutcome {
     fn add_assign(&mut self, other: Self) {
         (self.failed, self.cut, self.again) = (other.failed, other.cut, other.again);
         self.hits += other.hits;
@@ -52,7 +52,7 @@ impl AddAssign for Ran {
     }
 }
 
-impl Ran {
+impl RunOutcome {
     /// Adds the changes to the statistics.
     pub fn count_changes(self, stats: &Stats) {
         if self.changes > 0 {
@@ -72,7 +72,7 @@ impl Ran {
     }
 }
 
-/// Runs one command. If it fails, or its reply is longer than `room`, an error replaces what was written of the reply.
+/// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of the reply.
 #[inline]
 pub fn run_one(
     spec: &'static CommandSpec,
@@ -80,10 +80,10 @@ pub fn run_one(
     mut context: Context<'_>,
     args: Args<'_>,
     out: &mut ReplyBuffer,
-    room: usize,
-) -> Ran {
+    reply_bytes_max: usize,
+) -> RunOutcome {
     let mark = out.len();
-    out.bound(room);
+    out.bound(reply_bytes_max);
     if let Some(effects) = context.effects.as_deref().filter(|_| writes) {
         // A write must make the same random choices when it is replayed. Reads need not.
         context.seed = effects.seed();
@@ -94,7 +94,7 @@ pub fn run_one(
     let sample = context.sample.filter(|_| !spec.runs_scripts);
     let mut result = run(&mut context, args, out);
     if let Some(recording) = recording {
-        tell(spec, &mut context, args, recording);
+        record_events(spec, &mut context, args, recording);
     }
     let cut = out.unbound() && result.is_ok();
     let changes = match context.changes {
@@ -107,7 +107,7 @@ pub fn run_one(
         result = Err(if writes { CommandError::DoneReplyTooLong } else { CommandError::ReplyTooLong });
     }
     let failed = result.is_err();
-    let again = result == Err(CommandError::BeginAgain);
+    let again = result == Err(CommandError::RestartOffloaded);
     // A script records its own calls.
     if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts) {
         effects.note_prepared(spec, args);
@@ -122,11 +122,11 @@ pub fn run_one(
     if let Some((hot_keys, begun)) = counting {
         hot_keys.count(spec, args, begun, out.len() - mark);
     }
-    Ran { failed, cut, again, hits: context.hits, misses: context.misses, changes }
+    RunOutcome { failed, cut, again, hits: context.hits, misses: context.misses, changes }
 }
 
 #[cold]
-fn tell(spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>, recording: Recording) {
+fn record_events(spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>, recording: Recording) {
     let changes = recording.end();
     let (Some(events), now, by) = (context.events.as_deref_mut(), context.now, context.by) else { return };
     let selected = context.keyspace.database();

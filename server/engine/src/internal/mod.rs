@@ -4,10 +4,10 @@
 //! any other command, so that every replica removes the same items. Internal commands have ids, but no client can call
 //! them by name. SETTLE only reads, RECEIPT does nothing, and MESSAGE and its variants publish for a transaction.
 
-pub mod arrange;
 pub mod evict;
-pub mod reap;
-pub mod receipt;
+pub mod expire;
+pub mod merge;
+pub mod request_id;
 pub mod settle;
 
 /// The first id of the family; commands for clients have lower ids.

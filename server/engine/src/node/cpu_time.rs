@@ -2,7 +2,7 @@
 
 /// User and system CPU time of this process and of its children, in hundredths of a second, the unit of /proc on every
 /// Linux (USER_HZ).
-pub fn processor_times() -> Option<[u64; 4]> {
+pub fn cpu_times() -> Option<[u64; 4]> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The second field, the program's name in brackets, may hold anything.
     let (_, rest) = stat.rsplit_once(')')?;
@@ -11,6 +11,6 @@ pub fn processor_times() -> Option<[u64; 4]> {
 }
 
 /// User and system CPU time of this process in milliseconds.
-pub fn processor_ms() -> [u64; 2] {
-    processor_times().map_or([0; 2], |[user, system, ..]| [user * 10, system * 10])
+pub fn cpu_ms() -> [u64; 2] {
+    cpu_times().map_or([0; 2], |[user, system, ..]| [user * 10, system * 10])
 }

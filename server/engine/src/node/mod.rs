@@ -1,9 +1,9 @@
 //! The interface between commands and their node. `app` implements it, so that INFO, CONFIG and CLUSTER can use the
 //! layers above `commands` without a circular dependency.
 
-pub mod agreement;
+pub mod cached_stats;
 pub mod cpu_time;
-pub mod figures;
+pub mod metadata_update;
 pub mod plan;
 
 use crate::client::session::{Client, Clients, PortKind, Session};
@@ -11,15 +11,15 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use larder_base::clock::UnixMs;
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, NodeName, NodeNo};
-use larder_base::layout::{KeyOrder, KeyPlan, Layout};
-use larder_base::level::Level;
 use larder_base::libraries::Libraries;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, NoSuchNode, NodeState, Topology, find_node};
 use larder_base::users::Users;
-use larder_base::world::World;
 use larder_config::Settings;
-use larder_keyspace::DatabaseFigures;
+use larder_keyspace::DatabaseStats;
 use larder_persist::checkpoint::Loading;
 use larder_telemetry::Stats;
 use plan::{Change, Plan};
@@ -62,7 +62,7 @@ pub struct NodeFacts {
 
 /// The external server that the cluster replicates from through this node (REPLICAOF).
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Followed {
+pub struct ReplicationSource {
     pub host: String,
     pub port: u16,
     pub state: FollowState,
@@ -75,7 +75,7 @@ pub struct Followed {
     pub repeated: u64,
 }
 
-impl Followed {
+impl ReplicationSource {
     /// Replication lag: bytes that were received but not applied yet.
     pub fn behind_bytes(&self) -> u64 {
         self.received.saturating_sub(self.repeated)
@@ -94,18 +94,18 @@ pub enum FollowState {
 
 /// Keyspace stats for INFO.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeyspaceFigures {
+pub struct KeyspaceStats {
     /// The databases that have items.
-    pub databases: BTreeMap<DatabaseNo, DatabaseFigures>,
+    pub databases: BTreeMap<DatabaseNo, DatabaseStats>,
     /// Bytes that the partitions hold.
     pub bytes: u64,
 }
 
-impl KeyspaceFigures {
+impl KeyspaceStats {
     /// All databases together.
-    pub fn total(&self) -> DatabaseFigures {
-        self.databases.values().fold(DatabaseFigures::default(), |mut total, figures| {
-            total.add(figures);
+    pub fn total(&self) -> DatabaseStats {
+        self.databases.values().fold(DatabaseStats::default(), |mut total, stats| {
+            total.add(stats);
             total
         })
     }
@@ -113,7 +113,7 @@ impl KeyspaceFigures {
 
 /// Memory stats, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct MemoryFigures {
+pub struct MemoryStats {
     /// What counts against `maxmemory`: items and buffers.
     pub used: u64,
     /// The highest `used` so far, as far as it was sampled.
@@ -132,7 +132,7 @@ pub struct MemoryFigures {
     pub machine: Option<u64>,
 }
 
-impl MemoryFigures {
+impl MemoryStats {
     /// Memory that is not data. As in Redis, this includes what the process used at its start.
     pub fn overhead(&self) -> u64 {
         self.used.saturating_sub(self.dataset).max(self.startup).min(self.used)
@@ -186,7 +186,7 @@ pub struct ShutdownMode {
 
 /// When to write a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SaveOrder {
+pub enum CheckpointRequest {
     /// Now; the caller waits for completion.
     Wait,
     /// Now, in the background.
@@ -206,7 +206,7 @@ pub enum SentKeys {
 
 /// Persistence stats of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SaveFigures {
+pub struct PersistenceStats {
     /// Start of the checkpoint in progress.
     pub since_ms: Option<UnixMs>,
     /// Time of the last checkpoint, or of the node's start.
@@ -224,12 +224,12 @@ pub struct SaveFigures {
     /// Progress of loading the checkpoint.
     pub loading: Option<Loading>,
     /// The write-ahead log, if it is enabled.
-    pub log: Option<LogFigures>,
+    pub log: Option<WalStats>,
 }
 
 /// Stats of a node's write-ahead log (WAL).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LogFigures {
+pub struct WalStats {
     pub bytes: u64,
     /// Whether writes wait for free disk space.
     pub is_full: bool,
@@ -248,13 +248,13 @@ pub struct ClusterStatus {
     pub trouble: Option<String>,
     /// Replicas that are being moved.
     pub moves: Vec<Move>,
-    pub moving: Option<Moving>,
+    pub moving: Option<RebalanceProgress>,
     /// Repair state of the replicas of each unreachable node, by node number.
     pub repairs: BTreeMap<u32, Repair>,
     /// Scaling advice; `None` while nodes are unreachable or replicas are being moved.
     pub scaling: Option<Scaling>,
     /// The feature level of the cluster, once this node knows it.
-    pub level: Option<Level>,
+    pub level: Option<FeatureLevel>,
     /// Whether all partitions are merged.
     pub together: bool,
     /// Whether automatic merging is disabled until an operator enables it.
@@ -281,15 +281,15 @@ pub struct Load {
     /// Its CPU utilization over the last 30 seconds.
     pub busy_percent: u64,
     #[serde(flatten)]
-    pub news: News,
+    pub news: NodeReport,
 }
 
 /// Status details that a node shares with its peers, for display to operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct News {
+pub struct NodeReport {
     /// The external server that the cluster replicates from through this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follows: Option<Followed>,
+    pub follows: Option<ReplicationSource>,
     /// A problem with its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
@@ -334,13 +334,13 @@ pub struct Scaling {
 
 /// Why partitions were not merged or split again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeysUnmoved {
+pub struct MergeError {
     /// Whether the request was refused; otherwise the metadata group did not decide in time.
     pub refused: bool,
     pub reason: String,
 }
 
-impl From<String> for KeysUnmoved {
+impl From<String> for MergeError {
     fn from(reason: String) -> Self {
         Self { refused: false, reason }
     }
@@ -348,7 +348,7 @@ impl From<String> for KeysUnmoved {
 
 /// Why the metadata group did not confirm an update of libraries, users or settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unset {
+pub enum UpdateError {
     /// The update was based on an outdated version.
     Outdated,
     /// The update was refused.
@@ -357,7 +357,7 @@ pub enum Unset {
     Undecided(String),
 }
 
-impl From<String> for Unset {
+impl From<String> for UpdateError {
     fn from(why: String) -> Self {
         Self::Undecided(why)
     }
@@ -380,9 +380,10 @@ pub struct Move {
 
 /// Overall progress of rebalancing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Moving {
+pub struct RebalanceProgress {
     /// Replicas that remain to be moved.
-    pub copies: usize,
+    #[serde(rename = "copies")]
+    pub replicas: usize,
     pub bytes_left: u64,
     /// Estimated time left; `None` while a replica waits for an unreachable node.
     pub seconds_left: Option<u64>,
@@ -422,7 +423,7 @@ pub trait NodePort: Send + Sync + 'static {
     ///
     /// # Errors
     /// If they are invalid. The previous ones stay in use.
-    fn take_certificates(&self) -> Result<(), String> {
+    fn reload_certificates(&self) -> Result<(), String> {
         Ok(())
     }
 
@@ -431,15 +432,15 @@ pub trait NodePort: Send + Sync + 'static {
     fn facts(&self) -> &NodeFacts;
 
     /// The node's clocks, timers and tasks.
-    fn world(&self) -> World {
-        World::default()
+    fn env(&self) -> Env {
+        Env::default()
     }
 
     /// Stats of all replicas on this node. Briefly takes each partition's lock.
-    fn keyspace(&self) -> KeyspaceFigures;
+    fn keyspace(&self) -> KeyspaceStats;
 
     /// Items that clients of a port see: all items of the cluster, or those of the partitions that this node leads.
-    fn keyspace_of(&self, _port: PortKind) -> BoxFuture<'static, KeyspaceFigures> {
+    fn keyspace_of(&self, _port: PortKind) -> BoxFuture<'static, KeyspaceStats> {
         ready(self.keyspace()).boxed()
     }
 
@@ -465,7 +466,7 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// Memory stats. Briefly takes each partition's lock.
-    fn memory(&self) -> MemoryFigures;
+    fn memory(&self) -> MemoryStats;
 
     /// The databases with a limit or a policy of their own.
     fn database_memory(&self) -> Vec<DatabaseMemory> {
@@ -491,7 +492,7 @@ pub trait NodePort: Send + Sync + 'static {
 
     /// Writes a checkpoint on this node, or on all. Resolves to true if it has started, and to false if it is queued
     /// behind one in progress.
-    fn save(&self, order: SaveOrder, everywhere: bool) -> BoxFuture<'static, Result<bool, String>>;
+    fn save(&self, order: CheckpointRequest, everywhere: bool) -> BoxFuture<'static, Result<bool, String>>;
 
     /// Resolves when a crash can no longer undo the FLUSHALL that has just run on this node's partitions, or on all.
     fn persist_flush(&self, _everywhere: bool) -> BoxFuture<'static, ()> {
@@ -499,7 +500,7 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// Persistence stats of this node.
-    fn saves(&self) -> SaveFigures;
+    fn saves(&self) -> PersistenceStats;
 
     /// Cancels a shutdown that is waiting; false if there is none.
     fn abort_shutdown(&self) -> bool;
@@ -514,7 +515,7 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// The external server that this node replicates from.
-    fn followed(&self) -> Option<Followed> {
+    fn followed(&self) -> Option<ReplicationSource> {
         None
     }
 
@@ -556,7 +557,7 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// A value that changes whenever a partition gets a new leader.
-    fn leadership(&self) -> u64 {
+    fn leader_fingerprint(&self) -> u64 {
         0
     }
 
@@ -571,8 +572,8 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// The feature level of the cluster, as far as this node knows.
-    fn level(&self) -> Level {
-        Level::NEWEST
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::NEWEST
     }
 
     /// Whether the partitions are merged or split, as far as this node knows.
@@ -582,14 +583,14 @@ pub trait NodePort: Send + Sync + 'static {
 
     /// Asks the metadata group to merge or split the partitions. Returns the target partition map epoch, which may be
     /// the current one.
-    fn order_keys(&self, _order: KeyOrder) -> BoxFuture<'static, Result<Layout, KeysUnmoved>> {
+    fn request_key_plan(&self, _order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
         ready(Ok(self.key_plan().layout)).boxed()
     }
 
     /// Asks the metadata group to co-locate all partitions, so that they can be merged. Resolves once that is decided.
-    fn gather_keys(&self) -> BoxFuture<'static, Result<(), KeysUnmoved>> {
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
         let reason = "this node cannot co-locate partitions".to_owned();
-        ready(Err(KeysUnmoved { refused: true, reason })).boxed()
+        ready(Err(MergeError { refused: true, reason })).boxed()
     }
 
     /// This node's view of the function libraries.
@@ -598,7 +599,7 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// Stores these libraries in the metadata group, if they directly succeed the current version.
-    fn set_libraries(&self, _libraries: Libraries) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_libraries(&self, _libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
         ready(Ok(())).boxed()
     }
 
@@ -613,14 +614,14 @@ pub trait NodePort: Send + Sync + 'static {
     }
 
     /// Stores these users in the metadata group, if they directly succeed the current version.
-    fn set_users(&self, _users: Users) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_users(&self, _users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
         ready(Ok(())).boxed()
     }
 
     /// Applies cluster-wide settings on all nodes; without a metadata group, on this node only.
-    fn share_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), Unset>> {
+    fn set_cluster_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
         let set = self.settings().set(&settings.into_iter().collect::<Vec<_>>());
-        ready(set.map_err(|error| Unset::Refused(error.to_string()))).boxed()
+        ready(set.map_err(|error| UpdateError::Refused(error.to_string()))).boxed()
     }
 
     /// Resolves when the metadata group knows what CONFIG REWRITE has written to this node's file.

@@ -20,7 +20,8 @@ pub enum Change {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// Replicas that would be made on other nodes.
-    pub copies: usize,
+    #[serde(rename = "copies")]
+    pub replicas: usize,
     pub bytes: u64,
     /// The estimated duration.
     pub seconds: u64,
@@ -37,8 +38,10 @@ pub struct Plan {
 pub struct PlannedNode {
     /// Its client address, or `new`.
     pub client: String,
-    pub copies: usize,
-    pub copies_then: usize,
+    #[serde(rename = "copies")]
+    pub replicas: usize,
+    #[serde(rename = "copies_then")]
+    pub replicas_then: usize,
     pub used_bytes: u64,
     pub used_bytes_then: u64,
     /// Its memory limit, or the memory of its machine; 0 if that is not known.
@@ -68,7 +71,7 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// Formats a number of replicas.
-pub fn copies(count: usize) -> String {
+pub fn replicas(count: usize) -> String {
     if count == 1 { "1 replica".to_owned() } else { format!("{count} replicas") }
 }
 
@@ -89,18 +92,18 @@ pub fn when(seconds_left: Option<u64>) -> String {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.copies == 0 {
+        if self.replicas == 0 {
             writeln!(f, "nothing would move")?;
         } else {
             let (bytes, time) = (size(self.bytes), time(self.seconds));
-            writeln!(f, "{} would move, {bytes}, in about {time}", copies(self.copies))?;
+            writeln!(f, "{} would move, {bytes}, in about {time}", replicas(self.replicas))?;
             writeln!(f)?;
             writeln!(f, "{:<22} {:>6} {:>6} {:>12} {:>12} {:>12}", "CLIENT", "COPIES", "THEN", "USED", "THEN", "ROOM")?;
             for node in &self.nodes {
                 let room = if node.room_bytes == 0 { "-".to_owned() } else { size(node.room_bytes) };
                 let (used, then) = (size(node.used_bytes), size(node.used_bytes_then));
-                let PlannedNode { client, copies, copies_then, .. } = node;
-                writeln!(f, "{client:<22} {copies:>6} {copies_then:>6} {used:>12} {then:>12} {room:>12}")?;
+                let PlannedNode { client, replicas, replicas_then, .. } = node;
+                writeln!(f, "{client:<22} {replicas:>6} {replicas_then:>6} {used:>12} {then:>12} {room:>12}")?;
             }
         }
         self.notes.iter().try_for_each(|note| writeln!(f, "! {note}"))

@@ -2,8 +2,8 @@
 
 use super::subscriptions::{Message, Topic};
 use crate::bus::exchange;
-use crate::bus::feed::Sender;
-use crate::bus::other_nodes::Told;
+use crate::bus::peers::PendingAcks;
+use crate::bus::send_queue::Backpressure;
 use crate::client::session::PortKind;
 use crate::node::NodePort;
 
@@ -14,7 +14,11 @@ pub fn counts_all_nodes(topic: Topic, port: PortKind) -> bool {
 }
 
 /// Delivers a message to this node's subscribers, whose number is returned, and enqueues it for the peers.
-pub fn send(node: &dyn NodePort, (topic, channel, payload): (Topic, &[u8], &[u8]), sender: Sender) -> (u64, Told) {
+pub fn send(
+    node: &dyn NodePort,
+    (topic, channel, payload): (Topic, &[u8], &[u8]),
+    sender: Backpressure,
+) -> (u64, PendingAcks) {
     let message = Message { topic, channel, payload, remote_partition: None, buffer: None };
     (exchange::deliver(node, message), node.clients().other_nodes.publish(message, sender))
 }

@@ -1,6 +1,6 @@
 //! A subscriber's subscriptions and its queue of outgoing messages.
 
-use super::subscriptions::{Message, Topic, Waiting};
+use super::subscriptions::{Message, SharedMessage, Topic};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_base::topology::Topology;
@@ -28,7 +28,7 @@ enum Delivery {
     /// Encoded short messages, and their number.
     Run(BytesMut, usize),
     /// A message, and the pattern that its channel matches, if the client subscribed to that.
-    Shared(Arc<Waiting>, Option<Bytes>),
+    Shared(Arc<SharedMessage>, Option<Bytes>),
     /// Pre-encoded output: a MONITOR line or a push notification.
     Line(Bytes),
 }
@@ -239,7 +239,7 @@ impl Inbox {
     }
 
     /// Charges copied messages to `sum` until they are dequeued.
-    pub(super) fn count_copies_in(&self, sum: &Arc<AtomicUsize>) {
+    pub(super) fn count_replicas_in(&self, sum: &Arc<AtomicUsize>) {
         self.copied.get_or_init(|| Arc::clone(sum));
     }
 
@@ -251,7 +251,7 @@ impl Inbox {
 
     /// Enqueues a shared message and returns the queue size in bytes. The message counts in full for each subscriber,
     /// although it is stored once.
-    pub(super) fn share(&self, waiting: &Arc<Waiting>, pattern: Option<&Bytes>) -> u64 {
+    pub(super) fn share(&self, waiting: &Arc<SharedMessage>, pattern: Option<&Bytes>) -> u64 {
         self.deliver(Delivery::Shared(Arc::clone(waiting), pattern.cloned()))
     }
 
@@ -362,12 +362,12 @@ mod tests {
             length in 1usize..400,
         ) {
             let (inbox, sum) = (Inbox::default(), Arc::default());
-            inbox.count_copies_in(&sum);
+            inbox.count_replicas_in(&sum);
             let mut version = ProtocolVersion::Resp2;
             for (at, (payload, is_long, by_pattern)) in messages.iter().enumerate() {
                 let (message, pattern) = (message(payload), by_pattern.then(|| Bytes::from_static(b"*")));
                 if *is_long {
-                    inbox.share(&Waiting::new(message, &sum), pattern.as_ref());
+                    inbox.share(&SharedMessage::new(message, &sum), pattern.as_ref());
                 } else {
                     let frame = Frame::new(message, pattern.as_deref());
                     sum.fetch_add(frame.len(), Ordering::Relaxed);
@@ -394,10 +394,10 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_took_counts_no_more() {
+    fn dropping_an_inbox_releases_its_bytes() {
         let sum = Arc::default();
         let inbox = Inbox::default();
-        inbox.count_copies_in(&sum);
+        inbox.count_replicas_in(&sum);
         let frame = Frame::new(message(b"hello"), None);
         sum.fetch_add(frame.len(), Ordering::Relaxed);
         assert_eq!(inbox.copy(&frame), frame.len() as u64);

@@ -15,8 +15,8 @@ use crate::bus::exchange;
 use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
-use larder_base::level::Level;
 use larder_base::planted::{Bug, planted};
 use larder_config::key_events::Classes;
 use larder_config::{SettingName, Settings, setting};
@@ -24,13 +24,13 @@ use larder_protocol::slot_of;
 use smallvec::SmallVec;
 
 /// Publishes events of commands that this node has answered. `level` is the cluster's feature level.
-pub fn tell(node: &dyn NodePort, level: Level, events: &[KeyEvent]) {
+pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     if events.is_empty() {
         return;
     }
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
     let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
-    let (keep_there, keep_here) = (clients.interest.holds(node.world()), clients.tracking.any());
+    let (keep_there, keep_here) = (clients.interest.holds(node.env()), clients.tracking.any());
     let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
     let (mut encoded, mut changes) = (Vec::new(), Changes::new());
     let mut last: Option<(&[u8], u64)> = None;
@@ -127,7 +127,7 @@ fn deliver(
 }
 
 /// Publishes the events of another node to the subscribers of this one.
-pub fn hear(node: &dyn NodePort, events: &[u8]) {
+pub fn receive(node: &dyn NodePort, events: &[u8]) {
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
     if clients.tracking.any() {
         let mut changes = Changes::new();

@@ -7,7 +7,7 @@
 
 use super::subscriptions::Topic;
 use crate::CommandSpec;
-use crate::bus::other_nodes::Told;
+use crate::bus::peers::PendingAcks;
 use crate::client::session::Client;
 use crate::exec::glob;
 use crate::node::NodePort;
@@ -35,12 +35,12 @@ impl Reservation {
     }
 
     /// Attaches the client to the names, and notifies the other nodes.
-    pub fn attach(&self) -> Told {
-        let (clients, mut told) = (self.node.clients(), Told::default());
+    pub fn attach(&self) -> PendingAcks {
+        let (clients, mut pending) = (self.node.clients(), PendingAcks::default());
         for name in &self.names {
-            told = clients.subscriptions.attach(name.clone(), &self.client, &clients.other_nodes);
+            pending = clients.subscriptions.attach(name.clone(), &self.client, &clients.other_nodes);
         }
-        told
+        pending
     }
 }
 

@@ -1,8 +1,8 @@
 //! The pub/sub subscriptions of this node's clients, and local delivery.
 
 use super::inbox::{COPIED_BYTES_MAX, Frame};
-use crate::bus::news::News;
-use crate::bus::other_nodes::{OtherNodes, Told};
+use crate::bus::message::BusMessage;
+use crate::bus::peers::{BusPeers, PendingAcks};
 use crate::client::session::Client;
 use crate::exec::glob;
 use bytes::Bytes;
@@ -74,14 +74,14 @@ impl Message<'_> {
 
 /// A queued message that subscribers share. Its bytes are charged until the last of them has dequeued it.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct SharedMessage {
     topic: Topic,
     channel: Bytes,
     payload: Bytes,
     sum: Arc<AtomicUsize>,
 }
 
-impl Waiting {
+impl SharedMessage {
     pub(super) fn new(message: Message<'_>, sum: &Arc<AtomicUsize>) -> Arc<Self> {
         sum.fetch_add(message.len(), Ordering::Relaxed);
         let keep = |part| message.buffer.map_or_else(|| Bytes::copy_from_slice(part), |buffer| buffer.slice_ref(part));
@@ -99,7 +99,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for SharedMessage {
     fn drop(&mut self) {
         self.sum.fetch_sub(self.bytes(), Ordering::Relaxed);
     }
@@ -120,7 +120,7 @@ pub struct Subscriptions {
 
 /// The result of a local delivery.
 #[derive(Debug, Default)]
-pub struct Delivered {
+pub struct DeliveryResult {
     /// Number of receivers. A client counts once for each of its subscriptions that matches.
     pub receivers: u64,
     /// Clients that exceeded their output buffer limit and are being closed.
@@ -129,21 +129,21 @@ pub struct Delivered {
 
 impl Subscriptions {
     /// Subscribes a client, and notifies the other nodes. `None` if it had subscribed before.
-    pub fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &OtherNodes) -> Option<Told> {
+    pub fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &BusPeers) -> Option<PendingAcks> {
         let own = Bytes::copy_from_slice(name);
         client.open_inbox().add(topic, &own).then(|| self.attach((topic, own), client, others))
     }
 
     /// Ends a subscription, and notifies the other nodes. `None` if there was none.
-    pub fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
+    pub fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &BusPeers) -> Option<PendingAcks> {
         client.inbox().filter(|inbox| inbox.remove(topic, name))?;
         self.detach((topic, name), client, others)
     }
 
     /// Starts delivering a name's messages to a client, and notifies the other nodes.
-    pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &OtherNodes) -> Told {
+    pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &BusPeers) -> PendingAcks {
         let inbox = client.open_inbox();
-        inbox.count_copies_in(&self.bytes);
+        inbox.count_replicas_in(&self.bytes);
         // Another client may have opened the inbox just when this one changed its protocol.
         inbox.set_version(client.version());
         let mut names = self.names.write();
@@ -153,11 +153,16 @@ impl Subscriptions {
             self.for_key_events.fetch_add(usize::from(topic.may_get_key_events(&name)), Ordering::Release);
         }
         // Enqueued under the lock, so that the latest count arrives last.
-        others.tell_all(News::Subscribers { topic, name: &name, number: subscribers.len() as u32 })
+        others.notify_all(BusMessage::Subscribers { topic, name: &name, number: subscribers.len() as u32 })
     }
 
     /// Undoes [`Subscriptions::attach`]. `None` if the client was not attached.
-    pub(super) fn detach(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &OtherNodes) -> Option<Told> {
+    pub(super) fn detach(
+        &self,
+        (topic, name): (Topic, &[u8]),
+        client: &Client,
+        others: &BusPeers,
+    ) -> Option<PendingAcks> {
         let names = &mut self.names.write()[topic as usize];
         let subscribers = names.get_mut(name)?;
         subscribers.remove(&client.id)?;
@@ -167,25 +172,27 @@ impl Subscriptions {
         if number == 0 {
             names.remove(name);
         }
-        Some(others.tell_all(News::Subscribers { topic, name, number }))
+        Some(others.notify_all(BusMessage::Subscribers { topic, name, number }))
     }
 
     /// Ends all subscriptions of a client.
-    pub fn remove_all(&self, client: &Client, others: &OtherNodes) {
+    pub fn remove_all(&self, client: &Client, others: &BusPeers) {
         let Some(inbox) = client.inbox().filter(|inbox| inbox.is_subscribed()) else { return };
         for topic in Topic::ALL {
             inbox.names(topic).iter().for_each(|name| drop(self.remove((topic, name), client, others)));
         }
     }
 
-    /// Passes the full subscription table to `tell`, as bus messages.
-    pub(crate) fn tell_all(&self, tell: impl Fn(News<'_>)) {
+    /// Passes the full subscription table to `notify`, as bus messages.
+    pub(crate) fn notify_all(&self, notify: impl Fn(BusMessage<'_>)) {
         let all = self.names.read();
-        tell(News::TableBegins);
+        notify(BusMessage::TableBegins);
         for (topic, names) in Topic::ALL.into_iter().zip(&*all) {
-            names.iter().for_each(|(name, all)| tell(News::Subscribers { topic, name, number: all.len() as u32 }));
+            names
+                .iter()
+                .for_each(|(name, all)| notify(BusMessage::Subscribers { topic, name, number: all.len() as u32 }));
         }
-        tell(News::TableEnds);
+        notify(BusMessage::TableEnds);
     }
 
     /// Whether any subscription can match keyspace notifications.
@@ -228,9 +235,9 @@ impl Subscriptions {
     }
 
     /// Puts a message into each subscriber's inbox. Closes subscribers whose queue exceeds `bytes_max` (0: no limit).
-    pub(crate) fn deliver(&self, message: Message<'_>, bytes_max: u64) -> Delivered {
+    pub(crate) fn deliver(&self, message: Message<'_>, bytes_max: u64) -> DeliveryResult {
         let names = self.names.read();
-        let mut delivered = Delivered::default();
+        let mut delivered = DeliveryResult::default();
         let direct = names[message.topic as usize].get(message.channel);
         let patterns = &names[Topic::Pattern as usize];
         if direct.is_none() && (patterns.is_empty() || message.topic == Topic::ShardChannel) {
@@ -244,7 +251,7 @@ impl Subscriptions {
             let remote = message.remote_partition.filter(|_| client.uses_cluster_port());
             !client.is_killed() && remote.is_none_or(|partition| client.open_inbox().follows(partition))
         };
-        let shared = (!message.is_short()).then(|| Waiting::new(message, &self.bytes));
+        let shared = (!message.is_short()).then(|| SharedMessage::new(message, &self.bytes));
         for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {
             delivered.receivers += subscribers.len() as u64;
             let frame = match shared {

@@ -11,14 +11,14 @@
 use super::delivery::counts_all_nodes;
 use super::subscriptions::Topic;
 use super::{delivery, key_events};
-use crate::bus::feed::Sender;
+use crate::bus::send_queue::Backpressure;
 use crate::client::session::PortKind;
-use crate::exec::block::BlockReader;
+use crate::exec::encoded_batch::BatchReader;
 use crate::exec::events::KeyEvent;
 use crate::node::NodePort;
 use crate::spec::InScripts;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 /// MESSAGE channel payload: PUBLISH in a sub-batch. It is a write so that it has a place in the log and is never sent
@@ -26,7 +26,7 @@ use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 pub static MESSAGE: CommandSpec = CommandSpec {
     name: "message",
     id: 0xFF06,
-    level: Level::TRANSACTIONAL_MESSAGES,
+    level: FeatureLevel::TRANSACTIONAL_MESSAGES,
     arity: Arity::Exactly(3),
     flags: Flags::WRITE.union(Flags::FAST),
     family: Family::PubSub,
@@ -80,7 +80,7 @@ pub fn is_message(spec: &CommandSpec) -> bool {
 
 /// Whether an encoded batch has one.
 pub fn has_message(block: &[u8]) -> bool {
-    let mut reader = BlockReader::new(block);
+    let mut reader = BatchReader::new(block);
     std::iter::from_fn(|| Some(is_message(reader.next_command().ok()??.spec))).any(|is_message| is_message)
 }
 
@@ -109,13 +109,13 @@ pub fn record(context: &mut Context<'_>, (topic, channel, payload): (Topic, &[u8
 }
 
 /// Sends the keyspace notifications and messages of committed commands, in the order in which they were recorded.
-pub fn send(node: &dyn NodePort, level: Level, events: &[KeyEvent], messages: &[PendingMessage]) {
+pub fn send(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent], messages: &[PendingMessage]) {
     let mut sent = 0;
     for PendingMessage { topic, channel, payload, events_before } in messages {
         let end = (*events_before).clamp(sent, events.len());
-        key_events::tell(node, level, &events[sent..end]);
+        key_events::notify(node, level, &events[sent..end]);
         sent = end;
-        drop(delivery::send(node, (*topic, channel, payload), Sender::Commit));
+        drop(delivery::send(node, (*topic, channel, payload), Backpressure::Commit));
     }
-    key_events::tell(node, level, &events[sent..]);
+    key_events::notify(node, level, &events[sent..]);
 }

@@ -1,8 +1,8 @@
 //! Effects replication: records the writes of a log entry as commands that other replicas and WAL replay can apply.
 
 use crate::CommandSpec;
-use crate::exec::block;
-use crate::exec::block::CommandOptions;
+use crate::exec::encoded_batch;
+use crate::exec::encoded_batch::CommandOptions;
 use crate::internal::settle::SETTLE;
 use crate::pubsub::transactional::is_message;
 use bytes::{Bytes, BytesMut};
@@ -26,7 +26,7 @@ pub struct Effects {
     /// The options of the next command.
     options: CommandOptions,
     /// Whether a request id will precede the sub-batch's commands, if there are any.
-    has_receipt: bool,
+    has_request_id: bool,
     /// Whether the sub-batch has recorded a message.
     has_published: bool,
 }
@@ -41,7 +41,7 @@ impl Effects {
             commands: 0,
             block: BytesMut::new(),
             options: CommandOptions::default(),
-            has_receipt: false,
+            has_request_id: false,
             has_published: false,
         }
     }
@@ -59,7 +59,7 @@ impl Effects {
 
     /// Records a command that was executed with [`Effects::seed`].
     pub fn note(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
-        block::encode(&mut self.block, spec, CommandOptions { scope: self.options.scope, ..options }, args);
+        encoded_batch::encode(&mut self.block, spec, CommandOptions { scope: self.options.scope, ..options }, args);
         self.commands += 1;
     }
 
@@ -72,8 +72,8 @@ impl Effects {
 
     /// Records that the sub-batch begins with a request id, which takes a position in the entry and so counts for the
     /// seeds.
-    pub fn note_receipt(&mut self) {
-        self.has_receipt = true;
+    pub fn note_request_id(&mut self) {
+        self.has_request_id = true;
         self.commands += 1;
     }
 
@@ -89,7 +89,7 @@ impl Effects {
         if std::mem::take(&mut self.has_published) && self.block.is_empty() {
             self.note(&SETTLE, CommandOptions::default(), Args::new(b"0", &[(0, 0), (0, 1)]));
         }
-        if std::mem::take(&mut self.has_receipt) && self.block.is_empty() {
+        if std::mem::take(&mut self.has_request_id) && self.block.is_empty() {
             self.commands -= 1;
         }
         self.block.split().freeze()

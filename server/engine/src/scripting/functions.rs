@@ -7,7 +7,7 @@ use crate::CommandError;
 use larder_base::libraries::Libraries;
 use larder_base::shared_map::{Footprint, SharedMap};
 use larder_base::text::Text;
-use larder_lua::{Host, LogLevel, Registered, shebang};
+use larder_lua::{FunctionInfo, Host, LogLevel, shebang};
 use larder_protocol::{Args, ReplyBuffer};
 use parking_lot::RwLockUpgradableReadGuard;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct Library {
     pub number: u64,
     pub name: String,
     pub text: Text,
-    pub functions: Vec<Registered>,
+    pub functions: Vec<FunctionInfo>,
 }
 
 impl Library {
@@ -81,9 +81,9 @@ impl Footprint for Library {
 
 /// A function: its library, and its index there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Member(Arc<Library>, usize);
+struct FunctionRef(Arc<Library>, usize);
 
-impl Footprint for Member {
+impl Footprint for FunctionRef {
     fn bytes(&self, name: &[u8]) -> usize {
         name.len() + size_of::<Self>()
     }
@@ -96,19 +96,19 @@ pub struct Functions {
     pub source: Libraries,
     pub libraries: SharedMap<Arc<Library>>,
     /// Keyed in lower case, since function names are case-insensitive.
-    by_name: SharedMap<Member>,
+    by_name: SharedMap<FunctionRef>,
     /// Shared by all versions.
     pub repeats: Arc<Repeats>,
 }
 
 impl Functions {
     /// A function and its library.
-    pub fn find(&self, name: &[u8]) -> Option<(&Arc<Library>, &Registered)> {
+    pub fn find(&self, name: &[u8]) -> Option<(&Arc<Library>, &FunctionInfo)> {
         let found = match name.iter().any(u8::is_ascii_uppercase) {
             true => self.by_name.get(&name.to_ascii_lowercase()),
             false => self.by_name.get(name),
         };
-        found.map(|Member(library, at)| (library, &library.functions[*at]))
+        found.map(|FunctionRef(library, at)| (library, &library.functions[*at]))
     }
 
     pub fn count(&self) -> usize {
@@ -134,7 +134,7 @@ impl Functions {
 
     fn insert(&mut self, library: Arc<Library>) {
         for (at, function) in library.functions.iter().enumerate() {
-            self.by_name.insert(Text(function.name.to_ascii_lowercase().into()), Member(Arc::clone(&library), at));
+            self.by_name.insert(Text(function.name.to_ascii_lowercase().into()), FunctionRef(Arc::clone(&library), at));
         }
         self.libraries.insert(Text(library.name.clone().into()), library);
     }
@@ -146,17 +146,17 @@ impl Scripts {
         Arc::clone(&self.functions.read())
     }
 
-    /// Loads the libraries that have changed, if `heard` is newer than what this node knows.
-    pub fn hear(&self, heard: &Libraries) {
-        if heard.version <= self.functions().source.version {
+    /// Loads the libraries that have changed, if `received` is newer than what this node knows.
+    pub fn install(&self, received: &Libraries) {
+        if received.version <= self.functions().source.version {
             return;
         }
         let current = self.functions.upgradable_read();
-        if heard.version <= current.source.version {
+        if received.version <= current.source.version {
             return;
         }
-        let mut changes = heard.change_from(&current.source).texts;
-        let mut next = Functions { source: heard.clone(), ..Functions::clone(&current) };
+        let mut changes = received.change_from(&current.source).texts;
+        let mut next = Functions { source: received.clone(), ..Functions::clone(&current) };
         // All removals come first, since a function may have moved to another library.
         for (name, _) in &changes {
             next.remove(&name.0);
@@ -167,7 +167,7 @@ impl Scripts {
             let is_missing = |name: &[u8], text| {
                 current.libraries.get(name).is_none() && current.source.texts.get(name) == Some(text)
             };
-            let missing = heard.texts.iter().filter(|(name, text)| is_missing(&name.0, *text));
+            let missing = received.texts.iter().filter(|(name, text)| is_missing(&name.0, *text));
             changes.extend(missing.map(|(name, text)| (name, Some(text.clone()))));
         }
         for (name, text) in changes.iter().filter_map(|(name, text)| Some((name, text.as_ref()?))) {
@@ -199,10 +199,10 @@ mod tests {
         let scripts = Scripts::default();
         let old = libraries(1, &[("a", "redis.register_function('One', function() return 1 end)")]);
         let new = libraries(2, &[("a", "redis.register_function('two', function() return 2 end)")]);
-        scripts.hear(&old);
+        scripts.install(&old);
         assert_eq!(scripts.functions().find(b"oNE").unwrap().1.name, "One");
-        scripts.hear(&new);
-        scripts.hear(&old);
+        scripts.install(&new);
+        scripts.install(&old);
         let functions = scripts.functions();
         assert!(functions.find(b"one").is_none() && functions.find(b"TWO").is_some());
         assert_eq!((functions.count(), &functions.source), (1, &new));
@@ -212,10 +212,10 @@ mod tests {
     fn only_changed_libraries_are_loaded_and_functions_may_move() {
         let scripts = Scripts::default();
         let [f, g, h] = ["f", "g", "h"].map(|name| format!("redis.register_function('{name}', function() end)"));
-        scripts.hear(&libraries(1, &[("a", &f), ("b", &g), ("c", &h)]));
+        scripts.install(&libraries(1, &[("a", &f), ("b", &g), ("c", &h)]));
         let library = |function: &[u8]| Arc::clone(scripts.functions().find(function).unwrap().0);
         let unchanged = library(b"h").number;
-        scripts.hear(&libraries(3, &[("a", &g), ("b", &f), ("c", &h)]));
+        scripts.install(&libraries(3, &[("a", &g), ("b", &f), ("c", &h)]));
         assert_eq!((&*library(b"f").name, &*library(b"g").name, library(b"h").number), ("b", "a", unchanged));
     }
 
@@ -224,7 +224,7 @@ mod tests {
         let scripts = Scripts::default();
         let texts = [("a", "redis.register_function('f', function() end)")];
         *scripts.functions.write() = Arc::new(Functions { source: libraries(1, &texts), ..Functions::default() });
-        scripts.hear(&libraries(2, &texts));
+        scripts.install(&libraries(2, &texts));
         assert!(scripts.functions().find(b"f").is_some());
     }
 

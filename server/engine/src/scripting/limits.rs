@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 /// A script that has been running for a while.
 #[derive(Debug)]
-pub struct Run {
+pub struct ScriptRun {
     since: Instant,
     thread: ThreadId,
     /// Whether it has changed data, so that it cannot be stopped any more.
@@ -24,7 +24,7 @@ pub struct Run {
 /// A function's name, and the command that called it.
 pub type Function = (String, Vec<Vec<u8>>);
 
-impl Run {
+impl ScriptRun {
     pub fn is_killed(&self) -> bool {
         self.killed.load(Ordering::Relaxed)
     }
@@ -32,8 +32,8 @@ impl Run {
 
 /// The scripts of this node that have been running for a while. Fast scripts are never registered.
 #[derive(Default)]
-pub struct Running {
-    runs: Mutex<Vec<Arc<Run>>>,
+pub struct RunningScripts {
+    runs: Mutex<Vec<Arc<ScriptRun>>>,
     /// The length of `runs`.
     count: AtomicUsize,
     begun: Notify,
@@ -41,7 +41,7 @@ pub struct Running {
     pub elsewhere: AtomicBool,
 }
 
-impl fmt::Debug for Running {
+impl fmt::Debug for RunningScripts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.runs.lock().fmt(f)
     }
@@ -67,17 +67,17 @@ impl Kill {
     }
 }
 
-impl Running {
-    pub fn add(&self, since: Instant, wrote: bool, function: Option<Function>) -> Arc<Run> {
+impl RunningScripts {
+    pub fn add(&self, since: Instant, wrote: bool, function: Option<Function>) -> Arc<ScriptRun> {
         let (wrote, killed) = (AtomicBool::new(wrote), AtomicBool::new(false));
-        let run = Arc::new(Run { since, thread: thread::current().id(), wrote, killed, function });
+        let run = Arc::new(ScriptRun { since, thread: thread::current().id(), wrote, killed, function });
         self.runs.lock().push(Arc::clone(&run));
         self.count.fetch_add(1, Ordering::Relaxed);
         self.begun.notify_one();
         run
     }
 
-    pub fn remove(&self, run: &Arc<Run>) {
+    pub fn remove(&self, run: &Arc<ScriptRun>) {
         let removed = self.runs.lock().extract_if(.., |other| Arc::ptr_eq(other, run)).count();
         self.count.fetch_sub(removed, Ordering::Relaxed);
     }
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn only_a_script_that_has_changed_nothing_is_stopped() {
-        let running = Running::default();
+        let running = RunningScripts::default();
         let here = thread::current().id();
         assert_eq!((running.kill(false), running.on(here)), (Kill::Nothing, None));
         let writer = running.add(Instant::now(), true, None);
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn functions_and_other_scripts_are_stopped_by_different_commands() {
-        let running = Running::default();
+        let running = RunningScripts::default();
         let function = running.add(Instant::now(), false, Some(("f".to_owned(), vec![b"FCALL".to_vec()])));
         assert_eq!(running.function().unwrap().0, "f");
         assert_eq!((running.kill(false), function.is_killed()), (Kill::OtherKind, false));

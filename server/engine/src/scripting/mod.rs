@@ -13,8 +13,8 @@
 pub mod effects;
 pub mod functions;
 pub mod limits;
+pub mod propagation;
 pub mod repeats;
 pub mod runner;
 pub mod scripts;
-pub mod sharing;
 pub mod vm;

@@ -11,10 +11,10 @@ const WINDOW: Duration = Duration::from_secs(60);
 
 /// The libraries whose last change was not acknowledged by this node.
 #[derive(Debug, Default)]
-pub struct Repeats(Mutex<Changed>);
+pub struct Repeats(Mutex<RecentChanges>);
 
 #[derive(Debug, Default)]
-struct Changed {
+struct RecentChanges {
     at: HashMap<Vec<u8>, Instant>,
     /// The number of entries at which expired ones are removed.
     prune_at: usize,

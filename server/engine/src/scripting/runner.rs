@@ -1,23 +1,22 @@
 //! Executes the commands that a script calls.
 
-use super::limits::Run;
+use super::limits::ScriptRun;
 use super::scripts::Scripts;
 use crate::acl::denials::Origin;
 use crate::acl::{Call, User};
-use crate::client::Client;
 use crate::client::client_memory::ClientMemory;
-use crate::client::monitors;
 use crate::client::session::{PortKind, Session};
-use crate::exec::block::CommandOptions;
-use crate::exec::effort::{Effort, LONG};
+use crate::client::{Client, monitors};
+use crate::exec::cost::{Cost, OFFLOAD_COST};
+use crate::exec::encoded_batch::CommandOptions;
 use crate::exec::run::run_one;
-use crate::exec::{effort, number};
+use crate::exec::{cost, number};
 use crate::node::{ConnectionContext, Flow};
 use crate::pubsub::subscriptions::Topic;
 use crate::pubsub::transactional;
 use crate::spec::InScripts;
 use crate::spec::key_positions::key_positions;
-use crate::spec::lookup::{Entry, Lookup};
+use crate::spec::lookup::{CommandEntry, Lookup};
 use crate::{Context, Handler, acl};
 use futures::FutureExt;
 use larder_base::ids::{DatabaseNo, UserNo};
@@ -31,7 +30,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Estimated cost of the Lua code between two calls of [`Host::interrupted`].
-const LUA: Effort = 50_000;
+const LUA: Cost = 50_000;
 /// The error that aborts a script so that it can be restarted on an offload thread.
 const AGAIN: &str = "AGAIN";
 const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
@@ -73,11 +72,11 @@ pub struct Runner<'c, 'k> {
     /// Memory of the messages that it has recorded. If there are any, it must not be restarted.
     published_bytes: usize,
     /// Estimated cost so far. A clock would also work, but simulations must be deterministic.
-    spent: Effort,
+    spent: Cost,
     /// The running function and its command; `None` for a script.
     function: Option<(&'c str, Args<'c>)>,
     /// Set once the script is registered as long-running.
-    run: Option<Arc<Run>>,
+    run: Option<Arc<ScriptRun>>,
     /// The user whose permissions apply; `None` if unrestricted.
     user: Option<Arc<User>>,
     /// Whether the script was aborted for a restart on an offload thread.
@@ -126,13 +125,13 @@ impl<'c, 'k> Runner<'c, 'k> {
         }
     }
 
-    pub fn spent(&self) -> Effort {
+    pub fn spent(&self) -> Cost {
         self.spent
     }
 
     /// The command that `args` call, if the script may do so.
-    fn admit(&mut self, args: Args<'_>) -> Result<&'static Entry, &'static str> {
-        let known = |entry: &&Entry| entry.spec.level <= self.context.level;
+    fn admit(&mut self, args: Args<'_>) -> Result<&'static CommandEntry, &'static str> {
+        let known = |entry: &&CommandEntry| entry.spec.level <= self.context.level;
         let entry = Lookup::global().find(args).ok().filter(known);
         let entry = entry.ok_or("ERR Unknown Redis command called from script")?;
         if !entry.spec.arity.allows(args.len()) {
@@ -164,7 +163,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     }
 
     /// Nothing is evicted or logged while a script runs, so what it writes adds to what the node holds.
-    fn has_written_too_much(&mut self, entry: &Entry) -> bool {
+    fn has_written_too_much(&mut self, entry: &CommandEntry) -> bool {
         let bytes_max = self.scripts.request_bytes_max();
         if bytes_max == REPLY_BYTES_MAX {
             return self.logged_bytes > bytes_max;
@@ -176,7 +175,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     }
 
     /// Whether the script's user may run a command; otherwise the text of the error.
-    fn permit(&self, entry: &Entry, args: Args<'_>) -> Result<(), Vec<u8>> {
+    fn permit(&self, entry: &CommandEntry, args: Args<'_>) -> Result<(), Vec<u8>> {
         let Some(user) = &self.user else { return Ok(()) };
         let call = Call { entry, args, database: self.database };
         user.check(&call).map_err(|refused| {
@@ -188,7 +187,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         })
     }
 
-    fn data(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
+    fn data(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
         let Some(run) = entry.spec.handler.data() else { return false };
         let context = &mut *self.context;
         let seed = match &context.effects {
@@ -200,9 +199,9 @@ impl<'c, 'k> Runner<'c, 'k> {
             self.memory_before = context.keyspace.measure();
         }
         context.keyspace.select(self.database);
-        self.spent = self.spent.saturating_add(match effort::depends_on_keys(entry.spec) {
-            true => effort::of(entry.spec, args, context.keyspace),
-            false => effort::COMMAND,
+        self.spent = self.spent.saturating_add(match cost::depends_on_keys(entry.spec) {
+            true => cost::of(entry.spec, args, context.keyspace),
+            false => cost::COMMAND,
         });
         let (now, touch, databases, level) = (context.now, context.touch, context.databases, context.level);
         let events = context.events.as_deref_mut();
@@ -254,7 +253,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     }
 
     /// Executes a command that does not access data.
-    fn other(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) {
+    fn other(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) {
         match entry.spec.in_scripts {
             InScripts::Answered(answer) => {
                 if let Err(error) = answer(args, reply) {
@@ -275,16 +274,16 @@ impl<'c, 'k> Runner<'c, 'k> {
     }
 
     /// Runs a command that is about the node. False if its reply would have to be waited for.
-    fn as_on_connection(&mut self, entry: &Entry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
+    fn as_on_connection(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
         let (Handler::Connection(run), Some(node)) = (&entry.spec.handler, self.scripts.node()) else { return false };
         let nobody = (Ipv4Addr::UNSPECIFIED, 0).into();
         let client = Client::new(0, nobody, nobody, 0, ClientMemory::new(Arc::default(), Arc::default()));
         let mut session = Session::new(Arc::new(client), PortKind::Client, true);
         session.version = reply.version();
-        let mut figures = self.scripts.figures.read().clone();
+        let mut stats = self.scripts.cached_stats.read().clone();
         // As for DBSIZE, the keys are those that the script can reach, as they are now.
-        figures.keyspace.databases = self.context.keyspace.figures(self.context.now).into_iter().collect();
-        session.in_script = Some(Box::new(figures));
+        stats.keyspace.databases = self.context.keyspace.stats(self.context.now).into_iter().collect();
+        session.in_script = Some(Box::new(stats));
         self.spent = self.spent.saturating_add(LUA);
         let mark = reply.len();
         match run(&mut ConnectionContext { session: &mut session, node: &node }, args, reply) {
@@ -360,7 +359,8 @@ impl Host for Runner<'_, '_> {
             return Some(KILLED);
         }
         self.spent = self.spent.saturating_add(LUA);
-        self.again |= self.context.may_begin_again && !self.wrote && self.published_bytes == 0 && self.spent > LONG;
+        self.again |=
+            self.context.may_restart_offloaded && !self.wrote && self.published_bytes == 0 && self.spent > OFFLOAD_COST;
         self.again.then_some(AGAIN)
     }
 }

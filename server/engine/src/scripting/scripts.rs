@@ -1,13 +1,13 @@
 //! The script cache of a node.
 
 use super::functions::Functions;
-use super::limits::Running;
-use super::sharing::Outbox;
+use super::limits::RunningScripts;
+use super::propagation::Outbox;
 use crate::exec::budget;
-use crate::exec::effort::{Effort, LONG};
+use crate::exec::cost::{Cost, OFFLOAD_COST};
 use crate::node::NodePort;
-use crate::node::figures::Figures;
-use crate::spec::lookup::Entry;
+use crate::node::cached_stats::CachedStats;
+use crate::spec::lookup::CommandEntry;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_lua::shebang::{self, ScriptFlags};
 use larder_telemetry::{CommandCounters, Stats};
@@ -25,7 +25,7 @@ use std::time::Instant;
 const HEAP_BYTES_MAX: usize = 1024 * 1024 * 1024;
 const HEAP_BYTES_LEAST: usize = 16 * 1024 * 1024;
 /// Maximum number of cached EVAL scripts. Scripts from SCRIPT LOAD stay until SCRIPT FLUSH.
-const PASSING_MAX: usize = 500;
+const EVAL_SCRIPTS_MAX: usize = 500;
 /// Consecutive fast runs after which a slow script is no longer offloaded.
 const QUICK_RUNS: u32 = 100;
 
@@ -70,9 +70,9 @@ impl Script {
     }
 
     /// Records the cost of a run. After a slow run, the script is offloaded.
-    pub fn cost(&self, spent: Effort) {
+    pub fn cost(&self, spent: Cost) {
         let missing = self.quick_runs_missing.load(Ordering::Relaxed);
-        if spent > LONG {
+        if spent > OFFLOAD_COST {
             self.quick_runs_missing.store(QUICK_RUNS, Ordering::Relaxed);
         } else if missing > 0 {
             self.quick_runs_missing.store(missing - 1, Ordering::Relaxed);
@@ -98,14 +98,14 @@ impl Hasher for DigestHasher {
 }
 
 #[derive(Default)]
-struct Known {
+struct ScriptCache {
     by_digest: HashMap<Digest, Arc<Script>, BuildHasherDefault<DigestHasher>>,
     by_text: HashMap<Arc<[u8]>, Arc<Script>>,
     /// Number of evictable scripts: those that came with EVAL only.
-    passing: usize,
+    evictable: usize,
 }
 
-impl Known {
+impl ScriptCache {
     fn find(&self, digest: &[u8]) -> Option<&Arc<Script>> {
         let digest: &Digest = digest.try_into().ok()?;
         self.by_digest.get(digest).or_else(|| self.by_digest.get(&digest.to_ascii_lowercase()[..]))
@@ -118,10 +118,10 @@ impl Known {
 
     /// Evicts the least recently used of the scripts that came with EVAL.
     fn evict(&mut self) {
-        let passing = self.by_digest.values().filter(|script| !script.is_loaded());
-        if let Some(oldest) = passing.min_by_key(|script| script.used.load(Ordering::Relaxed)).cloned() {
+        let evictable = self.by_digest.values().filter(|script| !script.is_loaded());
+        if let Some(oldest) = evictable.min_by_key(|script| script.used.load(Ordering::Relaxed)).cloned() {
             self.remove(&oldest);
-            self.passing -= 1;
+            self.evictable -= 1;
         }
     }
 }
@@ -137,7 +137,7 @@ thread_local! {
 }
 
 /// The stats measurement of one command that a script calls.
-pub(super) struct Counted<'a> {
+pub(super) struct CallTimer<'a> {
     counters: Option<&'a CommandCounters>,
     /// The number of calls that this sample represents.
     stands_for: u64,
@@ -145,7 +145,7 @@ pub(super) struct Counted<'a> {
     begun: Option<Instant>,
 }
 
-impl Counted<'_> {
+impl CallTimer<'_> {
     pub fn end(self, failed: bool) {
         let Some(counters) = self.counters else { return };
         if failed {
@@ -163,7 +163,7 @@ impl Counted<'_> {
 
 /// A node's scripting state: script cache, functions and long-running scripts.
 pub struct Scripts {
-    known: RwLock<Known>,
+    known: RwLock<ScriptCache>,
     pub(super) functions: RwLock<Arc<Functions>>,
     /// Serializes the library changes that start on this node.
     pub changes: tokio::sync::Mutex<()>,
@@ -177,12 +177,12 @@ pub struct Scripts {
     /// Memory limit of one interpreter.
     pub heap_bytes_max: AtomicUsize,
     request_bytes_max: AtomicUsize,
-    pub running: Running,
+    pub running: RunningScripts,
     pub outbox: Outbox,
     /// Whether any client is in MONITOR.
     monitored: OnceLock<Arc<AtomicBool>>,
     /// Cached node stats for the commands that scripts call.
-    pub figures: RwLock<Figures>,
+    pub cached_stats: RwLock<CachedStats>,
     node: OnceLock<Weak<dyn NodePort>>,
     stats: OnceLock<Arc<Stats>>,
 }
@@ -199,10 +199,10 @@ impl Default for Scripts {
             heap_bytes: AtomicUsize::default(),
             heap_bytes_max: AtomicUsize::new(HEAP_BYTES_MAX),
             request_bytes_max: AtomicUsize::new(REPLY_BYTES_MAX),
-            running: Running::default(),
+            running: RunningScripts::default(),
             outbox: Outbox::default(),
             monitored: OnceLock::default(),
-            figures: RwLock::default(),
+            cached_stats: RwLock::default(),
             node: OnceLock::default(),
             stats: OnceLock::default(),
         }
@@ -230,12 +230,12 @@ impl Scripts {
     }
 
     /// Starts measuring a command that a script calls.
-    pub(super) fn count_call(&self, entry: &Entry) -> Counted<'_> {
+    pub(super) fn count_call(&self, entry: &CommandEntry) -> CallTimer<'_> {
         let counters = self.stats.get().map(|stats| stats.command(entry.index));
         let calls = counters.map_or(0, |counters| counters.calls.fetch_add(1, Ordering::Relaxed));
         // Reading the clock costs as much as a fast command, so frequent calls are sampled.
         let stands_for = if calls < CALLS_MEASURED { 1 } else { CALLS_PER_MEASUREMENT };
-        Counted { counters, stands_for, begun: calls.is_multiple_of(stands_for).then(Instant::now) }
+        CallTimer { counters, stands_for, begun: calls.is_multiple_of(stands_for).then(Instant::now) }
     }
 
     /// Derives the script limits from the node's memory limit (0: none).
@@ -318,18 +318,18 @@ impl Scripts {
         let mut known = self.known.write();
         if let Some(before) = known.by_digest.get(&script.digest).cloned() {
             if loaded && !before.loaded.swap(true, Ordering::Relaxed) {
-                known.passing -= 1;
+                known.evictable -= 1;
             }
             return (before, false);
         }
         script.loaded.store(loaded, Ordering::Relaxed);
         let script = Arc::new(script);
         if !loaded {
-            if known.passing >= PASSING_MAX {
+            if known.evictable >= EVAL_SCRIPTS_MAX {
                 known.evict();
                 self.evicted.fetch_add(1, Ordering::Relaxed);
             }
-            known.passing += 1;
+            known.evictable += 1;
         }
         known.by_digest.insert(script.digest, Arc::clone(&script));
         known.by_text.insert(Arc::clone(&script.text), Arc::clone(&script));
@@ -339,7 +339,7 @@ impl Scripts {
     /// Empties the script cache.
     pub fn flush(&self) {
         self.flushes.fetch_add(1, Ordering::Relaxed);
-        *self.known.write() = Known::default();
+        *self.known.write() = ScriptCache::default();
     }
 
     pub fn count(&self) -> usize {
@@ -372,19 +372,19 @@ mod tests {
     }
 
     #[test]
-    fn what_came_with_eval_is_forgotten_in_the_order_of_use() {
+    fn eval_scripts_are_evicted_in_lru_order() {
         let scripts = Scripts::default();
         let loaded = scripts.keep(scripts.read(b"return 'loaded'").unwrap(), true).0;
         let first = eval(&scripts, "return 0");
         assert_eq!(&first.digest[..], b"06d3d9b2060dd51343d5f19f0e531f15c507e3d1");
-        for number in 1..PASSING_MAX {
+        for number in 1..EVAL_SCRIPTS_MAX {
             eval(&scripts, &format!("return {number}"));
         }
         assert!(scripts.by_digest(&first.digest.to_ascii_uppercase()).is_some());
         eval(&scripts, "return 'one more'");
         assert!(scripts.by_text(b"return 1").is_none() && scripts.by_text(b"return 0").is_some());
         assert!(scripts.by_digest(&loaded.digest).is_some());
-        assert_eq!((scripts.count(), scripts.evicted.load(Ordering::Relaxed)), (PASSING_MAX + 1, 1));
+        assert_eq!((scripts.count(), scripts.evicted.load(Ordering::Relaxed)), (EVAL_SCRIPTS_MAX + 1, 1));
         scripts.flush();
         assert!(scripts.by_digest(&loaded.digest).is_none() && scripts.count() == 0);
     }
@@ -396,7 +396,7 @@ mod tests {
         assert!(script.is_slow(), "nobody knows yet");
         script.cost(1);
         assert!(!script.is_slow());
-        script.cost(LONG + 1);
+        script.cost(OFFLOAD_COST + 1);
         (1..QUICK_RUNS).for_each(|_| script.cost(1));
         assert!(script.is_slow());
         script.cost(1);

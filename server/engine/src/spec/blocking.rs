@@ -29,28 +29,28 @@ pub struct Blocking {
     /// found no error.
     pub keys: fn(Args<'_>) -> (usize, usize),
     /// The number of attempts that a key's current value can satisfy; 0 if the reply would certainly be null.
-    pub worth: WorthFn,
+    pub worth: AttemptsFn,
     /// Resolves arguments that are relative to the command's arrival (XREAD's `$`).
-    pub settle: Option<Settle>,
+    pub settle: Option<ArgResolver>,
     /// The time of the next retry even if no key changes, for commands that can succeed through time alone (XREADGROUP
     /// with CLAIM). May be early, but never late.
-    pub ripens: Option<RipensFn>,
+    pub ripens: Option<RetryAtFn>,
 }
 
 /// See [`Blocking::ripens`].
-pub type RipensFn = fn(&mut Context<'_>, Args<'_>) -> Option<UnixMs>;
+pub type RetryAtFn = fn(&mut Context<'_>, Args<'_>) -> Option<UnixMs>;
 
 /// See [`Blocking::worth`].
-pub type WorthFn = fn(Option<ValueRef<'_>>) -> usize;
+pub type AttemptsFn = fn(Option<ValueRef<'_>>) -> usize;
 
 /// Positions of time-relative arguments with their resolved values.
-pub type Settled = Vec<(usize, Vec<u8>)>;
+pub type ResolvedArgs = Vec<(usize, Vec<u8>)>;
 
 /// Resolves time-relative arguments to absolute values.
 #[derive(Clone, Copy)]
-pub struct Settle {
+pub struct ArgResolver {
     /// Returns the position and the current value of each such argument.
-    pub now: fn(&mut Context<'_>, Args<'_>) -> Settled,
+    pub now: fn(&mut Context<'_>, Args<'_>) -> ResolvedArgs,
     /// Backdates an argument: returns its value at the first time, given its `value` at the second.
     pub earlier: fn(value: &[u8], UnixMs, UnixMs) -> Vec<u8>,
 }

@@ -1,6 +1,6 @@
 //! The runs of keys that COMMAND describes, and what a command does to each.
 
-use super::lookup::Entry;
+use super::lookup::CommandEntry;
 use crate::{CommandSpec, KeyAccess};
 use larder_protocol::{Args, Flags, KeySpec};
 
@@ -80,7 +80,7 @@ pub fn flags_at(spec: &CommandSpec, runs: &[KeyRun], args: Args<'_>, at: usize) 
 }
 
 /// Whether a command returns the value at a position of its arguments, and whether it changes it.
-pub fn access(entry: &Entry, args: Args<'_>, at: usize) -> (bool, bool) {
+pub fn access(entry: &CommandEntry, args: Args<'_>, at: usize) -> (bool, bool) {
     let flags = flags_at(entry.spec, &entry.key_runs, args, at);
     (flags.contains(&"access"), flags.iter().any(|flag| matches!(*flag, "update" | "insert" | "delete")))
 }

@@ -4,13 +4,13 @@ use super::blocking::Blocking;
 use super::key_runs::KeyRun;
 use super::reading::Reading;
 use super::{blocking, key_runs, read_only_scripts, reading, table};
-use crate::exec::effort;
+use crate::exec::cost;
 use crate::{CommandSpec, Control, Handler};
 use larder_protocol::{Args, Flags};
 use std::sync::LazyLock;
 
 /// A row of the command table, with what dispatch derives from it once.
-pub struct Entry {
+pub struct CommandEntry {
     pub spec: &'static CommandSpec,
     /// The full name, `client|list` for a subcommand.
     pub name: &'static str,
@@ -33,16 +33,16 @@ enum Forms {
     /// There are none.
     One,
     /// The subcommands of a container.
-    Subcommands(Vec<Entry>),
+    Subcommands(Vec<CommandEntry>),
     /// The read-only form of a command that may write, for arguments with which it only reads. It counts under the
     /// command's own name and number.
-    Reading(&'static Reading, Box<Entry>),
+    Reading(&'static Reading, Box<CommandEntry>),
     /// The read-only form of a command that runs a script, for replicas. It counts under the command's own name and
     /// number, too.
-    Script(Box<Entry>),
+    Script(Box<CommandEntry>),
 }
 
-impl Entry {
+impl CommandEntry {
     pub fn has(&self, flags: Flags) -> bool {
         self.spec.flags.contains(flags)
     }
@@ -50,7 +50,7 @@ impl Entry {
     /// Whether its running time has to be estimated before it runs.
     #[inline]
     pub fn needs_estimate(&self, args: Args<'_>) -> bool {
-        self.depends_on_keys || args.len() > effort::ARGUMENTS_MANY
+        self.depends_on_keys || args.len() > cost::ARGUMENTS_MANY
     }
 
     /// Whether it works on the partition of its keys.
@@ -102,7 +102,7 @@ pub enum Unknown {
 
 /// Every command by name: a hash table whose seed is chosen so that no two names share a bucket.
 pub struct Lookup {
-    entries: Vec<Entry>,
+    entries: Vec<CommandEntry>,
     buckets: Vec<u16>,
     seed: u32,
 }
@@ -119,7 +119,7 @@ impl Lookup {
 
     fn new(specs: impl Iterator<Item = &'static CommandSpec>) -> Self {
         let mut next = 0;
-        let entries: Vec<Entry> = specs.map(|spec| Self::entry(spec, &mut next)).collect();
+        let entries: Vec<CommandEntry> = specs.map(|spec| Self::entry(spec, &mut next)).collect();
         let mut size = (entries.len() * 8).next_power_of_two();
         loop {
             let found = (0..2000).find_map(|seed| Some((seed, Self::place(&entries, size, seed)?)));
@@ -131,17 +131,17 @@ impl Lookup {
     }
 
     /// Entries are numbered in the order of [`table::named`].
-    fn entry(spec: &'static CommandSpec, next: &mut usize) -> Entry {
+    fn entry(spec: &'static CommandSpec, next: &mut usize) -> CommandEntry {
         let index = *next;
         *next += 1;
         let name = &table::named()[index].0;
-        let row = |spec: &'static CommandSpec, forms| Entry {
+        let row = |spec: &'static CommandSpec, forms| CommandEntry {
             spec,
             name,
             index,
             // SPUBLISH names a channel, which is in no partition.
             single_key: if matches!(spec.handler, Handler::Connection(_)) { 0 } else { spec.keys.single() },
-            depends_on_keys: effort::depends_on_keys(spec),
+            depends_on_keys: cost::depends_on_keys(spec),
             blocking: blocking::of(spec),
             key_runs: key_runs::runs(spec),
             forms,
@@ -158,7 +158,7 @@ impl Lookup {
         row(spec, forms)
     }
 
-    fn place(entries: &[Entry], size: usize, seed: u32) -> Option<Vec<u16>> {
+    fn place(entries: &[CommandEntry], size: usize, seed: u32) -> Option<Vec<u16>> {
         let mut buckets = vec![EMPTY; size];
         for (at, entry) in entries.iter().enumerate() {
             let bucket = &mut buckets[hash(entry.spec.name.as_bytes(), seed) as usize & (size - 1)];
@@ -171,12 +171,12 @@ impl Lookup {
     }
 
     /// The rows of all top-level commands.
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[CommandEntry] {
         &self.entries
     }
 
     /// The command with this full name, such as `client|list`.
-    pub fn named(&self, name: &str) -> Option<&Entry> {
+    pub fn named(&self, name: &str) -> Option<&CommandEntry> {
         let (container, subcommand) = name.split_once('|').map_or((name, None), |(one, other)| (one, Some(other)));
         let entry = self.command(container.as_bytes())?;
         match subcommand {
@@ -186,7 +186,7 @@ impl Lookup {
     }
 
     /// The top-level command called `name`, in any case.
-    pub fn command(&self, name: &[u8]) -> Option<&Entry> {
+    pub fn command(&self, name: &[u8]) -> Option<&CommandEntry> {
         let at = self.buckets[hash(name, self.seed) as usize & (self.buckets.len() - 1)];
         let entry = self.entries.get(usize::from(at))?;
         entry.spec.name.as_bytes().eq_ignore_ascii_case(name).then_some(entry)
@@ -198,7 +198,7 @@ impl Lookup {
     /// # Errors
     /// [`Unknown`] says which of the two names is unknown. A container without a subcommand finds its own row and then
     /// fails the arity gate, unless it has a subcommand with an empty name.
-    pub fn find(&self, args: Args<'_>) -> Result<&Entry, Unknown> {
+    pub fn find(&self, args: Args<'_>) -> Result<&CommandEntry, Unknown> {
         let entry = args.get(0).and_then(|name| self.command(name)).ok_or(Unknown::Command)?;
         let subcommands = match &entry.forms {
             Forms::One | Forms::Script(_) => return Ok(entry),

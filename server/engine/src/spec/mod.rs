@@ -14,13 +14,13 @@ pub mod table;
 
 use super::pubsub::subscriptions::Topic;
 use super::{CommandError, Context};
-use crate::exec::effort::Work;
+use crate::exec::cost::Work;
 use crate::exec::events::Event;
 use crate::node::{ConnectionContext, Flow};
 use blocking::Blocking;
 use key_access::KeyAccess;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
-use larder_base::level::Level;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use reading::Reading;
 
@@ -33,7 +33,7 @@ pub struct CommandSpec {
     /// are never sent.
     pub id: u16,
     /// The feature level that introduced it. Below that level, clients get an unknown command error.
-    pub level: Level,
+    pub level: FeatureLevel,
     /// Includes the name, and that of the container.
     pub arity: Arity,
     pub flags: Flags,
@@ -80,7 +80,7 @@ pub struct CommandSpec {
     /// Whether a RESP2 client may send it while it receives messages.
     pub for_subscribers: bool,
     /// Whether the connection's next command of the same name may start before this one's reply is ready.
-    pub answers_late: bool,
+    pub has_deferred_reply: bool,
     /// Whether CLIENT PAUSE never holds it.
     pub passes_pause: bool,
     /// Whether a connection beyond `maxclients` may send it: what `larder status` and similar tools need.
@@ -181,7 +181,7 @@ pub enum InScripts {
     /// Through this function. The clock is frozen at the script's time.
     Answered(fn(Args<'_>, &mut ReplyBuffer) -> Result<(), CommandError>),
     /// Through its connection handler, which must not wait, and may read partition stats only from the cached
-    /// `Figures`.
+    /// `CachedStats`.
     AsOnConnection,
     /// It selects the database for the script's next calls.
     Select,
@@ -205,7 +205,7 @@ impl CommandSpec {
     pub const BASE: Self = Self {
         name: "",
         id: 0,
-        level: Level::FIRST,
+        level: FeatureLevel::FIRST,
         arity: Arity::AtLeast(1),
         flags: Flags::NONE,
         keys: KeySpec::None,
@@ -229,7 +229,7 @@ impl CommandSpec {
         runs_in_multi: false,
         paused_as_write: false,
         for_subscribers: false,
-        answers_late: false,
+        has_deferred_reply: false,
         passes_pause: false,
         beyond_maxclients: false,
         once_everywhere: false,

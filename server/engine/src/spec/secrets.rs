@@ -1,12 +1,12 @@
 //! Redaction of secret arguments for MONITOR and the command logs.
 
-use super::lookup::Entry;
+use super::lookup::CommandEntry;
 use larder_protocol::Args;
 
 const HIDDEN: &[u8] = b"(redacted)";
 
 /// The arguments, with secrets redacted.
-pub fn shown<'a>(entry: &Entry, args: Args<'a>) -> Vec<&'a [u8]> {
+pub fn shown<'a>(entry: &CommandEntry, args: Args<'a>) -> Vec<&'a [u8]> {
     let is_secret = |at| entry.spec.secrets.is_some_and(|is_secret| is_secret(args, at));
     args.iter().enumerate().map(|(at, arg)| if is_secret(at) { HIDDEN } else { arg }).collect()
 }

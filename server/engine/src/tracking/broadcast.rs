@@ -3,7 +3,7 @@
 //! The keys that are committed together make one message for each prefix. A command that a single node splits over its
 //! partitions has several commits, so its keys are collected until it ends.
 
-use super::{Mode, Table, Tracking, What};
+use super::{Invalidation, Mode, Table, Tracking};
 use crate::client::session::Clients;
 use crate::node::NodePort;
 use smallvec::SmallVec;
@@ -65,7 +65,7 @@ impl Table {
                 (!keys.is_empty()).then_some(keys)
             };
             let messages: SmallVec<[_; 2]> = prefixes.iter().filter_map(keys_with).collect();
-            messages.iter().for_each(|keys| tracked.tell(clients, What::Keys(keys)));
+            messages.iter().for_each(|keys| tracked.notify(clients, Invalidation::Keys(keys)));
         }
     }
 }

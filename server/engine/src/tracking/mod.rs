@@ -13,11 +13,11 @@ mod broadcast;
 mod own;
 mod readers;
 pub mod redirect;
-pub mod vigil;
+pub mod watchdog;
 
 pub use own::OwnChanges;
 
-use crate::bus::news::News;
+use crate::bus::message::BusMessage;
 use crate::client::session::{Client, Clients};
 use bytes::Bytes;
 use larder_keyspace::reclaim;
@@ -58,7 +58,7 @@ pub struct Options {
 }
 
 #[derive(Debug)]
-struct Tracked {
+struct TrackingClient {
     client: Arc<Client>,
     options: Options,
     is_broken: bool,
@@ -74,7 +74,7 @@ pub struct Tracking {
 
 #[derive(Debug, Default)]
 struct Table {
-    clients: HashMap<u64, Tracked>,
+    clients: HashMap<u64, TrackingClient>,
     /// The clients in BCAST mode.
     with_prefixes: Vec<u64>,
     /// Changed keys that are not broadcast yet, by the client that is changing them.
@@ -88,7 +88,7 @@ struct Table {
 
 /// The subject of an invalidation.
 #[derive(Debug, Clone, Copy)]
-enum What<'a> {
+enum Invalidation<'a> {
     Keys(&'a [&'a [u8]]),
     Everything,
 }
@@ -103,7 +103,7 @@ impl Tracking {
     /// Enables tracking for a client, or changes its options. New prefixes are added to the existing ones.
     pub fn set(&self, clients: &Clients, client: &Arc<Client>, mut options: Options) {
         client.open_inbox();
-        options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_for_it());
+        options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_and_wake());
         let mut table = self.table.lock();
         if let Mode::Prefixes(prefixes) = &mut options.mode {
             if let Some(Mode::Prefixes(old)) = table.clients.get(&client.id).map(|old| &old.options.mode) {
@@ -115,7 +115,7 @@ impl Tracking {
         if matches!(options.mode, Mode::Prefixes(_)) && !table.with_prefixes.contains(&client.id) {
             table.with_prefixes.push(client.id);
         }
-        table.clients.insert(client.id, Tracked { client: Arc::clone(client), options, is_broken: false });
+        table.clients.insert(client.id, TrackingClient { client: Arc::clone(client), options, is_broken: false });
         self.any.store(true, Ordering::SeqCst);
         self.wake.notify_one();
     }
@@ -156,7 +156,7 @@ impl Tracking {
     }
 
     /// Number of clients, of keys that they have read, of readers of keys, and of different prefixes.
-    pub fn figures(&self) -> [usize; 4] {
+    pub fn stats(&self) -> [usize; 4] {
         let table = self.table.lock();
         let prefixes = table.clients.values().flat_map(|tracked| match &tracked.options.mode {
             Mode::Prefixes(prefixes) => &prefixes[..],
@@ -191,7 +191,7 @@ impl Tracking {
     pub fn changed(&self, clients: &Clients, changes: &[(&[u8], u64)]) {
         if !changes.is_empty() {
             let mut table = self.table.lock();
-            changes.iter().for_each(|(key, by)| table.tell_readers(clients, key, *by));
+            changes.iter().for_each(|(key, by)| table.invalidate_readers(clients, key, *by));
             table.broadcast(clients, changes);
         }
     }
@@ -203,8 +203,13 @@ impl Tracking {
             table.forget_readers();
             let was_clear = std::mem::replace(&mut table.is_clear, true);
             // The node cannot know what BCAST clients have cached.
-            let concerned = |tracked: &&mut Tracked| !was_clear || matches!(tracked.options.mode, Mode::Prefixes(_));
-            table.clients.values_mut().filter(concerned).for_each(|tracked| tracked.tell(clients, What::Everything));
+            let concerned =
+                |tracked: &&mut TrackingClient| !was_clear || matches!(tracked.options.mode, Mode::Prefixes(_));
+            table
+                .clients
+                .values_mut()
+                .filter(concerned)
+                .for_each(|tracked| tracked.notify(clients, Invalidation::Everything));
         }
     }
 }
@@ -219,40 +224,40 @@ impl Table {
 
     fn trim(&mut self, clients: &Clients, keys_max: usize) {
         while let Some(oldest) = self.readers.surplus(keys_max) {
-            self.tell_readers(clients, &oldest, 0);
+            self.invalidate_readers(clients, &oldest, 0);
         }
     }
 
     /// Invalidates a key for all its readers, and stops tracking it.
-    fn tell_readers(&mut self, clients: &Clients, key: &[u8], by: u64) {
+    fn invalidate_readers(&mut self, clients: &Clients, key: &[u8], by: u64) {
         for id in self.readers.remove(key) {
             match self.clients.get_mut(&id) {
                 // It stays a reader: it may have read the key again before its own change is reported here.
                 Some(tracked) if tracked.options.no_loop && id == by => self.readers.add(key, id, |_| true),
-                Some(tracked) => tracked.tell(clients, What::Keys(&[key])),
+                Some(tracked) => tracked.notify(clients, Invalidation::Keys(&[key])),
                 None => {}
             }
         }
     }
 
     /// Invalidates a key for one client, if that client has read it.
-    fn tell_reader(&mut self, clients: &Clients, key: &[u8], client: u64) {
+    fn invalidate_reader(&mut self, clients: &Clients, key: &[u8], client: u64) {
         let Some(tracked) = self.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop) else { return };
         if self.readers.remove_one(key, client) {
-            tracked.tell(clients, What::Keys(&[key]));
+            tracked.notify(clients, Invalidation::Keys(&[key]));
         }
     }
 }
 
-impl Tracked {
-    fn tell(&mut self, clients: &Clients, what: What<'_>) {
+impl TrackingClient {
+    fn notify(&mut self, clients: &Clients, what: Invalidation<'_>) {
         let Some(number) = self.options.redirect else { return push(&self.client, what, false) };
         let is_there = match clients.node_of(number) {
             Some(node) => {
-                let tell = |key| clients.other_nodes.tell(node, News::Invalidate { client: number, key });
+                let notify = |key| clients.other_nodes.notify(node, BusMessage::Invalidate { client: number, key });
                 match what {
-                    What::Keys(keys) => keys.iter().all(|key| tell(Some(*key))),
-                    What::Everything => tell(None),
+                    Invalidation::Keys(keys) => keys.iter().all(|key| notify(Some(*key))),
+                    Invalidation::Everything => notify(None),
                 }
             }
             None => push_redirected(clients, number, what),
@@ -276,13 +281,13 @@ impl Tracked {
 }
 
 /// Sends an invalidation to the client of this node that others redirect to. False if it has gone.
-fn push_redirected(clients: &Clients, number: u64, what: What<'_>) -> bool {
+fn push_redirected(clients: &Clients, number: u64, what: Invalidation<'_>) -> bool {
     let target = clients.numbered(number).filter(|target| !target.is_killed() && !target.open_inbox().has_quit());
     target.map(|target| push(&target, what, true)).is_some()
 }
 
 /// Sends a client an invalidation, if its protocol has a way for that.
-fn push(to: &Client, what: What<'_>, is_redirected: bool) {
+fn push(to: &Client, what: Invalidation<'_>, is_redirected: bool) {
     if is_resp3(to) {
         to.open_inbox().push_line(&message(ProtocolVersion::Resp3, what));
     } else if is_redirected && to.is_subscribed() {
@@ -294,7 +299,7 @@ fn is_resp3(client: &Client) -> bool {
     client.version() == ProtocolVersion::Resp3
 }
 
-fn message(version: ProtocolVersion, what: What<'_>) -> Bytes {
+fn message(version: ProtocolVersion, what: Invalidation<'_>) -> Bytes {
     let mut out = ReplyBuffer::new(version);
     if version == ProtocolVersion::Resp3 {
         out.push_header(2);
@@ -305,11 +310,11 @@ fn message(version: ProtocolVersion, what: What<'_>) -> Bytes {
         out.bulk(CHANNEL);
     }
     match what {
-        What::Keys(keys) => {
+        Invalidation::Keys(keys) => {
             out.array_header(keys.len());
             keys.iter().for_each(|key| out.bulk(key));
         }
-        What::Everything => out.null(),
+        Invalidation::Everything => out.null(),
     }
     out.take()
 }

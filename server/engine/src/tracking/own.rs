@@ -4,7 +4,7 @@
 //! write, that node's notification arrives slightly later, so the client's own node sends the invalidation with the
 //! reply. The later duplicate costs at most a value that the client has read again.
 
-use super::{Tracking, What};
+use super::{Invalidation, Tracking};
 use crate::client::session::Clients;
 
 /// Keys that a client has written since its last invalidation.
@@ -37,10 +37,10 @@ impl Tracking {
         if changes.everything
             && let Some(tracked) = table.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop)
         {
-            return tracked.tell(clients, What::Everything);
+            return tracked.notify(clients, Invalidation::Everything);
         }
         for key in &changes.keys {
-            table.tell_reader(clients, key, client);
+            table.invalidate_reader(clients, key, client);
         }
     }
 }

@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_knows_what_a_list_knows(steps in prop::collection::vec((0..4u8, 0..6u8, 0..6u64), 0..200)) {
+        fn it_agrees_with_a_list_model(steps in prop::collection::vec((0..4u8, 0..6u8, 0..6u64), 0..200)) {
             let (mut readers, mut model) = (Readers::default(), Vec::<(u8, BTreeSet<u64>)>::new());
             for (step, key, client) in steps {
                 let at = model.iter().position(|(known, _)| *known == key);

@@ -8,7 +8,7 @@
 //! request: 35, number of the target: u64, the reader's node: u32     reply: 1 if the target is there
 //! ```
 
-use super::{Tracking, What, push, push_redirected};
+use super::{Invalidation, Tracking, push, push_redirected};
 use crate::client::session::{Client, Clients};
 use crate::node::NodePort;
 use bytes::{Buf, Bytes};
@@ -42,7 +42,7 @@ pub fn answer(node: &dyn NodePort, mut request: &[u8]) -> Bytes {
     // Looked up under the lock, so that the cleanup of a disconnecting client comes after the insertion.
     let mut table = tracking.table.lock();
     let Some(target) = clients.numbered(number) else { return Bytes::new() };
-    target.open_inbox_for_it();
+    target.open_inbox_and_wake();
     table
         .targets
         .entry(target.id)
@@ -59,7 +59,7 @@ impl Tracking {
     pub(super) fn warn_targets(&self, may_be_missing: impl Fn(NodeNo) -> bool) {
         for Target { client, from } in self.table.lock().targets.values() {
             if from.iter().copied().any(&may_be_missing) {
-                push(client, What::Everything, true);
+                push(client, Invalidation::Everything, true);
             }
         }
     }
@@ -67,8 +67,8 @@ impl Tracking {
     /// Delivers an invalidation of one key, or of all, to a local target. False if the target has disconnected.
     pub fn pass_on(&self, clients: &Clients, number: u64, key: Option<&[u8]>) -> bool {
         match key {
-            Some(key) => push_redirected(clients, number, What::Keys(&[key])),
-            None => push_redirected(clients, number, What::Everything),
+            Some(key) => push_redirected(clients, number, Invalidation::Keys(&[key])),
+            None => push_redirected(clients, number, Invalidation::Everything),
         }
     }
 

@@ -57,6 +57,6 @@ pub(super) fn remove(bytes: &mut Vec<u8>, at: usize, entries: usize) {
 }
 
 /// Validates untrusted bytes: a form and a count, followed by that many entries.
-pub(super) fn is_sound(bytes: &[u8]) -> bool {
+pub(super) fn is_valid(bytes: &[u8]) -> bool {
     bytes.len() > HEAD && listpack::check(&bytes[HEAD..]) == Some(count(bytes))
 }

@@ -5,12 +5,12 @@ use super::list::LargeList;
 use super::set::{LargeSet, integers};
 use super::sorted_set::{self, LargeSortedSet, Scoring};
 use super::stream::encoding::StreamDecoder;
-use super::{Large, Stored, compact, form, listpack};
+use super::{Large, StoredCollection, compact, form, listpack};
 use crate::HashSeed;
 
 /// Decodes a collection from [`encode`](super::encoding::encode). Returns `None` if the bytes are something else. Never
 /// panics, and takes no more memory than a small multiple of their length.
-pub(crate) fn decode(bytes: &[u8], seed: HashSeed) -> Option<Stored> {
+pub(crate) fn decode(bytes: &[u8], seed: HashSeed) -> Option<StoredCollection> {
     let mut decoder = Decoder::new(seed);
     decoder.feed(bytes)?;
     decoder.finish()
@@ -29,13 +29,13 @@ enum Body {
     Unknown,
     Small,
     Large {
-        large: Box<Unfinished>,
+        large: Box<PartialCollection>,
         /// How many elements are still to come.
         left: usize,
     },
 }
 
-enum Unfinished {
+enum PartialCollection {
     Hash { hash: LargeHash, timed: bool },
     Set(LargeSet),
     SortedSet(LargeSortedSet),
@@ -88,48 +88,48 @@ impl Decoder {
             Body::Small => return None,
             Body::Large { large, left } => (large, left),
         };
-        if let Unfinished::Stream(stream) = &mut **large {
+        if let PartialCollection::Stream(stream) = &mut **large {
             return stream.element(reader);
         }
         let after = left.checked_sub(1)?;
         match &mut **large {
-            Unfinished::Hash { hash, timed } => {
+            PartialCollection::Hash { hash, timed } => {
                 let (field, value) = (reader.bytes()?, reader.bytes()?);
                 let deadline = if *timed { reader.varint()? as u64 } else { 0 };
                 hash.add(field, value, Some(deadline).filter(|deadline| *deadline != 0)).then_some(())?;
             }
-            Unfinished::Set(set) => set.add(reader.bytes()?).then_some(())?,
-            Unfinished::SortedSet(set) => {
+            PartialCollection::Set(set) => set.add(reader.bytes()?).then_some(())?,
+            PartialCollection::SortedSet(set) => {
                 let member = reader.bytes()?;
                 let score = f64::from_bits(u64::from_le_bytes(reader.take(8)?.try_into().ok()?));
                 (!score.is_nan() && set.set(member, score) == Scoring::Added).then_some(())?;
             }
-            Unfinished::List(list) => {
+            PartialCollection::List(list) => {
                 let (count, entries) = (reader.varint()?, reader.bytes()?);
                 (count > 0 && listpack::check(entries) == Some(count)).then_some(())?;
                 list.push_node(entries, count);
             }
-            Unfinished::Stream(_) => {}
+            PartialCollection::Stream(_) => {}
         }
         *left = after;
         Some(())
     }
 
     /// Returns the collection, or `None` if it is incomplete.
-    pub(crate) fn finish(self) -> Option<Stored> {
+    pub(crate) fn finish(self) -> Option<StoredCollection> {
         let (large, left) = match self.body {
             Body::Unknown => return None,
-            Body::Small => return is_sound(&self.rest).then_some(Stored::Compact(self.rest)),
+            Body::Small => return is_valid(&self.rest).then_some(StoredCollection::Compact(self.rest)),
             Body::Large { large, left } => (large, left),
         };
         let large = match *large {
-            Unfinished::Hash { hash, .. } => Large::Hash(hash),
-            Unfinished::Set(set) => Large::Set(set),
-            Unfinished::SortedSet(set) => Large::SortedSet(set),
-            Unfinished::List(list) => Large::List(list),
-            Unfinished::Stream(stream) => Large::Stream(Box::new(stream.finish()?)),
+            PartialCollection::Hash { hash, .. } => Large::Hash(hash),
+            PartialCollection::Set(set) => Large::Set(set),
+            PartialCollection::SortedSet(set) => Large::SortedSet(set),
+            PartialCollection::List(list) => Large::List(list),
+            PartialCollection::Stream(stream) => Large::Stream(Box::new(stream.finish()?)),
         };
-        (left == 0 && self.rest.is_empty() && !large.is_empty()).then(|| Stored::Large(Box::new(large)))
+        (left == 0 && self.rest.is_empty() && !large.is_empty()).then(|| StoredCollection::Large(Box::new(large)))
     }
 }
 
@@ -142,32 +142,34 @@ fn begin(reader: &mut Reader<'_>, seed: HashSeed) -> Option<Body> {
     let count = reader.varint()?;
     let mut left = count;
     let large = match form & !form::LARGE {
-        form::HASH => Unfinished::Hash { hash: LargeHash::new(seed), timed: false },
-        form::TIMED_HASH => Unfinished::Hash { hash: LargeHash::new(seed), timed: true },
-        form::SET => Unfinished::Set(LargeSet::new(seed)),
-        form::SORTED_SET => Unfinished::SortedSet(LargeSortedSet::new(seed)),
+        form::HASH => PartialCollection::Hash { hash: LargeHash::new(seed), timed: false },
+        form::TIMED_HASH => PartialCollection::Hash { hash: LargeHash::new(seed), timed: true },
+        form::SET => PartialCollection::Set(LargeSet::new(seed)),
+        form::SORTED_SET => PartialCollection::SortedSet(LargeSortedSet::new(seed)),
         form::STREAM => {
             left = 0;
-            Unfinished::Stream(Box::new(StreamDecoder::new(count)))
+            PartialCollection::Stream(Box::new(StreamDecoder::new(count)))
         }
-        form if form & !form::LISTPACK == form::LIST => Unfinished::List(LargeList::new(form & form::LISTPACK != 0)),
+        form if form & !form::LISTPACK == form::LIST => {
+            PartialCollection::List(LargeList::new(form & form::LISTPACK != 0))
+        }
         _ => return None,
     };
     Some(Body::Large { large: Box::new(large), left })
 }
 
 /// Whether these bytes are a valid small collection with at least one element.
-pub(crate) fn is_sound(bytes: &[u8]) -> bool {
+pub(crate) fn is_valid(bytes: &[u8]) -> bool {
     if bytes.is_empty() {
         return false;
     }
     match form::of(bytes) {
         form::LIST | form::INTEGERS if form::is_wide(bytes) => false,
-        form::INTEGERS => bytes.len() > compact::HEAD && integers::is_sound(bytes),
-        form::LIST | form::SET => compact::is_sound(bytes) && compact::count(bytes) > 0,
-        form::HASH => compact::is_sound(bytes) && compact::count(bytes) > 0 && compact::count(bytes).is_multiple_of(2),
-        form::TIMED_HASH => compact::is_sound(bytes) && compact::count(bytes) > 0 && timed::is_sound(bytes),
-        form::SORTED_SET => compact::is_sound(bytes) && compact::count(bytes) > 0 && sorted_set::are_scores(bytes),
+        form::INTEGERS => bytes.len() > compact::HEAD && integers::is_valid(bytes),
+        form::LIST | form::SET => compact::is_valid(bytes) && compact::count(bytes) > 0,
+        form::HASH => compact::is_valid(bytes) && compact::count(bytes) > 0 && compact::count(bytes).is_multiple_of(2),
+        form::TIMED_HASH => compact::is_valid(bytes) && compact::count(bytes) > 0 && timed::is_valid(bytes),
+        form::SORTED_SET => compact::is_valid(bytes) && compact::count(bytes) > 0 && sorted_set::are_scores(bytes),
         _ => false,
     }
 }

@@ -21,14 +21,14 @@ const PAGE: usize = 32;
 const FEW: usize = 4;
 
 /// An element of [`Dense`].
-pub(crate) trait Named {
+pub(crate) trait NamedElement {
     /// The name by which the element is looked up.
     fn name(&self) -> &[u8];
 
     fn heap_bytes(&self) -> usize;
 
     /// Prefetches its allocations.
-    fn ask(&self);
+    fn prefetch_memory(&self);
 }
 
 pub(crate) struct Dense<E> {
@@ -63,7 +63,7 @@ impl Hashes for HashPages {
         spread(*self.at(place))
     }
 
-    fn ask(&self, place: u32) {
+    fn prefetch_memory(&self, place: u32) {
         prefetch_line(self.at(place));
     }
 }
@@ -81,7 +81,7 @@ fn element<E>(pages: &[Vec<E>], place: u32) -> &E {
     &pages[place as usize / PAGE][place as usize % PAGE]
 }
 
-impl<E: Named> Dense<E> {
+impl<E: NamedElement> Dense<E> {
     pub(crate) fn new(seed: HashSeed) -> Self {
         Self { seed, table: Table::new(), pages: Vec::new(), hashes: HashPages::default(), heap_bytes: 0 }
     }
@@ -117,21 +117,21 @@ impl<E: Named> Dense<E> {
 
     /// Prefetches the name of the element at `place`, if there is one.
     #[inline]
-    pub(crate) fn ask(&self, place: usize) {
+    pub(crate) fn prefetch_memory(&self, place: usize) {
         if let Some(element) = self.pages.get(place / PAGE).and_then(|page| page.get(place % PAGE)) {
-            element.ask();
+            element.prefetch_memory();
         }
     }
 
     /// Prefetches everything that lookups of these names will read: each step for all names before the next.
-    pub(crate) fn ask_all<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
+    pub(crate) fn prefetch_all<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
         let hashes: SmallVec<[u64; 32]> = names.map(|name| spread(hash(self.seed, name))).collect();
         hashes.iter().for_each(|hash| self.table.prefetch(*hash));
-        let each = |ask: &dyn Fn(&E)| {
-            hashes.iter().for_each(|hash| self.table.likely(*hash, |place| ask(self.at(place))));
+        let each = |prefetch_memory: &dyn Fn(&E)| {
+            hashes.iter().for_each(|hash| self.table.visit_candidates(*hash, |place| prefetch_memory(self.at(place))));
         };
         each(&prefetch_line);
-        each(&E::ask);
+        each(&E::prefetch_memory);
     }
 
     /// Calls `change` to change an element; its name must stay.
@@ -230,7 +230,7 @@ impl<E: Named> Dense<E> {
 }
 
 #[cfg(any(test, feature = "testing"))]
-impl<E: Named> Dense<E> {
+impl<E: NamedElement> Dense<E> {
     /// Checks that table and pages agree, and recomputes the memory accounting.
     pub(crate) fn check(&self) -> usize {
         let table = self.table.check(|place| spread(hash(self.seed, element(&self.pages, place).name())));
@@ -241,7 +241,7 @@ impl<E: Named> Dense<E> {
             assert_eq!(self.find(element.name()), Some(place as u32));
         }
         let pages: usize = self.pages.iter().map(|page| page.capacity() * size_of::<E>()).sum();
-        let heap: usize = self.iter().map(Named::heap_bytes).sum();
+        let heap: usize = self.iter().map(NamedElement::heap_bytes).sum();
         table + pages + heap + self.pages.capacity() * size_of::<Vec<E>>() + self.hashes.bytes()
     }
 }

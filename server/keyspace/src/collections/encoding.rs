@@ -166,7 +166,7 @@ fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
                 head(form, hash.len(), hash.len())
             }
             (Body::Large(hash), Step::Element(place)) => {
-                hash.ask(place + AHEAD);
+                hash.prefetch_memory(place + AHEAD);
                 // Includes expired fields, because only a log entry removes them.
                 let (field, value, deadline) = hash.element(place)?;
                 sink.bytes(field);
@@ -180,13 +180,13 @@ fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
         },
         (ValueRef::Set(SetRef::Large(set)), Step::Head) => head(form::SET, set.len(), set.len()),
         (ValueRef::Set(SetRef::Large(set)), Step::Element(place)) => {
-            set.ask(place + AHEAD);
+            set.prefetch_memory(place + AHEAD);
             sink.bytes(set.member(place)?);
             Step::element(place + 1, set.len())
         }
         (ValueRef::SortedSet(SortedSetRef::Large(set)), Step::Head) => head(form::SORTED_SET, set.len(), set.len()),
         (ValueRef::SortedSet(SortedSetRef::Large(set)), Step::Element(place)) => {
-            set.ask(place + AHEAD);
+            set.prefetch_memory(place + AHEAD);
             let (member, score) = set.member(place)?;
             sink.bytes(member);
             sink.raw(&score.to_bits().to_le_bytes());

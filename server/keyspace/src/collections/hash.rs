@@ -1,7 +1,7 @@
 //! Hashes.
 //!
 //! A field may have its own deadline. Expired fields are hidden from readers, but remain stored until they are
-//! overwritten or removed by [`HashMut::drop_due`]; a replica never removes them on its own. Deadlines cost no memory
+//! overwritten or removed by [`HashMut::drop_expired`]; a replica never removes them on its own. Deadlines cost no memory
 //! until a field gets one.
 
 mod deadlines;
@@ -9,7 +9,7 @@ mod large;
 pub(super) mod timed;
 
 use super::listpack::{self, Element, Elements, Needle};
-use super::{Edit, Large, Stored, compact, form};
+use super::{Edit, Large, StoredCollection, compact, form};
 use larder_base::clock::UnixMs;
 pub use large::LargeHash;
 
@@ -61,19 +61,19 @@ impl<'a> HashRef<'a> {
     }
 
     /// The number of expired fields that are still stored.
-    fn due(&self) -> usize {
+    fn expired_count(&self) -> usize {
         match self.body {
             Body::Compact(_) => 0,
-            Body::Timed(bytes) => timed::due(bytes, self.now),
-            Body::Large(hash) => hash.due(self.now),
+            Body::Timed(bytes) => timed::expired_count(bytes, self.now),
+            Body::Large(hash) => hash.expired_count(self.now),
         }
     }
 
     pub fn len(&self) -> usize {
         match self.body {
             Body::Compact(bytes) => compact::count(bytes) / 2,
-            Body::Timed(bytes) => compact::count(bytes) / timed::STEP - self.due(),
-            Body::Large(hash) => hash.len() - self.due(),
+            Body::Timed(bytes) => compact::count(bytes) / timed::STEP - self.expired_count(),
+            Body::Large(hash) => hash.len() - self.expired_count(),
         }
     }
 
@@ -125,7 +125,7 @@ impl<'a> HashRef<'a> {
         match self.body {
             Body::Compact(bytes) => Pairs::Compact(compact::elements(bytes)),
             Body::Timed(bytes) => Pairs::Timed(timed::alive(bytes, self.now)),
-            Body::Large(hash) if self.due() == 0 => {
+            Body::Large(hash) if self.expired_count() == 0 => {
                 Pairs::Large(Box::new(hash.fields.iter().map(|field| field.pair())))
             }
             Body::Large(_) => Pairs::Large(Box::new(self.timed_pairs().map(|(field, value, _)| (field, value)))),
@@ -163,14 +163,14 @@ impl<'a> HashRef<'a> {
                 let (field, next) = listpack::read(bytes, at);
                 (field, listpack::read(bytes, next).0)
             }
-            Body::Large(hash) if self.due() == 0 => hash.fields.at(place as u32).pair(),
+            Body::Large(hash) if self.expired_count() == 0 => hash.fields.at(place as u32).pair(),
             _ => self.pairs().nth(place).expect("the place is within the hash"),
         }
     }
 
     /// Whether [`HashRef::at`] takes O(1).
     pub fn is_indexed(&self) -> bool {
-        matches!(self.body, Body::Large(_)) && self.due() == 0
+        matches!(self.body, Body::Large(_)) && self.expired_count() == 0
     }
 
     /// One step of HSCAN; returns the next position, or 0 at the end. A small hash is visited in one step.
@@ -181,10 +181,10 @@ impl<'a> HashRef<'a> {
                 0
             }
             Body::Large(hash) => {
-                let some_due = self.due() > 0;
+                let some_expired = self.expired_count() > 0;
                 hash.fields.scan(from, count, &mut |field| {
                     let (name, value) = field.pair();
-                    if !some_due || matches!(name, Element::Bytes(name) if self.get(name).is_some()) {
+                    if !some_expired || matches!(name, Element::Bytes(name) if self.get(name).is_some()) {
                         visit(name, value);
                     }
                 })
@@ -243,8 +243,8 @@ enum Form<'a> {
 impl HashMut<'_, '_> {
     pub fn read(&self) -> HashRef<'_> {
         let hash = match &*self.0.stored {
-            Stored::Compact(bytes) => HashRef::compact(bytes),
-            Stored::Large(large) => match &**large {
+            StoredCollection::Compact(bytes) => HashRef::compact(bytes),
+            StoredCollection::Large(large) => match &**large {
                 Large::Hash(hash) => HashRef::large(hash),
                 _ => unreachable!("the kind was checked"),
             },
@@ -257,15 +257,15 @@ impl HashMut<'_, '_> {
     fn form(&mut self) -> Form<'_> {
         let now = self.0.now;
         match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::Hash(hash) => Form::Large(hash),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(bytes) => {
+            StoredCollection::Compact(bytes) => {
                 if form::of(bytes) != form::TIMED_HASH {
                     return Form::Compact(bytes);
                 }
-                timed::drop_due(bytes, now);
+                timed::drop_expired(bytes, now);
                 Form::Timed(bytes)
             }
         }
@@ -284,11 +284,13 @@ impl HashMut<'_, '_> {
     fn store(&mut self, field: &[u8], value: &[u8], keep: bool) -> bool {
         self.0.changed = true;
         let limits = self.0.limits;
-        let is_long = field.len().max(value.len()) > limits.hash_value_bytes as usize;
+        let exceeds_value_limit = field.len().max(value.len()) > limits.hash_value_bytes as usize;
         let more = field.len() + value.len();
         // If the new bytes do not fit, check again without the bytes of the value that they replace.
-        if self.0.stays_small(more, is_long) || self.0.stays_small(more - self.replaced_bytes(field, more), is_long) {
-            if is_long {
+        if self.0.stays_small(more, exceeds_value_limit)
+            || self.0.stays_small(more - self.replaced_bytes(field, more), exceeds_value_limit)
+        {
+            if exceeds_value_limit {
                 self.0.widen();
             }
         } else {
@@ -298,11 +300,11 @@ impl HashMut<'_, '_> {
         let (added, count) = match self.form() {
             Form::Large(hash) => {
                 let (place, added) = hash.put(field, value);
-                let due = hash.deadline(place).is_some_and(|deadline| deadline <= now);
-                if due || !keep {
+                let was_expired = hash.deadline(place).is_some_and(|deadline| deadline <= now);
+                if was_expired || !keep {
                     hash.set_deadline(place, None);
                 }
-                return added || due;
+                return added || was_expired;
             }
             Form::Timed(bytes) => {
                 let found = timed::find(bytes, field);
@@ -346,7 +348,7 @@ impl HashMut<'_, '_> {
             return true;
         }
         self.0.changed = true;
-        if let Stored::Compact(bytes) = &mut *self.0.stored
+        if let StoredCollection::Compact(bytes) = &mut *self.0.stored
             && form::of(bytes) == form::HASH
         {
             *bytes = timed::from_plain(bytes);
@@ -392,13 +394,13 @@ impl HashMut<'_, '_> {
     }
 
     /// Removes expired fields: all of a small hash, at most `limit` of a large one. Returns how many.
-    pub fn drop_due(&mut self, limit: usize) -> usize {
+    pub fn drop_expired(&mut self, limit: usize) -> usize {
         let now = self.0.now;
         let dropped = match &mut *self.0.stored {
-            Stored::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => timed::drop_due(bytes, now),
-            Stored::Compact(_) => 0,
-            Stored::Large(large) => match &mut **large {
-                Large::Hash(hash) => hash.drop_due(now, limit),
+            StoredCollection::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => timed::drop_expired(bytes, now),
+            StoredCollection::Compact(_) => 0,
+            StoredCollection::Large(large) => match &mut **large {
+                Large::Hash(hash) => hash.drop_expired(now, limit),
                 _ => unreachable!("the kind was checked"),
             },
         };
@@ -408,13 +410,13 @@ impl HashMut<'_, '_> {
 
     /// Converts the hash to a large one.
     fn enlarge(&mut self) {
-        if let Stored::Compact(bytes) = &*self.0.stored {
+        if let StoredCollection::Compact(bytes) = &*self.0.stored {
             let mut large = LargeHash::new(self.0.seed);
             let (mut field_text, mut value_text) = Default::default();
             for (field, value, deadline) in HashRef::compact(bytes).at_instant(self.0.now).timed_pairs() {
                 large.add(field.bytes(&mut field_text), value.bytes(&mut value_text), deadline);
             }
-            *self.0.stored = Stored::Large(Box::new(Large::Hash(large)));
+            *self.0.stored = StoredCollection::Large(Box::new(Large::Hash(large)));
         }
     }
 }

@@ -4,7 +4,7 @@
 //! Therefore each log entry contains the thresholds under which it is to be applied. See
 //! `docs/internals/decisions/0012-thresholds-as-settings.md`.
 
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::limits::BULK_BYTES_MAX;
 
 /// No small collection is longer than this, whatever the thresholds (Redis: `lpSafeToAdd`).
@@ -46,7 +46,7 @@ pub struct Limits {
     pub sparse_bytes: u32,
     /// `proto-max-bulk-len`: the longest string that a command may create. Longer ones are refused.
     pub string_bytes: u32,
-    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from [`Level::EARLY_LIMITS`]
+    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from [`FeatureLevel::EARLY_LIMITS`]
     /// on.
     pub memory_bytes: u32,
     /// The maximum size of a collection that stays small although one of its elements is too long for a listpack in
@@ -158,8 +158,8 @@ impl Limits {
 
     /// These thresholds, adjusted for commands that execute at feature level `level`.
     #[must_use]
-    pub fn at(self, level: Level) -> Self {
-        Self { wide_bytes: if level >= Level::WIDE_COLLECTIONS { WIDE_BYTES_MAX } else { 0 }, ..self }
+    pub fn at(self, level: FeatureLevel) -> Self {
+        Self { wide_bytes: if level >= FeatureLevel::WIDE_COLLECTIONS { WIDE_BYTES_MAX } else { 0 }, ..self }
     }
 
     /// Whether a collection of `bytes` bytes may use the small form.

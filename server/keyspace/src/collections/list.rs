@@ -4,7 +4,7 @@ use super::limits::NodeLimit;
 use super::listpack::{self, Element, Elements, FRAME_BYTES, Needle};
 pub use super::node::End;
 use super::node::Node;
-use super::{Edit, Large, Stored, compact, form};
+use super::{Edit, Large, StoredCollection, compact, form};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -354,8 +354,8 @@ pub struct ListMut<'a, 'b>(pub &'b mut Edit<'a>);
 impl ListMut<'_, '_> {
     pub fn read(&self) -> ListRef<'_> {
         match &*self.0.stored {
-            Stored::Compact(bytes) => ListRef::Compact(bytes),
-            Stored::Large(large) => match &**large {
+            StoredCollection::Compact(bytes) => ListRef::Compact(bytes),
+            StoredCollection::Large(large) => match &**large {
                 Large::List(list) => ListRef::Large(list),
                 _ => unreachable!("the kind was checked"),
             },
@@ -370,8 +370,8 @@ impl ListMut<'_, '_> {
     /// encoding (Redis: `listTypeTryConversionAppend`).
     pub fn expect(&mut self, elements: usize, bytes: usize) {
         let held = match &*self.0.stored {
-            Stored::Compact(held) => held.len() - compact::HEAD,
-            Stored::Large(large) => match &**large {
+            StoredCollection::Compact(held) => held.len() - compact::HEAD,
+            StoredCollection::Large(large) => match &**large {
                 Large::List(list) if list.listpack => list.entry_bytes(),
                 _ => return,
             },
@@ -384,7 +384,7 @@ impl ListMut<'_, '_> {
 
     pub fn push(&mut self, end: End, bytes: &[u8]) {
         self.0.changed = true;
-        if let Stored::Compact(held) = &mut *self.0.stored {
+        if let StoredCollection::Compact(held) = &mut *self.0.stored {
             let entry = listpack::entry(bytes);
             if held.len() + entry.len() <= COMPACT_BYTES_MAX {
                 match end {
@@ -409,14 +409,14 @@ impl ListMut<'_, '_> {
         let element = self.read().at(if end == End::Left { 0 } else { last }).expect("list is not empty");
         let shown = show(element);
         match &mut *self.0.stored {
-            Stored::Compact(held) => {
+            StoredCollection::Compact(held) => {
                 let at = match end {
                     End::Left => compact::HEAD,
                     End::Right => listpack::previous(held, held.len()),
                 };
                 compact::remove(held, at, 1);
             }
-            Stored::Large(_) => self.large().pop(end),
+            StoredCollection::Large(_) => self.large().pop(end),
         }
         shown
     }
@@ -468,7 +468,7 @@ impl ListMut<'_, '_> {
     /// listpack again if it fits into half of the allowed size.
     pub fn shrunk(&mut self) {
         let limit = self.limit().half();
-        if let Stored::Large(large) = &mut *self.0.stored
+        if let StoredCollection::Large(large) = &mut *self.0.stored
             && let Large::List(list) = &mut **large
             && list.nodes.len() == 1
             && !limit.is_exceeded(FRAME_BYTES + list.entry_bytes(), list.length)
@@ -480,7 +480,7 @@ impl ListMut<'_, '_> {
     /// Calls `change` to change the list in its large form. A small list becomes small again afterwards if it still
     /// fits.
     fn rearrange(&mut self, change: impl FnOnce(&mut LargeList)) {
-        let small = matches!(self.0.stored, Stored::Compact(_));
+        let small = matches!(self.0.stored, StoredCollection::Compact(_));
         change(self.large());
         if !small {
             return;
@@ -490,25 +490,25 @@ impl ListMut<'_, '_> {
             let mut bytes = compact::new(form::LIST);
             list.nodes.iter().for_each(|node| bytes.extend_from_slice(node.entries()));
             compact::set_count(&mut bytes, list.length);
-            *self.0.stored = Stored::Compact(bytes);
+            *self.0.stored = StoredCollection::Compact(bytes);
         }
     }
 
     /// The list in its large form; converts it if it is small.
     fn large(&mut self) -> &mut LargeList {
-        if let Stored::Compact(bytes) = &*self.0.stored {
+        if let StoredCollection::Compact(bytes) = &*self.0.stored {
             let mut list = LargeList::new(true);
             if compact::count(bytes) > 0 {
                 list.push_node(&bytes[compact::HEAD..], compact::count(bytes));
             }
-            *self.0.stored = Stored::Large(Box::new(Large::List(list)));
+            *self.0.stored = StoredCollection::Large(Box::new(Large::List(list)));
         }
         match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::List(list) => list,
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(_) => unreachable!("it was made large"),
+            StoredCollection::Compact(_) => unreachable!("it was made large"),
         }
     }
 }

@@ -81,11 +81,11 @@ impl<'a> Needle<'a> {
     }
 }
 
-pub(crate) type Entry = SmallVec<[u8; 80]>;
+pub(crate) type EncodedEntry = SmallVec<[u8; 80]>;
 
 /// Encodes an element: as a number if possible.
-pub(crate) fn entry(bytes: &[u8]) -> Entry {
-    let mut out = Entry::new();
+pub(crate) fn entry(bytes: &[u8]) -> EncodedEntry {
+    let mut out = EncodedEntry::new();
     match parse_i64(bytes) {
         Some(number) => put_integer(&mut out, number),
         None => put_bytes(&mut out, bytes),
@@ -93,15 +93,15 @@ pub(crate) fn entry(bytes: &[u8]) -> Entry {
     out
 }
 
-pub(crate) fn integer_entry(number: i64) -> Entry {
-    let mut out = Entry::new();
+pub(crate) fn integer_entry(number: i64) -> EncodedEntry {
+    let mut out = EncodedEntry::new();
     put_integer(&mut out, number);
     out
 }
 
 /// Encodes an element as bytes, even if it prints as a number.
-pub(crate) fn bytes_entry(bytes: &[u8]) -> Entry {
-    let mut out = Entry::new();
+pub(crate) fn bytes_entry(bytes: &[u8]) -> EncodedEntry {
+    let mut out = EncodedEntry::new();
     put_bytes(&mut out, bytes);
     out
 }
@@ -125,7 +125,7 @@ pub(crate) fn entry_bytes(bytes: &[u8]) -> usize {
     length + back_bytes(length)
 }
 
-fn put_integer(out: &mut Entry, number: i64) {
+fn put_integer(out: &mut EncodedEntry, number: i64) {
     match number {
         0..=127 => out.push(number as u8),
         -4096..=4095 => out.extend_from_slice(&[0b1100_0000 | (number >> 8 & 0x1F) as u8, number as u8]),
@@ -149,7 +149,7 @@ fn put_integer(out: &mut Entry, number: i64) {
     put_back(out);
 }
 
-fn put_bytes(out: &mut Entry, bytes: &[u8]) {
+fn put_bytes(out: &mut EncodedEntry, bytes: &[u8]) {
     out.reserve_exact(bytes.len() + 10);
     match bytes.len() {
         length @ 0..=63 => out.push(0b1000_0000 | length as u8),
@@ -174,7 +174,7 @@ fn back_bytes(length: usize) -> usize {
     }
 }
 
-fn put_back(out: &mut Entry) {
+fn put_back(out: &mut EncodedEntry) {
     let length = out.len();
     let count = back_bytes(length);
     for at in (0..count).rev() {
@@ -271,7 +271,7 @@ pub(crate) fn check(bytes: &[u8]) -> Option<usize> {
         let front = front_bytes(bytes, at)?;
         let end = at.checked_add(front)?.checked_add(back_bytes(front))?;
         let whole = bytes.get(at..end)?;
-        let mut back = Entry::new();
+        let mut back = EncodedEntry::new();
         let count_back = back_bytes(front);
         for shift in (0..count_back).rev() {
             let bits = (front >> (7 * shift) & 0x7F) as u8;

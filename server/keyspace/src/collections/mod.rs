@@ -83,7 +83,7 @@ pub(crate) mod form {
 }
 
 /// A collection in its stored form.
-pub(crate) enum Stored {
+pub(crate) enum StoredCollection {
     Compact(Vec<u8>),
     Large(Box<Large>),
 }
@@ -138,11 +138,11 @@ impl Large {
     }
 
     /// Prefetches what lookups of these members, or fields, will read.
-    pub(crate) fn ask_all<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
+    pub(crate) fn prefetch_all<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
         match self {
-            Self::Hash(hash) => hash.ask_all(names),
-            Self::Set(set) => set.ask_all(names),
-            Self::SortedSet(set) => set.ask_all(names),
+            Self::Hash(hash) => hash.prefetch_all(names),
+            Self::Set(set) => set.prefetch_all(names),
+            Self::SortedSet(set) => set.prefetch_all(names),
             Self::List(_) | Self::Stream(_) => {}
         }
     }
@@ -156,7 +156,7 @@ impl Large {
     }
 }
 
-impl Stored {
+impl StoredCollection {
     /// An empty small collection.
     pub(crate) fn empty(kind: CollectionKind) -> Self {
         Self::Compact(compact::new(match kind {
@@ -178,7 +178,7 @@ impl Stored {
     }
 
     /// Whether the collection is empty at `now`. A hash whose fields have all expired counts as empty.
-    pub(crate) fn all_fields_due(&self, now: UnixMs) -> bool {
+    pub(crate) fn all_fields_expired(&self, now: UnixMs) -> bool {
         match self {
             Self::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => {
                 HashRef::compact(bytes).at_instant(now).is_empty()
@@ -234,7 +234,7 @@ pub(crate) fn large_ref(large: &Large) -> super::ValueRef<'_> {
 
 /// A collection that a command is changing.
 pub struct Edit<'a> {
-    pub(crate) stored: &'a mut Stored,
+    pub(crate) stored: &'a mut StoredCollection,
     pub(crate) seed: HashSeed,
     /// The sizes up to which the collection stays small.
     pub(crate) limits: &'a Limits,
@@ -247,23 +247,25 @@ impl Edit<'_> {
     /// The size of a small collection; 0 for a large one.
     fn small_bytes(&self) -> usize {
         match &*self.stored {
-            Stored::Compact(bytes) => bytes.len(),
-            Stored::Large(_) => 0,
+            StoredCollection::Compact(bytes) => bytes.len(),
+            StoredCollection::Large(_) => 0,
         }
     }
 
-    /// Whether the collection stays small after `more` bytes are added. `is_long` says that a new element is too long
+    /// Whether the collection stays small after `more` bytes are added. `exceeds_value_limit` says that a new element is too long
     /// for a listpack in Redis.
-    fn stays_small(&self, more: usize, is_long: bool) -> bool {
+    fn stays_small(&self, more: usize, exceeds_value_limit: bool) -> bool {
         match &*self.stored {
-            Stored::Compact(bytes) => self.limits.may_be_small(bytes.len() + more, is_long || form::is_wide(bytes)),
-            Stored::Large(_) => false,
+            StoredCollection::Compact(bytes) => {
+                self.limits.may_be_small(bytes.len() + more, exceeds_value_limit || form::is_wide(bytes))
+            }
+            StoredCollection::Large(_) => false,
         }
     }
 
     /// Sets the `WIDE` flag: Redis would now convert the collection to a hash table.
     fn widen(&mut self) {
-        if let Stored::Compact(bytes) = &mut *self.stored {
+        if let StoredCollection::Compact(bytes) = &mut *self.stored {
             bytes[0] |= form::WIDE;
         }
     }

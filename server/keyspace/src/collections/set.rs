@@ -1,15 +1,15 @@
 //! Sets: sorted integers, listpack entries, or, if large, a hash table.
 
-use super::dense::{Dense, Named};
+use super::dense::{Dense, NamedElement};
 use super::listpack::{self, Element, Elements, Needle};
-use super::small::Small;
-use super::{Edit, Large, Stored, compact, form};
+use super::small::SmallBytes;
+use super::{Edit, Large, StoredCollection, compact, form};
 use crate::HashSeed;
 use larder_base::decimal::parse_i64;
 
-pub struct Member(Small);
+pub struct Member(SmallBytes);
 
-impl Named for Member {
+impl NamedElement for Member {
     fn name(&self) -> &[u8] {
         self.0.bytes()
     }
@@ -18,8 +18,8 @@ impl Named for Member {
         self.0.heap_bytes()
     }
 
-    fn ask(&self) {
-        self.0.ask();
+    fn prefetch_memory(&self) {
+        self.0.prefetch_memory();
     }
 }
 
@@ -43,20 +43,20 @@ impl LargeSet {
     }
 
     /// Prefetches what lookups of these members will read.
-    pub(super) fn ask_all<'a>(&self, members: impl Iterator<Item = &'a [u8]>) {
-        self.0.ask_all(members);
+    pub(super) fn prefetch_all<'a>(&self, members: impl Iterator<Item = &'a [u8]>) {
+        self.0.prefetch_all(members);
     }
 
     /// Prefetches the member at an index.
-    pub(super) fn ask(&self, place: usize) {
-        self.0.ask(place);
+    pub(super) fn prefetch_memory(&self, place: usize) {
+        self.0.prefetch_memory(place);
     }
 
     /// Adds a member; returns false if it exists already.
     pub(super) fn add(&mut self, member: &[u8]) -> bool {
         let new = self.0.find(member).is_none();
         if new {
-            self.0.push(Member(Small::new(member)));
+            self.0.push(Member(SmallBytes::new(member)));
         }
         new
     }
@@ -139,7 +139,7 @@ pub(super) mod integers {
     }
 
     /// Whether untrusted bytes are a valid set of integers.
-    pub(in crate::collections) fn is_sound(bytes: &[u8]) -> bool {
+    pub(in crate::collections) fn is_valid(bytes: &[u8]) -> bool {
         let width = bytes.get(HEAD).copied().map_or(0, usize::from);
         matches!(width, 2 | 4 | 8)
             && count(bytes) > 0
@@ -285,8 +285,8 @@ pub struct SetMut<'a, 'b>(pub &'b mut Edit<'a>);
 impl SetMut<'_, '_> {
     pub fn read(&self) -> SetRef<'_> {
         match &*self.0.stored {
-            Stored::Compact(bytes) => SetRef::Compact(bytes),
-            Stored::Large(large) => match &**large {
+            StoredCollection::Compact(bytes) => SetRef::Compact(bytes),
+            StoredCollection::Large(large) => match &**large {
                 Large::Set(set) => SetRef::Large(set),
                 _ => unreachable!("the kind was checked"),
             },
@@ -296,33 +296,33 @@ impl SetMut<'_, '_> {
     /// Announces that `count` members are about to be added. Redis chooses the encoding for all of them at once
     /// (`setTypeMaybeConvert`), and for a new set by the first of them (`setTypeCreate`).
     pub fn expect(&mut self, first: &[u8], count: usize) {
-        let Stored::Compact(bytes) = &*self.0.stored else { return };
+        let StoredCollection::Compact(bytes) = &*self.0.stored else { return };
         let (integers, entries) = (self.0.limits.set_integers as usize, self.0.limits.set_entries as usize);
         let empty = compact::count(bytes) == 0;
         if empty && (parse_i64(first).is_none() || count > integers) && count <= entries {
-            *self.0.stored = Stored::Compact(compact::new(form::SET));
+            *self.0.stored = StoredCollection::Compact(compact::new(form::SET));
         } else if count > if is_integers(bytes) { integers } else { entries } || (empty && parse_i64(first).is_none()) {
             self.enlarge();
         }
     }
 
     /// Whether the set can take this new member and stay small.
-    fn may_join(&self, member: &[u8], is_long: bool) -> bool {
-        let count = if let Stored::Compact(bytes) = &*self.0.stored { compact::count(bytes) } else { 0 };
-        count < self.0.limits.set_entries as usize && self.0.stays_small(member.len(), is_long)
+    fn may_join(&self, member: &[u8], exceeds_value_limit: bool) -> bool {
+        let count = if let StoredCollection::Compact(bytes) = &*self.0.stored { compact::count(bytes) } else { 0 };
+        count < self.0.limits.set_entries as usize && self.0.stays_small(member.len(), exceeds_value_limit)
     }
 
     /// Adds a member; returns false if it exists already.
     pub fn add(&mut self, member: &[u8]) -> bool {
         let limits = self.0.limits;
-        let is_long = member.len() > limits.set_value_bytes as usize;
-        let may_join = self.may_join(member, is_long);
+        let exceeds_value_limit = member.len() > limits.set_value_bytes as usize;
+        let may_join = self.may_join(member, exceeds_value_limit);
         let added = match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::Set(set) => set.add(member),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(bytes) if is_integers(bytes) => match parse_i64(member) {
+            StoredCollection::Compact(bytes) if is_integers(bytes) => match parse_i64(member) {
                 Some(number) => match integers::find(bytes, number) {
                     Ok(_) => false,
                     Err(place) => {
@@ -338,19 +338,19 @@ impl SetMut<'_, '_> {
                         let mut entries = compact::new(form::SET);
                         let old = SetRef::Compact(bytes).members();
                         old.for_each(|element| compact::push(&mut entries, &[&listpack::entry(&element.to_vec())]));
-                        *self.0.stored = Stored::Compact(entries);
+                        *self.0.stored = StoredCollection::Compact(entries);
                     } else {
                         self.enlarge();
                     }
                     self.add(member)
                 }
             },
-            Stored::Compact(bytes) => {
+            StoredCollection::Compact(bytes) => {
                 if compact::find(bytes, &Needle::new(member), 1).is_some() {
                     false
                 } else if may_join {
                     compact::push(bytes, &[&listpack::entry(member)]);
-                    if is_long {
+                    if exceeds_value_limit {
                         self.0.widen();
                     }
                     true
@@ -367,15 +367,15 @@ impl SetMut<'_, '_> {
     /// Removes a member; returns false if there is none.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::Set(set) => set.0.find(member).map(|place| set.0.remove(place)).is_some(),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(bytes) if is_integers(bytes) => {
+            StoredCollection::Compact(bytes) if is_integers(bytes) => {
                 let place = parse_i64(member).and_then(|number| integers::find(bytes, number).ok());
                 place.map(|place| integers::remove(bytes, place)).is_some()
             }
-            Stored::Compact(bytes) => {
+            StoredCollection::Compact(bytes) => {
                 let at = compact::find(bytes, &Needle::new(member), 1);
                 at.map(|at| compact::remove(bytes, at, 1)).is_some()
             }
@@ -384,24 +384,24 @@ impl SetMut<'_, '_> {
         removed
     }
 
-    /// Removes the member at an index in stored order, after passing it to `see`.
+    /// Removes the member at an index in stored order, after passing it to `on_member`.
     ///
     /// # Panics
     /// If there are not that many members.
-    pub fn take(&mut self, place: usize, see: impl FnOnce(&[u8])) {
+    pub fn take(&mut self, place: usize, on_member: impl FnOnce(&[u8])) {
         let mut text = Default::default();
         match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
-                Large::Set(set) => see(set.0.remove(place as u32).0.bytes()),
+            StoredCollection::Large(large) => match &mut **large {
+                Large::Set(set) => on_member(set.0.remove(place as u32).0.bytes()),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(bytes) if is_integers(bytes) => {
-                see(Element::Integer(integers::at(bytes, place)).bytes(&mut text));
+            StoredCollection::Compact(bytes) if is_integers(bytes) => {
+                on_member(Element::Integer(integers::at(bytes, place)).bytes(&mut text));
                 integers::remove(bytes, place);
             }
-            Stored::Compact(bytes) => {
+            StoredCollection::Compact(bytes) => {
                 let at = listpack::nth(bytes, compact::HEAD, place);
-                see(listpack::read(bytes, at).0.bytes(&mut text));
+                on_member(listpack::read(bytes, at).0.bytes(&mut text));
                 compact::remove(bytes, at, 1);
             }
         }
@@ -410,13 +410,13 @@ impl SetMut<'_, '_> {
 
     /// Converts the set to a large one.
     fn enlarge(&mut self) {
-        if let Stored::Compact(bytes) = &*self.0.stored {
+        if let StoredCollection::Compact(bytes) = &*self.0.stored {
             let mut large = LargeSet::new(self.0.seed);
             let mut text = Default::default();
             SetRef::Compact(bytes).members().for_each(|member| {
                 large.add(member.bytes(&mut text));
             });
-            *self.0.stored = Stored::Large(Box::new(Large::Set(large)));
+            *self.0.stored = StoredCollection::Large(Box::new(Large::Set(large)));
         }
     }
 }

@@ -9,7 +9,7 @@ const INLINE_BYTES_MAX: usize = 14;
 const HEAD_BYTES: usize = 16;
 
 #[derive(Clone)]
-pub(super) enum Small {
+pub(super) enum SmallBytes {
     Inline {
         /// How many of the bytes are used.
         length: u8,
@@ -19,7 +19,7 @@ pub(super) enum Small {
     Heap(ThinArc<(), u8>),
 }
 
-impl Small {
+impl SmallBytes {
     pub(super) fn new(from: &[u8]) -> Self {
         if from.len() <= INLINE_BYTES_MAX {
             let mut bytes = [0; INLINE_BYTES_MAX];
@@ -40,7 +40,7 @@ impl Small {
 
     /// Prefetches the allocation, without reading it.
     #[inline]
-    pub(super) fn ask(&self) {
+    pub(super) fn prefetch_memory(&self) {
         if let Self::Heap(bytes) = self {
             prefetch_address(bytes.as_ptr());
         }
@@ -81,10 +81,10 @@ mod tests {
 
     #[test]
     fn it_takes_two_words_and_keeps_its_bytes() {
-        assert_eq!(size_of::<Small>(), 16);
+        assert_eq!(size_of::<SmallBytes>(), 16);
         for length in 0..100 {
             let bytes: Vec<u8> = (0..length).collect();
-            let small = Small::new(&bytes);
+            let small = SmallBytes::new(&bytes);
             assert_eq!(small.bytes(), bytes);
             assert_eq!(small.heap_bytes() > 0, length > 14);
         }

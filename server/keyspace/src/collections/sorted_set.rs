@@ -1,19 +1,19 @@
 //! Sorted sets: members sorted by score, and those with equal scores by their bytes.
 
-use super::dense::{Dense, Named};
+use super::dense::{Dense, NamedElement};
 use super::listpack::{self, Element, Elements, Needle};
-use super::small::Small;
-use super::tree::{Entry, Tree, order_bits};
-use super::{Edit, Large, Stored, compact, form};
+use super::small::SmallBytes;
+use super::tree::{Tree, TreeEntry, order_bits};
+use super::{Edit, Large, StoredCollection, compact, form};
 use crate::HashSeed;
 use std::cmp::Ordering;
 
-pub struct Scored {
-    member: Small,
+pub struct ScoredMember {
+    member: SmallBytes,
     score: f64,
 }
 
-impl Named for Scored {
+impl NamedElement for ScoredMember {
     fn name(&self) -> &[u8] {
         self.member.bytes()
     }
@@ -22,13 +22,13 @@ impl Named for Scored {
         self.member.heap_bytes()
     }
 
-    fn ask(&self) {
-        self.member.ask();
+    fn prefetch_memory(&self) {
+        self.member.prefetch_memory();
     }
 }
 
 pub struct LargeSortedSet {
-    members: Dense<Scored>,
+    members: Dense<ScoredMember>,
     order: Tree,
 }
 
@@ -64,7 +64,7 @@ impl<'a> Candidate<'a> {
 }
 
 /// Compares entries of the tree with a member that has this score: by score, then by bytes.
-fn comparison(members: &Dense<Scored>, score: f64, member: &[u8]) -> impl Fn(Entry) -> Ordering {
+fn comparison(members: &Dense<ScoredMember>, score: f64, member: &[u8]) -> impl Fn(TreeEntry) -> Ordering {
     let bits = order_bits(score);
     move |entry| entry.bits().cmp(&bits).then_with(|| members.at(entry.place).name().cmp(member))
 }
@@ -89,22 +89,22 @@ impl LargeSortedSet {
     }
 
     /// Prefetches what lookups of these members will read.
-    pub(super) fn ask_all<'a>(&self, members: impl Iterator<Item = &'a [u8]>) {
-        self.members.ask_all(members);
+    pub(super) fn prefetch_all<'a>(&self, members: impl Iterator<Item = &'a [u8]>) {
+        self.members.prefetch_all(members);
     }
 
     /// Prefetches the member at an index.
-    pub(super) fn ask(&self, place: usize) {
-        self.members.ask(place);
+    pub(super) fn prefetch_memory(&self, place: usize) {
+        self.members.prefetch_memory(place);
     }
 
     fn add(&mut self, member: &[u8], score: f64) {
-        let place = self.members.push(Scored { member: Small::new(member), score });
+        let place = self.members.push(ScoredMember { member: SmallBytes::new(member), score });
         self.link(place, member, score);
     }
 
     fn link(&mut self, place: u32, member: &[u8], score: f64) {
-        self.order.insert(Entry::new(score, place), &comparison(&self.members, score, member));
+        self.order.insert(TreeEntry::new(score, place), &comparison(&self.members, score, member));
     }
 
     fn unlink(&mut self, place: u32) {
@@ -146,7 +146,7 @@ impl LargeSortedSet {
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn check(&self) {
         let order: Vec<_> = self.order.check();
-        let key = |entry: &Entry| (entry.bits(), self.members.at(entry.place).name());
+        let key = |entry: &TreeEntry| (entry.bits(), self.members.at(entry.place).name());
         assert!(order.is_sorted_by(|a, b| key(a) < key(b)));
         assert_eq!(order.len(), self.len());
         assert!(order.iter().all(|entry| entry.bits() == order_bits(self.members.at(entry.place).score)));
@@ -156,7 +156,7 @@ impl LargeSortedSet {
 
 /// The score's entry in a small sorted set: an integer if possible (0 for a negative zero, as in Redis), otherwise the
 /// eight bytes of the float.
-fn score_entry(score: f64) -> listpack::Entry {
+fn score_entry(score: f64) -> listpack::EncodedEntry {
     const EXACT: f64 = (1u64 << 53) as f64;
     if score.fract() == 0.0 && score.abs() <= EXACT {
         listpack::integer_entry(score as i64)
@@ -308,8 +308,8 @@ pub struct SortedSetMut<'a, 'b>(pub &'b mut Edit<'a>);
 impl SortedSetMut<'_, '_> {
     pub fn read(&self) -> SortedSetRef<'_> {
         match &*self.0.stored {
-            Stored::Compact(bytes) => SortedSetRef::Compact(bytes),
-            Stored::Large(large) => match &**large {
+            StoredCollection::Compact(bytes) => SortedSetRef::Compact(bytes),
+            StoredCollection::Large(large) => match &**large {
                 Large::SortedSet(set) => SortedSetRef::Large(set),
                 _ => unreachable!("the kind was checked"),
             },
@@ -349,7 +349,7 @@ impl SortedSetMut<'_, '_> {
             });
         }
         if fits {
-            *self.0.stored = Stored::Compact(small);
+            *self.0.stored = StoredCollection::Compact(small);
         }
     }
 
@@ -357,14 +357,14 @@ impl SortedSetMut<'_, '_> {
     pub fn set(&mut self, member: &[u8], score: f64) -> Scoring {
         debug_assert!(!score.is_nan());
         let limits = self.0.limits;
-        let is_long = member.len() > limits.sorted_set_value_bytes as usize;
-        let stays_small = self.0.stays_small(member.len(), is_long);
+        let exceeds_value_limit = member.len() > limits.sorted_set_value_bytes as usize;
+        let stays_small = self.0.stays_small(member.len(), exceeds_value_limit);
         let scoring = match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::SortedSet(set) => set.set(member, score),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(bytes) => match compact::find(bytes, &Needle::new(member), 2) {
+            StoredCollection::Compact(bytes) => match compact::find(bytes, &Needle::new(member), 2) {
                 Some(at) if score_of(listpack::read(bytes, listpack::skip(bytes, at)).0) == score => Scoring::Same,
                 Some(at) => {
                     compact::remove(bytes, at, 2);
@@ -373,7 +373,7 @@ impl SortedSetMut<'_, '_> {
                 }
                 None if compact::count(bytes) / 2 < limits.sorted_set_entries as usize && stays_small => {
                     Self::insert_compact(bytes, member, score);
-                    if is_long {
+                    if exceeds_value_limit {
                         self.0.widen();
                     }
                     Scoring::Added
@@ -409,11 +409,11 @@ impl SortedSetMut<'_, '_> {
     /// Removes a member; returns false if there is none.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::SortedSet(set) => set.remove(member),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(bytes) => {
+            StoredCollection::Compact(bytes) => {
                 let at = compact::find(bytes, &Needle::new(member), 2);
                 at.map(|at| compact::remove(bytes, at, 2)).is_some()
             }
@@ -424,7 +424,7 @@ impl SortedSetMut<'_, '_> {
 
     /// Removes `count` members from rank `from` on.
     pub fn remove_ranks(&mut self, from: usize, count: usize) {
-        if let Stored::Compact(bytes) = &mut *self.0.stored {
+        if let StoredCollection::Compact(bytes) = &mut *self.0.stored {
             if count > 0 {
                 let at = listpack::nth(bytes, compact::HEAD, 2 * from);
                 compact::remove(bytes, at, 2 * count);
@@ -441,13 +441,13 @@ impl SortedSetMut<'_, '_> {
 
     /// Converts the set to a large one.
     fn enlarge(&mut self) {
-        if let Stored::Compact(bytes) = &*self.0.stored {
+        if let StoredCollection::Compact(bytes) = &*self.0.stored {
             let mut large = LargeSortedSet::new(self.0.seed);
             let mut text = Default::default();
             for (member, score) in SortedSetRef::compact_pairs(bytes) {
                 large.set(member.bytes(&mut text), score);
             }
-            *self.0.stored = Stored::Large(Box::new(Large::SortedSet(large)));
+            *self.0.stored = StoredCollection::Large(Box::new(Large::SortedSet(large)));
         }
     }
 }

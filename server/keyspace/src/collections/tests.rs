@@ -8,18 +8,18 @@ use super::listpack::Needle;
 use super::set::SetMut;
 use super::sorted_set::{Scoring, SortedSetMut};
 use super::stream::tests::StreamModel;
-use crate::{Arriving, Deadline, HashSeed, Keyspace, ValueRef};
+use crate::{Deadline, HashSeed, Keyspace, SnapshotLoader, ValueRef};
 use bytes::BytesMut;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const KEY: &[u8] = b"collection";
 
 /// A pseudo-random generator.
-pub(super) struct Dice(u64);
+pub(super) struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     pub(super) fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (self.0 >> 33) as usize % bound
@@ -40,7 +40,7 @@ impl Dice {
 
 /// The test of one type: random steps that change keyspace and model alike, and a comparison of the two.
 pub(super) trait Model: Default {
-    fn step(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize, growing: bool);
+    fn step(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize, growing: bool);
     fn compare(&self, value: Option<ValueRef<'_>>);
 }
 
@@ -61,10 +61,10 @@ macro_rules! edit {
 struct HashModel(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl Model for HashModel {
-    fn step(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize, growing: bool) {
-        let field = dice.member(different);
-        if dice.below(4) < if growing { 3 } else { 1 } {
-            let value = dice.member(1000);
+    fn step(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize, growing: bool) {
+        let field = rng.member(different);
+        if rng.below(4) < if growing { 3 } else { 1 } {
+            let value = rng.member(1000);
             let added = edit!(keyspace, Hash, HashMut, |hash| hash.set(&field, &value));
             assert_eq!(added, self.0.insert(field, value).is_none());
         } else {
@@ -99,18 +99,18 @@ impl Model for HashModel {
 struct SetModel(BTreeSet<Vec<u8>>);
 
 impl Model for SetModel {
-    fn step(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize, growing: bool) {
+    fn step(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize, growing: bool) {
         // Only integers at first, so that the set passes through every form.
         let integers = self.0.len() < 100 && different.is_multiple_of(2);
-        let member = if integers { dice.below(70_000).to_string().into_bytes() } else { dice.member(different) };
-        if dice.below(4) < if growing { 3 } else { 1 } {
+        let member = if integers { rng.below(70_000).to_string().into_bytes() } else { rng.member(different) };
+        if rng.below(4) < if growing { 3 } else { 1 } {
             let added = edit!(keyspace, Set, SetMut, |set| {
                 set.expect(&member, 1);
                 set.add(&member)
             });
             assert_eq!(added, self.0.insert(member));
         } else {
-            let member = match self.0.range(member.clone()..).next().filter(|_| dice.below(2) == 0) {
+            let member = match self.0.range(member.clone()..).next().filter(|_| rng.below(2) == 0) {
                 Some(there) => there.clone(),
                 None => member,
             };
@@ -143,19 +143,19 @@ impl SortedSetModel {
 }
 
 impl Model for SortedSetModel {
-    fn step(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize, growing: bool) {
-        let member = dice.member(different);
-        match dice.below(8) {
+    fn step(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize, growing: bool) {
+        let member = rng.member(different);
+        match rng.below(8) {
             0 if !growing => {
-                let from = dice.below(self.0.len() + 1);
-                let count = dice.below(4).min(self.0.len() - from);
+                let from = rng.below(self.0.len() + 1);
+                let count = rng.below(4).min(self.0.len() - from);
                 edit!(keyspace, SortedSet, SortedSetMut, |set| set.remove_ranks(from, count));
                 for (member, _) in self.in_order().into_iter().skip(from).take(count) {
                     self.0.remove(&member);
                 }
             }
             choice if choice < if growing { 6 } else { 2 } => {
-                let score = dice.below(200) as i64 - 100;
+                let score = rng.below(200) as i64 - 100;
                 let done = edit!(keyspace, SortedSet, SortedSetMut, |set| set.set(&member, score as f64 / 4.0));
                 let expected = match self.0.insert(member, score) {
                     None => Scoring::Added,
@@ -197,10 +197,10 @@ impl Model for SortedSetModel {
 struct ListModel(Vec<Vec<u8>>);
 
 impl Model for ListModel {
-    fn step(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize, growing: bool) {
-        let element = dice.member(different);
-        let (end, length) = (if dice.below(2) == 0 { End::Left } else { End::Right }, self.0.len());
-        let choice = if length == 0 { 0 } else { dice.below(if growing { 14 } else { 10 }) };
+    fn step(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize, growing: bool) {
+        let element = rng.member(different);
+        let (end, length) = (if rng.below(2) == 0 { End::Left } else { End::Right }, self.0.len());
+        let choice = if length == 0 { 0 } else { rng.below(if growing { 14 } else { 10 }) };
         edit!(keyspace, List, ListMut, |list| match choice {
             0 | 10.. => {
                 list.expect(1, element.len());
@@ -213,25 +213,25 @@ impl Model for ListModel {
                 list.shrunk();
             }
             4 => {
-                let index = dice.below(length);
+                let index = rng.below(length);
                 list.set(index, &element);
                 self.0[index] = element;
             }
             5 | 6 => {
-                let index = dice.below(length + 1);
+                let index = rng.below(length + 1);
                 list.insert(index, &element);
                 self.0.insert(index, element);
             }
             7 => {
-                let index = dice.below(length);
-                let count = dice.below(length - index + 1).min(if growing { 3 } else { 40 });
+                let index = rng.below(length);
+                let count = rng.below(length - index + 1).min(if growing { 3 } else { 40 });
                 list.remove(index, count);
                 self.0.drain(index..index + count);
                 list.shrunk();
             }
             _ => {
-                let element = self.0[dice.below(length)].clone();
-                let limit = 1 + dice.below(3);
+                let element = self.0[rng.below(length)].clone();
+                let limit = 1 + rng.below(3);
                 let removed = list.remove_equal(&Needle::new(&element), limit, end);
                 let mut left = limit;
                 let mut keep = |other: &Vec<u8>| {
@@ -270,22 +270,22 @@ impl Model for ListModel {
 /// Grows and shrinks one collection next to some strings. A snapshot is started at some point and read while the
 /// collection changes.
 pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
-    let (mut keyspace, mut model, mut dice) = (Keyspace::new(HashSeed([5; 16])), M::default(), Dice(seed | 1));
-    keyspace.set_limits(Limits::DEFAULT.at(Level(1 + seed as u8 % 2)));
+    let (mut keyspace, mut model, mut rng) = (Keyspace::new(HashSeed([5; 16])), M::default(), TestRng(seed | 1));
+    keyspace.set_limits(Limits::DEFAULT.at(FeatureLevel(1 + seed as u8 % 2)));
     (0..50u32).for_each(|n| keyspace.set_string(&n.to_le_bytes(), b"v", Deadline::Clear, Some(0)));
-    let view_at = dice.below(steps);
+    let view_at = rng.below(steps);
     let (mut digest, mut pieces, mut more) = (0, Vec::new(), false);
     for step in 0..steps {
         if step == view_at {
             digest = keyspace.digest();
-            keyspace.open_view();
+            keyspace.open_snapshot();
             more = true;
         }
-        model.step(&mut keyspace, &mut dice, different, step < steps * 2 / 3);
-        if more && dice.below(20) == 0 {
-            let mut piece = BytesMut::new();
-            more = keyspace.read_view(100, &mut piece);
-            pieces.push(piece);
+        model.step(&mut keyspace, &mut rng, different, step < steps * 2 / 3);
+        if more && rng.below(20) == 0 {
+            let mut snapshot_part = BytesMut::new();
+            more = keyspace.read_snapshot_part(100, &mut snapshot_part);
+            pieces.push(snapshot_part);
         }
         if step % (steps / 12 + 1) == 0 {
             keyspace.check_invariants();
@@ -293,7 +293,7 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
         }
         if step == steps / 2 && keyspace.peek(KEY, 0).is_some() {
             keyspace.set_deadline(KEY, Some(1 << 50));
-            let copy = keyspace.copy_collection(KEY).expect("it is there").0;
+            let copy = keyspace.clone_collection(KEY).expect("it is there").0;
             keyspace.store_collection(b"copy", copy, Deadline::Clear, Some(3));
             let (moved, deadline) = keyspace.take_collection(KEY).expect("it is there");
             assert_eq!(deadline, Some(1 << 50));
@@ -303,13 +303,13 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
         }
     }
     while more {
-        let mut piece = BytesMut::new();
-        more = keyspace.read_view(1000, &mut piece);
-        pieces.push(piece);
+        let mut snapshot_part = BytesMut::new();
+        more = keyspace.read_snapshot_part(1000, &mut snapshot_part);
+        pieces.push(snapshot_part);
     }
-    drop(keyspace.close_view());
-    let mut copy = Arriving::new(HashSeed([5; 16]));
-    pieces.iter().for_each(|piece| copy.load(piece, 9).expect("a sound piece"));
+    drop(keyspace.close_snapshot());
+    let mut copy = SnapshotLoader::new(HashSeed([5; 16]));
+    pieces.iter().for_each(|snapshot_part| copy.load(snapshot_part, 9).expect("a sound piece"));
     let mut copy = copy.finish().expect("all parts are there");
     assert_eq!(copy.digest(), digest);
     copy.check_invariants();
@@ -349,14 +349,14 @@ proptest! {
 
     /// Corrupt encodings are refused or load as something else, without a panic.
     #[test]
-    fn an_encoded_collection_may_be_anything(
+    fn corrupt_encodings_do_not_panic(
         seed in any::<u64>(), steps in 1..400usize,
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4)
     ) {
         fn tamper<M: Model>(seed: u64, steps: usize, changes: &[(prop::sample::Index, u8)]) {
-            let (mut keyspace, mut model, mut dice) = (Keyspace::new(HashSeed([5; 16])), M::default(), Dice(seed | 1));
-            keyspace.set_limits(Limits::DEFAULT.at(Level::NEWEST));
-            (0..steps).for_each(|_| model.step(&mut keyspace, &mut dice, 300, true));
+            let (mut keyspace, mut model, mut rng) = (Keyspace::new(HashSeed([5; 16])), M::default(), TestRng(seed | 1));
+            keyspace.set_limits(Limits::DEFAULT.at(FeatureLevel::NEWEST));
+            (0..steps).for_each(|_| model.step(&mut keyspace, &mut rng, 300, true));
             let Some(value) = keyspace.peek(KEY, 0).map(|item| item.value) else { return };
             let mut bytes = value.encoded();
             for (index, byte) in changes {
@@ -364,7 +364,7 @@ proptest! {
                 bytes[at] ^= byte;
             }
             if let Some(stored) = super::decoding::decode(&bytes, HashSeed([5; 16])) {
-                keyspace.store_collection(KEY, crate::Built(stored), Deadline::Clear, None);
+                keyspace.store_collection(KEY, crate::DetachedCollection(stored), Deadline::Clear, None);
                 keyspace.check_invariants();
             }
         }
@@ -387,7 +387,7 @@ fn small_collections_with_long_elements_are_lean() {
         Some(ValueRef::SortedSet(set)) => set.encoding(),
         _ => "",
     };
-    let bytes = |level: Level, fill: &dyn Fn(&mut Keyspace)| {
+    let bytes = |level: FeatureLevel, fill: &dyn Fn(&mut Keyspace)| {
         let mut keyspace = Keyspace::new(HashSeed([5; 16]));
         keyspace.set_limits(Limits::DEFAULT.at(level));
         fill(&mut keyspace);
@@ -406,13 +406,13 @@ fn small_collections_with_long_elements_are_lean() {
     for (fill, name, most) in
         [(&session as &dyn Fn(&mut Keyspace), "hashtable", 190), (&tag, "hashtable", 150), (&rank, "skiplist", 150)]
     {
-        let (now, before) = (bytes(Level::NEWEST, fill), bytes(Level::FIRST, fill));
+        let (now, before) = (bytes(FeatureLevel::NEWEST, fill), bytes(FeatureLevel::FIRST, fill));
         assert_eq!((now.0, before.0), (name, name));
         assert!(now.1 <= most && before.1 <= 1700, "{name}: {} and {} bytes", now.1, before.1);
     }
     // It becomes a hash table when it outgrows the limit, but not from repeated replacement of a value.
     let grown = |fields: u8| {
-        bytes(Level::NEWEST, &|keyspace| {
+        bytes(FeatureLevel::NEWEST, &|keyspace| {
             edit!(keyspace, Hash, HashMut, |hash| {
                 (0..fields).for_each(|field| assert!(hash.set(&[b'f', field], &[b'y'; 1000])));
                 assert!(!hash.set(b"f\0", &[b'z'; 1000]));

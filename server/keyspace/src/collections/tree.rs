@@ -14,12 +14,12 @@ const FANOUT: usize = 64;
 
 /// A score, as an integer with the same order (upper half first), and the index of the member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Entry {
+pub(super) struct TreeEntry {
     score: [u32; 2],
     pub(super) place: u32,
 }
 
-impl Entry {
+impl TreeEntry {
     pub(super) fn new(score: f64, place: u32) -> Self {
         let bits = order_bits(score);
         Self { score: [(bits >> 32) as u32, bits as u32], place }
@@ -47,7 +47,7 @@ pub(super) fn order_bits(score: f64) -> u64 {
 }
 
 struct Child {
-    first: Entry,
+    first: TreeEntry,
     count: u32,
     node: Node,
 }
@@ -55,12 +55,12 @@ struct Child {
 /// A node is stored inline in its parent's vector, and its entries or children in one more vector. So a search has one
 /// cache miss per level.
 enum Node {
-    Leaf(Vec<Entry>),
+    Leaf(Vec<TreeEntry>),
     Inner(Vec<Child>),
 }
 
 /// Returns whether an entry comes before the point in question.
-type Before<'a> = &'a dyn Fn(Entry) -> bool;
+type Before<'a> = &'a dyn Fn(TreeEntry) -> bool;
 
 pub(super) struct Tree {
     root: Node,
@@ -77,21 +77,21 @@ struct Nodes {
 
 /// The index in a leaf of the first entry that does not compare as less.
 #[inline]
-fn place_in(entries: &[Entry], compare: &impl Fn(Entry) -> Ordering) -> usize {
+fn place_in(entries: &[TreeEntry], compare: &impl Fn(TreeEntry) -> Ordering) -> usize {
     // Prefetches all of the leaf's cache lines at once, so that the search does not wait for one after the other.
-    const LINE_ENTRIES: usize = 64 / size_of::<Entry>();
+    const LINE_ENTRIES: usize = 64 / size_of::<TreeEntry>();
     entries.iter().step_by(LINE_ENTRIES).for_each(prefetch_line);
     entries.partition_point(|other| compare(*other).is_lt())
 }
 
 /// The child to which an entry belongs: the last one whose first entry does not compare as greater.
 #[inline]
-fn child_of(children: &[Child], compare: &impl Fn(Entry) -> Ordering) -> usize {
+fn child_of(children: &[Child], compare: &impl Fn(TreeEntry) -> Ordering) -> usize {
     children.partition_point(|child| compare(child.first).is_le()).saturating_sub(1)
 }
 
 impl Node {
-    fn leaf(nodes: &mut Nodes) -> Vec<Entry> {
+    fn leaf(nodes: &mut Nodes) -> Vec<TreeEntry> {
         nodes.leaves += 1;
         Vec::with_capacity(FANOUT)
     }
@@ -101,7 +101,7 @@ impl Node {
         Vec::with_capacity(FANOUT)
     }
 
-    fn first(&self) -> Entry {
+    fn first(&self) -> TreeEntry {
         match self {
             Self::Leaf(entries) => entries[0],
             Self::Inner(children) => children[0].first,
@@ -129,7 +129,12 @@ impl Node {
 
     /// Inserts an entry behind those that compare as less. If the node was full, it is split, and its new right
     /// neighbour is returned.
-    fn insert(&mut self, entry: Entry, compare: &impl Fn(Entry) -> Ordering, nodes: &mut Nodes) -> Option<Self> {
+    fn insert(
+        &mut self,
+        entry: TreeEntry,
+        compare: &impl Fn(TreeEntry) -> Ordering,
+        nodes: &mut Nodes,
+    ) -> Option<Self> {
         match self {
             Self::Leaf(entries) => {
                 let at = place_in(entries, compare);
@@ -180,7 +185,7 @@ impl Node {
     }
 
     /// Removes the entry that compares as equal. It must exist.
-    fn remove(&mut self, compare: &impl Fn(Entry) -> Ordering, nodes: &mut Nodes) -> Entry {
+    fn remove(&mut self, compare: &impl Fn(TreeEntry) -> Ordering, nodes: &mut Nodes) -> TreeEntry {
         match self {
             Self::Leaf(entries) => {
                 let at = place_in(entries, compare);
@@ -242,11 +247,11 @@ impl Tree {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.nodes.leaves * FANOUT * size_of::<Entry>() + self.nodes.inners * FANOUT * size_of::<Child>()
+        self.nodes.leaves * FANOUT * size_of::<TreeEntry>() + self.nodes.inners * FANOUT * size_of::<Child>()
     }
 
     /// Inserts an entry. `compare` compares other entries with it; none may be equal.
-    pub(super) fn insert(&mut self, entry: Entry, compare: &impl Fn(Entry) -> Ordering) {
+    pub(super) fn insert(&mut self, entry: TreeEntry, compare: &impl Fn(TreeEntry) -> Ordering) {
         self.length += 1;
         if let Some(right) = self.root.insert(entry, compare, &mut self.nodes) {
             let children = Node::inner(&mut self.nodes);
@@ -258,7 +263,7 @@ impl Tree {
     }
 
     /// Removes the entry that compares as equal. It must exist.
-    pub(super) fn remove(&mut self, compare: &impl Fn(Entry) -> Ordering) -> Entry {
+    pub(super) fn remove(&mut self, compare: &impl Fn(TreeEntry) -> Ordering) -> TreeEntry {
         self.length -= 1;
         let removed = self.root.remove(compare, &mut self.nodes);
         while let Node::Inner(children) = &mut self.root
@@ -272,8 +277,8 @@ impl Tree {
     }
 
     /// Changes the index in the entry that compares as equal. It must exist.
-    pub(super) fn set_place(&mut self, compare: &impl Fn(Entry) -> Ordering, place: u32) {
-        fn set(node: &mut Node, compare: &impl Fn(Entry) -> Ordering, place: u32) {
+    pub(super) fn set_place(&mut self, compare: &impl Fn(TreeEntry) -> Ordering, place: u32) {
+        fn set(node: &mut Node, compare: &impl Fn(TreeEntry) -> Ordering, place: u32) {
             match node {
                 Node::Leaf(entries) => {
                     let at = place_in(entries, compare);
@@ -306,8 +311,8 @@ impl Tree {
 
     /// Visits up to `count` entries, starting at rank `from`. With `reverse`, they are visited in descending order;
     /// `from` still counts from the lowest score.
-    pub(super) fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(Entry)) {
-        fn walk(node: &Node, skip: &mut usize, left: &mut usize, reverse: bool, visit: &mut dyn FnMut(Entry)) {
+    pub(super) fn visit(&self, from: usize, count: usize, reverse: bool, visit: &mut dyn FnMut(TreeEntry)) {
+        fn walk(node: &Node, skip: &mut usize, left: &mut usize, reverse: bool, visit: &mut dyn FnMut(TreeEntry)) {
             match node {
                 Node::Leaf(entries) => {
                     let count = entries.len().saturating_sub(*skip).min(*left);
@@ -342,8 +347,8 @@ impl Tree {
 #[cfg(any(test, feature = "testing"))]
 impl Tree {
     /// Checks the counts and first entries of all nodes, and returns the entries.
-    pub(super) fn check(&self) -> Vec<Entry> {
-        fn walk(node: &Node, root: bool, nodes: &mut Nodes, out: &mut Vec<Entry>) {
+    pub(super) fn check(&self) -> Vec<TreeEntry> {
+        fn walk(node: &Node, root: bool, nodes: &mut Nodes, out: &mut Vec<TreeEntry>) {
             assert!(root || node.width() > 0);
             assert!(node.width() <= FANOUT);
             match node {
@@ -382,7 +387,7 @@ mod tests {
         let scores = [f64::NEG_INFINITY, f64::MIN, -1.5, -0.0, f64::MIN_POSITIVE, 1.0, 1.5, f64::MAX, f64::INFINITY];
         assert!(scores.map(order_bits).is_sorted_by(|a, b| a < b));
         assert_eq!(order_bits(-0.0), order_bits(0.0));
-        assert!(scores.into_iter().all(|score| Entry::new(score, 0).score() == score));
+        assert!(scores.into_iter().all(|score| TreeEntry::new(score, 0).score() == score));
     }
 
     proptest! {
@@ -390,7 +395,7 @@ mod tests {
         #[test]
         fn it_is_a_sorted_vector(seed in any::<u64>(), ordered in any::<bool>(), most in 10..6000usize) {
             let (mut tree, mut model) = (Tree::new(), Vec::<(u64, u32)>::new());
-            let key = |entry: Entry| (entry.bits(), entry.place);
+            let key = |entry: TreeEntry| (entry.bits(), entry.place);
             let mut state = seed | 1;
             let mut dice = move || {
                 state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -399,7 +404,7 @@ mod tests {
             for step in 0..most * 2 {
                 if step < most && (dice() % 8 != 0 || model.is_empty()) {
                     let score = if ordered { step as f64 } else { (dice() % 100) as f64 };
-                    let entry = Entry::new(score, step as u32);
+                    let entry = TreeEntry::new(score, step as u32);
                     let at = model.partition_point(|other| *other < key(entry));
                     model.insert(at, key(entry));
                     tree.insert(entry, &|other| key(other).cmp(&key(entry)));

@@ -147,7 +147,7 @@ pub fn configure_allocator() {
 ///
 /// Otherwise the first thread to allocate after the delay would do this work, and that thread serves clients.
 #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
-pub fn give_back_freed() {
+pub fn release_freed_memory() {
     // SAFETY: the function takes no address, may be called on any thread at any time, and does not touch memory in use.
     // If the program uses another allocator, this one's heap is empty.
     unsafe { libmimalloc_sys::mi_collect(true) }
@@ -212,10 +212,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_use_stays() {
+    fn releasing_memory_keeps_live_blocks() {
         let kept: Vec<Vec<u8>> = (0..100).map(|number| vec![number; 10_000]).collect();
         drop(vec![1u8; 10_000_000]);
-        super::give_back_freed();
+        super::release_freed_memory();
         assert!(kept.iter().enumerate().all(|(number, bytes)| bytes.iter().all(|byte| usize::from(*byte) == number)));
     }
 }

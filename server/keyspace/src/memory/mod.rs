@@ -8,5 +8,5 @@ mod area;
 pub(crate) mod prefetch;
 
 pub(crate) use allocator::release_unused;
-pub use allocator::{Allocator, configure_allocator, give_back_freed};
+pub use allocator::{Allocator, configure_allocator, release_freed_memory};
 pub(crate) use area::{Area, HUGE_BYTES};

@@ -63,7 +63,7 @@ fn step(stack: &mut Stack<'_>, walks: &mut Vec<Walk>, (what, at): (u8, usize)) {
 proptest! {
     /// In this profile Lua checks how its functions are used, and ends the process if that is wrong.
     #[test]
-    fn whatever_is_done_the_stack_is_as_it_is_thought_to_be(steps in prop::collection::vec((0..19u8, 0..8usize), 0..60)) {
+    fn the_tracked_length_always_matches_the_lua_stack(steps in prop::collection::vec((0..19u8, 0..8usize), 0..60)) {
         let lua = with_function(move |stack| {
             let mut walks = Vec::new();
             for next in &steps {

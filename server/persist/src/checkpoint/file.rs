@@ -10,14 +10,14 @@
 //!
 //! The frames of a replica's items are followed by those of its Raft state (`raft::stored`), which version 0.2 skips.
 
-use super::SaveError;
-use super::repeated::Repeated;
+use super::CheckpointError;
+use super::replayed::ReplayedReplicas;
 use larder_base::clock::UnixMs;
-use larder_base::ids::{CopyId, PartitionId};
-use larder_base::layout::Layout;
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::libraries::Libraries;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::users::Users;
-use larder_keyspace::{Extent, Keyspace, Shape};
+use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
 use rustix::fs::{Advice, fadvise, fstatvfs};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -40,13 +40,13 @@ const SYNC_BYTES_GENTLE: u64 = 8 * 1024 * 1024;
 /// Bytes per write call, which takes the kernel a few tenths of a millisecond.
 const WRITE_BYTES: usize = 256 * 1024;
 /// Disk space that a checkpoint leaves free: the metadata group has to write to this disk, too.
-const ROOM_LEFT_BYTES: u64 = 64 * 1024 * 1024;
+const SPACE_LEFT_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The position of a checkpointed replica. Of two positions, the greater one has every write that was acknowledged
 /// before the other was saved.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
-    pub layout: Layout,
+    pub layout: PartitionMapEpoch,
     /// The partition's generation.
     pub generation: u32,
     /// The last entry that was applied: term, leader and index. All 0 if the node was alone.
@@ -88,7 +88,8 @@ pub struct Section {
 /// The index's summary of a replica's Raft state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftPart {
-    pub copy: CopyId,
+    #[serde(rename = "copy")]
+    pub replica: ReplicaId,
     /// The last entry that a new generation could begin with: term, leader and index.
     pub usable: (u64, u64, u64),
     /// Whether that is the end of its log.
@@ -106,7 +107,7 @@ pub struct Metadata {
 
 impl Section {
     /// A section without any frames yet.
-    pub fn new(partition: PartitionId, position: Position, clock: UnixMs, shape: Shape) -> Self {
+    pub fn new(partition: PartitionId, position: Position, clock: UnixMs, shape: KeyspaceShape) -> Self {
         Self {
             partition,
             position,
@@ -126,8 +127,8 @@ impl Section {
     }
 
     /// The shape of the partition's keyspace.
-    pub fn shape(&self) -> Option<Shape> {
-        Some(Shape { extent: self.extent()?, layout: self.position.layout, regions: self.regions })
+    pub fn shape(&self) -> Option<KeyspaceShape> {
+        Some(KeyspaceShape { extent: self.extent()?, layout: self.position.layout, regions: self.regions })
     }
 
     /// The keys that the section holds.
@@ -141,7 +142,7 @@ struct Index {
     /// The cluster's id.
     cluster: [u8; 20],
     sections: Vec<Section>,
-    /// See [`SaveFile::log_from`].
+    /// See [`CheckpointFile::log_from`].
     #[serde(default)]
     log_from: Option<u64>,
     #[serde(default)]
@@ -153,26 +154,26 @@ fn checksum(format: u16, bytes: &[u8]) -> u64 {
 }
 
 /// Writes a checkpoint, section by section, to a temporary file beside the one that it replaces.
-pub struct SaveWriter {
+pub struct CheckpointWriter {
     path: PathBuf,
     out: BufWriter<File>,
     at: u64,
     synced: u64,
     index: Index,
-    room_left: u64,
+    space_left: u64,
     is_gentle: bool,
-    /// See [`SaveWriter::take_waited`].
+    /// See [`CheckpointWriter::take_waited`].
     waited: Duration,
 }
 
-impl SaveWriter {
+impl CheckpointWriter {
     /// Begins a file that will replace `path`.
-    pub fn create(path: &Path, cluster: [u8; 20]) -> Result<Self, SaveError> {
-        Self::create_with(path, cluster, ROOM_LEFT_BYTES)
+    pub fn create(path: &Path, cluster: [u8; 20]) -> Result<Self, CheckpointError> {
+        Self::create_with(path, cluster, SPACE_LEFT_BYTES)
     }
 
-    /// [`SaveWriter::create`] with the disk space that must stay free.
-    pub fn create_with(path: &Path, cluster: [u8; 20], room_left: u64) -> Result<Self, SaveError> {
+    /// [`CheckpointWriter::create`] with the disk space that must stay free.
+    pub fn create_with(path: &Path, cluster: [u8; 20], space_left: u64) -> Result<Self, CheckpointError> {
         let beside = beside(path);
         let create = || -> io::Result<BufWriter<File>> {
             let mut out = BufWriter::with_capacity(WRITE_BYTES, File::create(&beside)?);
@@ -180,7 +181,7 @@ impl SaveWriter {
             out.write_all(&FORMAT.to_le_bytes())?;
             Ok(out)
         };
-        let out = create().map_err(|source| SaveError::Io { path: beside.clone(), source })?;
+        let out = create().map_err(|source| CheckpointError::Io { path: beside.clone(), source })?;
         let index = Index { cluster, log_from: Some(0), ..Index::default() };
         let writer = Self {
             path: path.to_owned(),
@@ -188,11 +189,11 @@ impl SaveWriter {
             at: 8,
             synced: 0,
             index,
-            room_left,
+            space_left,
             is_gentle: false,
             waited: Duration::ZERO,
         };
-        writer.look_for_room(0)?;
+        writer.check_space(0)?;
         Ok(writer)
     }
 
@@ -208,19 +209,19 @@ impl SaveWriter {
     }
 
     /// Fails unless the disk has space for `bytes` more.
-    pub fn look_for_room(&self, bytes: u64) -> Result<(), SaveError> {
+    pub fn check_space(&self, bytes: u64) -> Result<(), CheckpointError> {
         let Ok(disk) = fstatvfs(self.out.get_ref()) else { return Ok(()) };
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.room_left + bytes {
-            return Err(SaveError::NoRoom { path: self.path.clone(), left_mib: self.room_left >> 20 });
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.space_left + bytes {
+            return Err(CheckpointError::NoSpace { path: self.path.clone(), left_mib: self.space_left >> 20 });
         }
         Ok(())
     }
 
-    fn io<T>(&self, result: io::Result<T>) -> Result<T, SaveError> {
-        result.map_err(|source| SaveError::Io { path: beside(&self.path), source })
+    fn io<T>(&self, result: io::Result<T>) -> Result<T, CheckpointError> {
+        result.map_err(|source| CheckpointError::Io { path: beside(&self.path), source })
     }
 
-    /// See [`SaveFile::log_from`].
+    /// See [`CheckpointFile::log_from`].
     pub fn set_log_from(&mut self, segment: u64) {
         self.index.log_from = Some(segment);
     }
@@ -235,14 +236,14 @@ impl SaveWriter {
     }
 
     /// Appends a frame to the present section.
-    pub fn frame(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
+    pub fn frame(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
         let written = self.write_frame(bytes);
         self.io(written)?;
         if let Some(section) = self.index.sections.last_mut() {
             section.bytes = self.at - section.offset;
         }
         if self.at - self.synced >= if self.is_gentle { SYNC_BYTES_GENTLE } else { SYNC_BYTES } {
-            self.look_for_room(0)?;
+            self.check_space(0)?;
             let synced = self.sync();
             self.io(synced)?;
             self.synced = self.at;
@@ -251,7 +252,11 @@ impl SaveWriter {
     }
 
     /// Ends the present section with a Raft state, whose encoding comes in `parts`.
-    pub fn raft(&mut self, raft: RaftPart, parts: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<(), SaveError> {
+    pub fn raft(
+        &mut self,
+        raft: RaftPart,
+        parts: impl Iterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<(), CheckpointError> {
         let begun = self.at;
         for part in parts {
             let written = part.as_ref().chunks(WRITE_BYTES).try_for_each(|frame| self.write_frame(frame));
@@ -286,7 +291,7 @@ impl SaveWriter {
     }
 
     /// Appends a section of an earlier checkpoint unchanged.
-    pub fn copy(&mut self, file: &SaveFile, section: &Section) -> Result<(), SaveError> {
+    pub fn copy(&mut self, file: &CheckpointFile, section: &Section) -> Result<(), CheckpointError> {
         self.begin(section.clone());
         for frame in file.frames(section)? {
             self.frame(&frame?)?;
@@ -305,7 +310,7 @@ impl SaveWriter {
     }
 
     /// Ends the file, and puts it in the place of the old one. It is on disk when this returns. Returns its length.
-    pub fn finish(mut self) -> Result<u64, SaveError> {
+    pub fn finish(mut self) -> Result<u64, CheckpointError> {
         let finished = self.write_end();
         self.io(finished)?;
         Ok(self.at)
@@ -327,8 +332,8 @@ impl SaveWriter {
     }
 }
 
-impl Drop for SaveWriter {
-    /// Leaves nothing of a file that was not finished. After [`SaveWriter::finish`] there is nothing under this name.
+impl Drop for CheckpointWriter {
+    /// Leaves nothing of a file that was not finished. After [`CheckpointWriter::finish`] there is nothing under this name.
     fn drop(&mut self) {
         let _ = fs::remove_file(beside(&self.path));
     }
@@ -340,7 +345,7 @@ fn beside(path: &Path) -> PathBuf {
 
 /// A complete checkpoint: a file, or replicas in memory that stand in for one.
 #[derive(Debug)]
-pub struct SaveFile {
+pub struct CheckpointFile {
     path: PathBuf,
     content: Content,
     index: Index,
@@ -353,19 +358,19 @@ pub struct SaveFile {
 enum Content {
     /// A file and its format number.
     File(File, u16),
-    Memory(Repeated),
+    Memory(ReplayedReplicas),
 }
 
-impl SaveFile {
+impl CheckpointFile {
     /// Opens a file and reads its index. `None` if there is no file.
-    pub fn open(path: &Path) -> Result<Option<Self>, SaveError> {
-        let io = |source| SaveError::Io { path: path.to_owned(), source };
+    pub fn open(path: &Path) -> Result<Option<Self>, CheckpointError> {
+        let io = |source| CheckpointError::Io { path: path.to_owned(), source };
         let mut file = match File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io(error)),
         };
-        let damaged = |reason: &str| SaveError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
+        let damaged = |reason: &str| CheckpointError::Damaged { path: path.to_owned(), reason: reason.to_owned() };
         let mut head = [0; 8];
         file.read_exact(&mut head).map_err(|_| damaged("it has no beginning"))?;
         if &head[..6] != MAGIC {
@@ -373,7 +378,7 @@ impl SaveFile {
         }
         let format = u16::from_le_bytes([head[6], head[7]]);
         if !(1..=FORMAT).contains(&format) {
-            return Err(SaveError::Later { path: path.to_owned(), format });
+            return Err(CheckpointError::Later { path: path.to_owned(), format });
         }
         let length = file.metadata().map_err(io)?.len();
         let mut end = [0; 16];
@@ -399,20 +404,20 @@ impl SaveFile {
     }
 
     /// An in-memory checkpoint of these replicas, which stands in for the file at `path`.
-    pub fn of_copies(path: &Path, cluster: [u8; 20], copies: Vec<(Section, Keyspace)>) -> Self {
-        let sections = copies.iter().map(|(section, _)| section.clone()).collect();
+    pub fn of_replicas(path: &Path, cluster: [u8; 20], replicas: Vec<(Section, Keyspace)>) -> Self {
+        let sections = replicas.iter().map(|(section, _)| section.clone()).collect();
         let index = Index { cluster, sections, ..Index::default() };
-        let copies = copies.into_iter().map(|(section, keyspace)| (section.partition, keyspace));
-        let content = Content::Memory(Repeated::new(copies));
+        let replicas = replicas.into_iter().map(|(section, keyspace)| (section.partition, keyspace));
+        let content = Content::Memory(ReplayedReplicas::new(replicas));
         Self { path: path.to_owned(), content, index, is_adopted: false, checksum: 0 }
     }
 
     pub fn is_in_memory(&self) -> bool {
-        self.repeated().is_some()
+        self.replayed().is_some()
     }
 
     /// The replicas, if they are in memory.
-    pub(super) fn repeated(&self) -> Option<&Repeated> {
+    pub(super) fn replayed(&self) -> Option<&ReplayedReplicas> {
         match &self.content {
             Content::File(..) => None,
             Content::Memory(repeated) => Some(repeated),
@@ -446,7 +451,7 @@ impl SaveFile {
     }
 
     /// The encoded Raft state of a section, if it has one.
-    pub fn raft_bytes(&self, section: &Section) -> Result<Option<Vec<u8>>, SaveError> {
+    pub fn raft_bytes(&self, section: &Section) -> Result<Option<Vec<u8>>, CheckpointError> {
         let Some(raft) = section.raft else { return Ok(None) };
         let part =
             Section { offset: section.offset.saturating_add(section.bytes), bytes: raft.bytes, ..section.clone() };
@@ -487,8 +492,8 @@ impl SaveFile {
     }
 
     /// Reads the frames of a section, in order.
-    pub fn frames(&self, section: &Section) -> Result<Frames, SaveError> {
-        let io = |source| SaveError::Io { path: self.path.clone(), source };
+    pub fn frames(&self, section: &Section) -> Result<Frames, CheckpointError> {
+        let io = |source| CheckpointError::Io { path: self.path.clone(), source };
         match &self.content {
             Content::File(file, format) => {
                 Ok(Box::new(FileFrames::new((file, *format), &self.path, section.offset, section.bytes).map_err(io)?))
@@ -502,7 +507,7 @@ impl SaveFile {
 }
 
 /// The frames of a section, in order.
-pub type Frames = Box<dyn Iterator<Item = Result<Vec<u8>, SaveError>>>;
+pub type Frames = Box<dyn Iterator<Item = Result<Vec<u8>, CheckpointError>>>;
 
 /// An iterator over the frames in a file. Ends after the first damaged one.
 struct FileFrames {
@@ -548,7 +553,7 @@ impl FileFrames {
 }
 
 impl Iterator for FileFrames {
-    type Item = Result<Vec<u8>, SaveError>;
+    type Item = Result<Vec<u8>, CheckpointError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.left == 0 {
@@ -559,9 +564,9 @@ impl Iterator for FileFrames {
             let path = self.path.clone();
             match source.kind() {
                 io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                    SaveError::Damaged { path, reason: source.to_string() }
+                    CheckpointError::Damaged { path, reason: source.to_string() }
                 }
-                _ => SaveError::Io { path, source },
+                _ => CheckpointError::Io { path, source },
             }
         }))
     }

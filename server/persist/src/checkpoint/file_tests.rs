@@ -4,11 +4,11 @@ use super::*;
 
 pub(in crate::checkpoint) fn section(partition: u16, generation: u32) -> Section {
     let position = Position { generation, applied: (1, 1, u64::from(generation)), saved_ms: 7, ..Position::default() };
-    Section::new(PartitionId(partition), position, 99, Shape::FIRST)
+    Section::new(PartitionId(partition), position, 99, KeyspaceShape::FIRST)
 }
 
 fn write(path: &Path, frames: &[&[u8]]) {
-    let mut writer = SaveWriter::create(path, [3; 20]).unwrap();
+    let mut writer = CheckpointWriter::create(path, [3; 20]).unwrap();
     for partition in 0..2 {
         writer.begin(section(partition, 5));
         frames.iter().for_each(|frame| writer.frame(frame).unwrap());
@@ -16,7 +16,7 @@ fn write(path: &Path, frames: &[&[u8]]) {
     writer.finish().unwrap();
 }
 
-fn read(file: &SaveFile, partition: u16) -> Result<Vec<Vec<u8>>, String> {
+fn read(file: &CheckpointFile, partition: u16) -> Result<Vec<Vec<u8>>, String> {
     let section = file.section(PartitionId(partition)).unwrap();
     file.frames(section).unwrap().collect::<Result<_, _>>().map_err(|error| error.to_string())
 }
@@ -25,18 +25,18 @@ fn read(file: &SaveFile, partition: u16) -> Result<Vec<Vec<u8>>, String> {
 fn a_file_reads_back_and_replaces_the_one_before() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("items.saved");
-    assert!(SaveFile::open(&path).unwrap().is_none());
+    assert!(CheckpointFile::open(&path).unwrap().is_none());
     for frames in [&[&b"one"[..], b""][..], &[b"another"], &[]] {
         write(&path, frames);
-        let file = SaveFile::open(&path).unwrap().unwrap();
+        let file = CheckpointFile::open(&path).unwrap().unwrap();
         assert_eq!(file.cluster(), [3; 20]);
         for partition in 0..2 {
             assert_eq!(read(&file, partition).unwrap(), frames);
         }
-        let mut copy = SaveWriter::create(&path, [3; 20]).unwrap();
+        let mut copy = CheckpointWriter::create(&path, [3; 20]).unwrap();
         copy.copy(&file, &file.sections()[1]).unwrap();
         copy.finish().unwrap();
-        assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 1).unwrap(), frames, "copied");
+        assert_eq!(read(&CheckpointFile::open(&path).unwrap().unwrap(), 1).unwrap(), frames, "copied");
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
 }
@@ -46,25 +46,25 @@ fn a_file_that_is_written_gently_reads_back() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("items.saved");
     let frames: Vec<Vec<u8>> = (0..3).map(|byte| vec![byte; SYNC_BYTES_GENTLE as usize / 2]).collect();
-    let mut writer = SaveWriter::create(&path, [3; 20]).unwrap();
+    let mut writer = CheckpointWriter::create(&path, [3; 20]).unwrap();
     writer.be_gentle();
     writer.begin(section(0, 5));
     frames.iter().for_each(|frame| writer.frame(frame).unwrap());
     assert!(writer.synced > 0);
     writer.finish().unwrap();
-    assert!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap() == frames);
+    assert!(read(&CheckpointFile::open(&path).unwrap().unwrap(), 0).unwrap() == frames);
 }
 
 #[test]
-fn what_was_not_finished_leaves_the_old_file() {
+fn an_unfinished_checkpoint_leaves_the_old_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("items.saved");
     write(&path, &[b"old"]);
-    let mut writer = SaveWriter::create(&path, [3; 20]).unwrap();
+    let mut writer = CheckpointWriter::create(&path, [3; 20]).unwrap();
     writer.begin(section(0, 6));
     writer.frame(b"new").unwrap();
     drop(writer);
-    assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
+    assert_eq!(read(&CheckpointFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
@@ -77,7 +77,7 @@ fn damage_is_found() {
     let whole = fs::read(&path).unwrap();
     for length in 0..whole.len() {
         fs::write(&path, &whole[..length]).unwrap();
-        let error = SaveFile::open(&path).unwrap_err().to_string();
+        let error = CheckpointFile::open(&path).unwrap_err().to_string();
         assert!(error.contains("items.saved is damaged"), "{error}");
     }
     let mut readable = 0;
@@ -85,7 +85,7 @@ fn damage_is_found() {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x10;
         fs::write(&path, &bytes).unwrap();
-        if let Ok(Some(file)) = SaveFile::open(&path) {
+        if let Ok(Some(file)) = CheckpointFile::open(&path) {
             let read = [0, 1].map(|partition| read(&file, partition));
             assert!(read.iter().filter(|frames| frames.is_err()).count() == 1, "byte {at}");
             readable += 1;
@@ -105,11 +105,11 @@ fn the_first_format_is_read_and_copied() {
     let index = serde_json::to_vec(&Index { cluster: [3; 20], sections, ..Index::default() }).unwrap();
     let whole = [&b"LARDER\x01\0"[..], &frame(b"old"), &frame(&index), &23u64.to_le_bytes(), END].concat();
     fs::write(&path, whole).unwrap();
-    let file = SaveFile::open(&path).unwrap().unwrap();
-    let mut copy = SaveWriter::create(&path, [3; 20]).unwrap();
+    let file = CheckpointFile::open(&path).unwrap().unwrap();
+    let mut copy = CheckpointWriter::create(&path, [3; 20]).unwrap();
     copy.copy(&file, &file.sections()[0]).unwrap();
     copy.finish().unwrap();
-    assert_eq!(read(&SaveFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
+    assert_eq!(read(&CheckpointFile::open(&path).unwrap().unwrap(), 0).unwrap(), [b"old"]);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_later_format_is_named() {
     let mut bytes = fs::read(&path).unwrap();
     bytes[6] = 3;
     fs::write(&path, &bytes).unwrap();
-    assert!(matches!(SaveFile::open(&path), Err(SaveError::Later { format: 3, .. })));
+    assert!(matches!(CheckpointFile::open(&path), Err(CheckpointError::Later { format: 3, .. })));
 }
 
 #[test]

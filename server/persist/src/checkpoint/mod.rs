@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! snapshots of all replicas --[SaveWriter]--> items.saved.new --renamed--> items.saved
-//! next start: items.saved --[`Kept`]--> the partitions that the metadata leader lets this node start from it
+//! next start: items.saved --[`StartupCheckpoint`]--> the partitions that the metadata leader lets this node start from it
 //! ```
 //! After a crash, the write-ahead log is replayed on top of the checkpoint (`cluster::recovery`).
 //!
@@ -12,33 +12,33 @@
 
 mod adoption;
 mod file;
-mod kept;
 mod progress;
-mod repeated;
+mod replayed;
+mod startup;
 
 pub use adoption::Adoption;
-pub use file::{Metadata, Position, RaftPart, SaveFile, SaveWriter, Section};
-pub use kept::{Kept, put_aside};
-pub use progress::{Loading, Progress};
+pub use file::{CheckpointFile, CheckpointWriter, Metadata, Position, RaftPart, Section};
+pub use progress::{CheckpointLoadProgress, Loading};
+pub use startup::{StartupCheckpoint, put_aside};
 
-use crate::wal::JournalError;
+use crate::wal::WalError;
 use std::path::PathBuf;
 
 /// The name of the file in a data directory.
 pub const FILE_NAME: &str = "items.saved";
 
-impl From<JournalError> for SaveError {
-    fn from(error: JournalError) -> Self {
+impl From<WalError> for CheckpointError {
+    fn from(error: WalError) -> Self {
         match error {
-            JournalError::Io { path, source } => Self::Io { path, source },
-            JournalError::Later { path, format } => Self::Later { path, format },
+            WalError::Io { path, source } => Self::Io { path, source },
+            WalError::Later { path, format } => Self::Later { path, format },
         }
     }
 }
 
 /// Why a checkpoint cannot be written or read.
 #[derive(Debug, thiserror::Error)]
-pub enum SaveError {
+pub enum CheckpointError {
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: std::io::Error },
     #[error("{} is damaged: {reason}", path.display())]
@@ -52,15 +52,15 @@ pub enum SaveError {
     Later { path: PathBuf, format: u16 },
     /// The metadata group has to be able to write, too.
     #[error("{}: saving would leave less than {left_mib} MiB on this disk", path.display())]
-    NoRoom { path: PathBuf, left_mib: u64 },
+    NoSpace { path: PathBuf, left_mib: u64 },
     /// Not a fault: the previous checkpoint stays until the other one is complete.
     #[error("the checkpoint was cancelled in favour of a more urgent one")]
-    GaveWay,
+    Superseded,
 }
 
-impl SaveError {
+impl CheckpointError {
     /// Whether the error may be transient: the files may be intact, and a retry may succeed.
-    pub fn may_pass(&self) -> bool {
-        matches!(self, Self::Io { .. } | Self::NoRoom { .. })
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Io { .. } | Self::NoSpace { .. })
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// Counts the bytes loaded, over several concurrent parts.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct CheckpointLoadProgress {
     /// Parts that are being loaded.
     parts: AtomicUsize,
     started_ms: AtomicU64,
@@ -23,9 +23,9 @@ pub struct Loading {
 }
 
 /// A guard for a part that is being loaded.
-pub struct Part<'a>(&'a Progress);
+pub struct Part<'a>(&'a CheckpointLoadProgress);
 
-impl Progress {
+impl CheckpointLoadProgress {
     /// Starts a part of `bytes`.
     pub fn begin(&self, bytes: u64) -> Part<'_> {
         if self.parts.fetch_add(1, Ordering::Relaxed) == 0 && self.total_bytes.load(Ordering::Relaxed) == 0 {

@@ -1,10 +1,10 @@
 //! WAL gaps: partitions whose items came in a snapshot, and so are not in the WAL. Their WAL records are useless until
 //! the next checkpoint.
 
-use super::writer::Journal;
+use super::writer::Wal;
 use larder_base::ids::PartitionId;
 
-impl Journal {
+impl Wal {
     /// Records a gap in a partition, which only a checkpoint closes.
     pub fn note_gap(&self, partition: PartitionId) {
         self.gaps.lock().entry(partition).or_default().0 += 1;
@@ -16,7 +16,7 @@ impl Journal {
     }
 
     /// Records that a checkpoint has closed a partition's first `gaps` gaps.
-    pub fn mend(&self, partition: PartitionId, gaps: u64) {
+    pub fn close_gaps(&self, partition: PartitionId, gaps: u64) {
         self.gaps.lock().entry(partition).or_default().1 = gaps;
     }
 
@@ -31,12 +31,12 @@ impl Journal {
     }
 
     /// Requests a checkpoint, to close the gaps.
-    pub fn ask_for_save(&self) {
-        self.save_is_awaited.notify_one();
+    pub fn request_checkpoint(&self) {
+        self.checkpoint_requested.notify_one();
     }
 
     /// Resolves when a checkpoint is requested.
-    pub async fn until_save_is_asked_for(&self) {
-        self.save_is_awaited.notified().await;
+    pub async fn until_checkpoint_requested(&self) {
+        self.checkpoint_requested.notified().await;
     }
 }

@@ -9,7 +9,7 @@
 
 mod bounds;
 mod gaps;
-mod noting;
+mod inline_write;
 mod reserve;
 mod segment;
 mod survey;
@@ -18,15 +18,15 @@ mod writer;
 pub use bounds::remove_bounds;
 pub use reserve::release_earlier;
 pub use segment::{Ending, Record, RecordKind, Records, Segment, segments};
-pub use survey::Survey;
-pub use writer::{Done, Journal, SyncMode, remove};
+pub use survey::WalSurvey;
+pub use writer::{Done, SyncMode, Wal, remove};
 
 use std::io;
 use std::path::PathBuf;
 
 /// Why the log cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum JournalError {
+pub enum WalError {
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("{} was written by a later version of Larder (format {format})", path.display())]

@@ -8,7 +8,7 @@
 //! disk.
 
 use super::segment::segments;
-use super::writer::{Journal, Tail, is_full};
+use super::writer::{Tail, Wal, is_full};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::retry_on_intr;
 use std::fs::{File, OpenOptions};
@@ -40,12 +40,12 @@ impl Tail {
     }
 }
 
-impl Journal {
+impl Wal {
     /// Preallocates space for the next records, and updates whether the disk counts as full.
     #[inline]
-    pub(super) fn keep_room(&self, tail: &mut Tail) {
+    pub(super) fn preallocate(&self, tail: &mut Tail) {
         if !tail.has_room() || self.is_full() {
-            self.find_room(tail);
+            self.find_space(tail);
         }
         self.headroom_bytes.store(tail.reserved_up_to.saturating_sub(tail.length), Ordering::Relaxed);
     }
@@ -53,7 +53,7 @@ impl Journal {
     /// Whether `bytes` of writes can be logged without waiting for space, during which no replica would answer
     /// heartbeats.
     #[inline]
-    pub fn has_room_for(&self, bytes: usize) -> bool {
+    pub fn has_space_for(&self, bytes: usize) -> bool {
         let lacking = (bytes as u64 + RAFT_BYTES).saturating_sub(self.headroom_bytes.load(Ordering::Relaxed));
         lacking == 0 || !self.is_full() && self.free_bytes() >= lacking
     }
@@ -70,12 +70,12 @@ impl Journal {
     }
 
     #[cold]
-    fn find_room(&self, tail: &mut Tail) {
+    fn find_space(&self, tail: &mut Tail) {
         match if tail.has_room() { Ok(()) } else { tail.reserve() } {
             Ok(()) if self.free_bytes() < self.refused_bytes.load(Ordering::Relaxed) => {}
             Ok(()) => {
                 self.refused_bytes.store(0, Ordering::Relaxed);
-                self.note_room();
+                self.note_space_available();
             }
             Err(error) => self.note_full(&error),
         }

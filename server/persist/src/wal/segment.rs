@@ -13,7 +13,7 @@
 //! instead if it lies within the length that the segment is known to have had (`bounds`), or if valid records follow
 //! although there was no reboot.
 
-use super::JournalError;
+use super::WalError;
 use larder_base::ids::PartitionId;
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File};
@@ -148,8 +148,8 @@ pub enum Ending {
 ///
 /// # Errors
 /// If the directory cannot be read.
-pub fn segments(directory: &Path) -> Result<Vec<Segment>, JournalError> {
-    let io = |source| JournalError::Io { path: directory.to_owned(), source };
+pub fn segments(directory: &Path) -> Result<Vec<Segment>, WalError> {
+    let io = |source| WalError::Io { path: directory.to_owned(), source };
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).map_err(io)? {
         let path = entry.map_err(io)?.path();
@@ -181,23 +181,23 @@ impl Segment {
     ///
     /// # Errors
     /// If that fails.
-    pub fn put_aside(&self) -> Result<(), JournalError> {
+    pub fn put_aside(&self) -> Result<(), WalError> {
         let aside = self.path.with_added_extension("unread");
         tracing::warn!(file = %aside.display(), "a segment of an earlier write-ahead log is kept under this name");
-        fs::rename(&self.path, &aside).map_err(|source| JournalError::Io { path: self.path.clone(), source })
+        fs::rename(&self.path, &aside).map_err(|source| WalError::Io { path: self.path.clone(), source })
     }
 
     /// Syncs the segment.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn sync(&self) -> Result<(), JournalError> {
+    pub fn sync(&self) -> Result<(), WalError> {
         let synced = File::open(&self.path).and_then(|file| file.sync_data());
-        synced.map_err(|source| JournalError::Io { path: self.path.clone(), source })
+        synced.map_err(|source| WalError::Io { path: self.path.clone(), source })
     }
 
-    pub(super) fn header(&self) -> Result<Header, JournalError> {
-        let io = |source| JournalError::Io { path: self.path.clone(), source };
+    pub(super) fn header(&self) -> Result<Header, WalError> {
+        let io = |source| WalError::Io { path: self.path.clone(), source };
         let file = File::open(&self.path).map_err(io)?;
         let file_bytes = file.metadata().map_err(io)?.len();
         let mut head = [0; HEAD_BYTES as usize];
@@ -206,7 +206,7 @@ impl Segment {
         }
         let is_valid = &head[..7] == MAGIC;
         if is_valid && head[7] != FORMAT {
-            return Err(JournalError::Later { path: self.path.clone(), format: head[7].into() });
+            return Err(WalError::Later { path: self.path.clone(), format: head[7].into() });
         }
         // A system without a boot id cannot distinguish a crash from a power cut.
         let is_of_this_boot = is_valid && head[9..] == boot_id() && head[9..] != [0; 16];
@@ -217,8 +217,8 @@ impl Segment {
     ///
     /// # Errors
     /// If it cannot be read, or has another format.
-    pub fn records(&self) -> Result<Records, JournalError> {
-        let io = |source| JournalError::Io { path: self.path.clone(), source };
+    pub fn records(&self) -> Result<Records, WalError> {
+        let io = |source| WalError::Io { path: self.path.clone(), source };
         let header = self.header()?;
         let mut input = BufReader::with_capacity(1 << 20, File::open(&self.path).map_err(io)?);
         let at = if header.is_valid { HEAD_BYTES } else { 0 };
@@ -323,7 +323,7 @@ impl Records {
 }
 
 impl Iterator for Records {
-    type Item = Result<Record<Vec<u8>>, JournalError>;
+    type Item = Result<Record<Vec<u8>>, WalError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.ending.is_some() {
@@ -335,7 +335,7 @@ impl Iterator for Records {
             Err(error) => Err(error),
         };
         self.ending = Some(*ending.as_ref().unwrap_or(&Ending::Damaged));
-        ending.err().map(|source| Err(JournalError::Io { path: self.path.clone(), source }))
+        ending.err().map(|source| Err(WalError::Io { path: self.path.clone(), source }))
     }
 }
 
@@ -364,7 +364,7 @@ mod tests {
 
     /// Wherever the file ends, the whole records before are read, and nothing is called damaged.
     #[test]
-    fn what_was_cut_off_ends_the_log() {
+    fn a_torn_tail_ends_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let records: Vec<_> = (0..6).map(|index| record(index, index as usize * 7)).collect();
         let segment = write(dir.path(), &records);
@@ -433,6 +433,6 @@ mod tests {
         let mut bytes = head(true);
         bytes[7] = 2;
         fs::write(&found[1].path, bytes).unwrap();
-        assert!(matches!(found[1].records(), Err(JournalError::Later { format: 2, .. })));
+        assert!(matches!(found[1].records(), Err(WalError::Later { format: 2, .. })));
     }
 }

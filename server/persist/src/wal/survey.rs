@@ -1,13 +1,13 @@
 //! Inspects the write-ahead log at startup, by the segments' headers and lengths alone.
 
-use super::JournalError;
+use super::WalError;
 use super::bounds::{Bound, Bounds};
 use super::segment::{HEAD_BYTES, Segment, path_of, segments};
 use std::path::{Path, PathBuf};
 
 /// The state of the WAL that earlier runs left.
 #[derive(Debug, Clone)]
-pub struct Survey {
+pub struct WalSurvey {
     pub(super) directory: PathBuf,
     /// Oldest first.
     pub segments: Vec<Segment>,
@@ -22,14 +22,14 @@ pub struct Survey {
     checkpoint: u64,
 }
 
-impl Survey {
+impl WalSurvey {
     /// `checkpoint` is the first segment that the node's checkpoint does not cover: 0 without a checkpoint or log, and
     /// `None` for a checkpoint of version 0.2. `has_logged` says whether the last start of the node had a log, if that
     /// is known.
     ///
     /// # Errors
     /// If the directory or a segment cannot be read.
-    pub fn take(directory: &Path, checkpoint: Option<u64>, has_logged: Option<bool>) -> Result<Self, JournalError> {
+    pub fn take(directory: &Path, checkpoint: Option<u64>, has_logged: Option<bool>) -> Result<Self, WalError> {
         let mut segments = segments(directory)?;
         let headers = segments.iter().map(Segment::header).collect::<Result<Vec<_>, _>>()?;
         let mut bounds = Bounds::read(directory);
@@ -84,7 +84,7 @@ impl Survey {
     }
 
     /// Syncs the segments, and returns the bounds with which the log goes on.
-    pub(super) fn close(&self) -> Result<Bounds, JournalError> {
+    pub(super) fn close(&self) -> Result<Bounds, WalError> {
         let incomplete_below = if self.is_complete { 0 } else { self.next };
         let mut bounds = Bounds { checkpoint: self.checkpoint, incomplete_below, ..Bounds::default() };
         for segment in &self.segments {
@@ -99,28 +99,28 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::{Journal, Record, RecordKind, SyncMode, remove_bounds};
+    use crate::wal::{Record, RecordKind, SyncMode, Wal, remove_bounds};
     use larder_base::ids::PartitionId;
     use std::fs;
 
     /// A log of two segments, which continues a checkpoint that covers segment 1.
     fn logged(mode: SyncMode) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        let mut survey = Survey::take(dir.path(), Some(0), None).unwrap();
+        let mut survey = WalSurvey::take(dir.path(), Some(0), None).unwrap();
         survey.cover();
-        let journal = Journal::open_after(&survey, mode, false).unwrap();
-        journal.forget(journal.begin_file().unwrap(), |_, _, _| true);
+        let wal = Wal::open_after(&survey, mode, false).unwrap();
+        wal.forget(wal.rotate().unwrap(), |_, _, _| true);
         for index in 1..3 {
             let (kind, partition) = (RecordKind::Entry, PartitionId(0));
-            journal.append([Record { kind, partition, generation: 1, index, body: [7; 50] }], None);
-            journal.write();
-            (index == 1).then(|| journal.begin_file());
+            wal.append([Record { kind, partition, generation: 1, index, body: [7; 50] }], None);
+            wal.write();
+            (index == 1).then(|| wal.rotate());
         }
         dir
     }
 
     fn take(directory: &Path, checkpoint: u64) -> (bool, usize) {
-        let survey = Survey::take(directory, Some(checkpoint), Some(true)).unwrap();
+        let survey = WalSurvey::take(directory, Some(checkpoint), Some(true)).unwrap();
         (survey.is_complete, survey.problems.len())
     }
 
@@ -140,17 +140,17 @@ mod tests {
             reboot(dir.path());
             assert_eq!(take(dir.path(), 2), (is_complete, 0));
             // The next start does not change that, but its checkpoint does.
-            let survey = Survey::take(dir.path(), Some(2), Some(true)).unwrap();
-            let journal = Journal::open_after(&survey, mode, false).unwrap();
+            let survey = WalSurvey::take(dir.path(), Some(2), Some(true)).unwrap();
+            let wal = Wal::open_after(&survey, mode, false).unwrap();
             assert_eq!(take(dir.path(), 2), (is_complete, 0));
-            let next = journal.begin_file().unwrap();
-            journal.forget(next, |_, _, _| true);
+            let next = wal.rotate().unwrap();
+            wal.forget(next, |_, _, _| true);
             assert_eq!(take(dir.path(), next), (true, 0));
         }
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_data_is_reported() {
         for number in [2, 3] {
             for length in [None, Some(0), Some(HEAD_BYTES)] {
                 let dir = logged(SyncMode::Always);

@@ -3,7 +3,7 @@
 use super::bounds::{Bound, BoundsFile};
 use super::reserve::release;
 use super::segment::{Record, head, path_of, segments};
-use super::{JournalError, Segment, Survey};
+use super::{Segment, WalError, WalSurvey};
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};
 use parking_lot::{Condvar, Mutex};
@@ -60,7 +60,7 @@ impl SyncMode {
 type Reach = BTreeMap<PartitionId, (u32, u64)>;
 
 /// This node's write-ahead log.
-pub struct Journal {
+pub struct Wal {
     pub(super) directory: PathBuf,
     bounds: BoundsFile,
     pub(super) queue: Mutex<Queue>,
@@ -74,10 +74,10 @@ pub struct Journal {
     pub(super) tail: Mutex<Tail>,
     /// The preallocated space that is left.
     pub(super) headroom_bytes: AtomicU64,
-    /// See [`Journal::note_refusal`].
+    /// See [`Wal::note_refusal`].
     pub(super) refused_bytes: AtomicU64,
     /// Whether background threads write and sync the WAL.
-    pub(super) is_attended: bool,
+    pub(super) has_threads: bool,
     bytes: AtomicU64,
     is_full: Arc<AtomicBool>,
     /// How many records were [buffered](Journal::note), and how many of these are written.
@@ -87,7 +87,7 @@ pub struct Journal {
     pub(super) syncing: AtomicUsize,
     /// For each partition with gaps: how many it has had, and how many of them checkpoints have closed.
     pub(super) gaps: Mutex<BTreeMap<PartitionId, (u64, u64)>>,
-    pub(super) save_is_awaited: Notify,
+    pub(super) checkpoint_requested: Notify,
 }
 
 pub(super) struct Queue {
@@ -96,7 +96,7 @@ pub(super) struct Queue {
     pub(super) reach: Vec<(PartitionId, u32, u64)>,
     done: Vec<Done>,
     /// Pending segment rotations.
-    turns: Vec<Turn>,
+    turns: Vec<Rotation>,
     /// The number of the last buffered record.
     pub(super) noted: u64,
     /// Whether the writer thread must write the queue. Client threads may write records that were only buffered.
@@ -104,7 +104,7 @@ pub(super) struct Queue {
 }
 
 /// A request to rotate to a new segment.
-pub(super) struct Turn {
+pub(super) struct Rotation {
     /// The new segment, if it was created in advance, and its sync mode.
     next: Option<(SyncMode, Tail)>,
     /// Receives the new segment's number, and the previous segment, which must be closed.
@@ -142,40 +142,40 @@ pub(super) struct Tail {
     pub(super) left: Option<Queue>,
 }
 
-impl Journal {
+impl Wal {
     /// Starts a new segment after the existing ones, and spawns the background threads.
     ///
     /// # Errors
     /// If the file cannot be made.
     #[cfg(any(test, feature = "testing"))]
-    pub fn open(directory: &Path, mode: SyncMode) -> Result<Arc<Self>, JournalError> {
-        Self::open_after(&Survey::take(directory, Some(0), None)?, mode, true)
+    pub fn open(directory: &Path, mode: SyncMode) -> Result<Arc<Self>, WalError> {
+        Self::open_after(&WalSurvey::take(directory, Some(0), None)?, mode, true)
     }
 
-    /// Starts a new segment after those of the survey. Unless `is_attended`, no threads are spawned, and the caller
-    /// must call [`Journal::write`].
+    /// Starts a new segment after those of the survey. Unless `has_threads`, no threads are spawned, and the caller
+    /// must call [`Wal::write`].
     ///
     /// # Errors
     /// If the file cannot be made.
-    pub fn open_after(survey: &Survey, mode: SyncMode, is_attended: bool) -> Result<Arc<Self>, JournalError> {
-        let io = |source| JournalError::Io { path: survey.directory.clone(), source };
-        let journal = Arc::new(Self::begin(survey, mode, is_attended)?);
-        if is_attended {
-            let writer = Arc::clone(&journal);
+    pub fn open_after(survey: &WalSurvey, mode: SyncMode, has_threads: bool) -> Result<Arc<Self>, WalError> {
+        let io = |source| WalError::Io { path: survey.directory.clone(), source };
+        let wal = Arc::new(Self::begin(survey, mode, has_threads)?);
+        if has_threads {
+            let writer = Arc::clone(&wal);
             thread::Builder::new().name("changes".into()).spawn(move || writer.run()).map_err(io)?;
-            let syncer = Arc::clone(&journal);
+            let syncer = Arc::clone(&wal);
             thread::Builder::new().name("changes-sync".into()).spawn(move || syncer.sync_each_second()).map_err(io)?;
         }
-        Ok(journal)
+        Ok(wal)
     }
 
-    fn begin(survey: &Survey, mode: SyncMode, is_attended: bool) -> Result<Self, JournalError> {
+    fn begin(survey: &WalSurvey, mode: SyncMode, has_threads: bool) -> Result<Self, WalError> {
         let (directory, first) = (&survey.directory, survey.next);
-        let io = |source| JournalError::Io { path: path_of(directory, first), source };
+        let io = |source| WalError::Io { path: path_of(directory, first), source };
         let bounds = BoundsFile::open(directory, survey.close()?).map_err(io)?;
         let tail = create(directory, &bounds, first, mode).map_err(io)?;
         let (bytes, reach, done, turns) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let journal = Self {
+        let wal = Self {
             directory: directory.to_owned(),
             bounds,
             queue: Mutex::new(Queue { mode, bytes, reach, done, turns, noted: 0, is_for_thread: false }),
@@ -186,16 +186,16 @@ impl Journal {
             headroom_bytes: AtomicU64::new(0),
             refused_bytes: AtomicU64::new(0),
             tail: Mutex::new(tail),
-            is_attended,
+            has_threads,
             bytes: AtomicU64::new(0),
             is_full: Arc::default(),
             noted: AtomicU64::new(0),
             written: AtomicU64::new(0),
             syncing: AtomicUsize::new(0),
             gaps: Mutex::default(),
-            save_is_awaited: Notify::new(),
+            checkpoint_requested: Notify::new(),
         };
-        Ok(journal)
+        Ok(wal)
     }
 
     /// Appends records, and calls `done` when they are as durable as the sync mode requires.
@@ -228,17 +228,17 @@ impl Journal {
 
     /// Rotates to a new segment and returns its number. All records appended before are in earlier segments. Blocks;
     /// `None` if the disk is full.
-    pub fn begin_file(&self) -> Option<u64> {
+    pub fn rotate(&self) -> Option<u64> {
         // Create the segment on this thread, so that writes to the active one continue.
         let mode = self.mode();
-        let next = self.create_next(mode).inspect_err(bear).ok()?;
-        let (told, begun) = mpsc::channel();
+        let next = self.create_next(mode).inspect_err(exit_unless_disk_full).ok()?;
+        let (sender, begun) = mpsc::channel();
         {
             let mut queue = self.queue.lock();
-            queue.turns.push(Turn { next: Some((mode, next)), begun: told });
+            queue.turns.push(Rotation { next: Some((mode, next)), begun: sender });
             queue.is_for_thread = true;
         }
-        if self.is_attended {
+        if self.has_threads {
             self.arrived.notify_one();
         } else {
             self.write();
@@ -287,7 +287,7 @@ impl Journal {
         let mut queue = self.queue.lock();
         if std::mem::replace(&mut queue.mode, mode) != mode {
             // A segment's header records its sync mode.
-            queue.turns.push(Turn { next: None, begun: mpsc::channel().0 });
+            queue.turns.push(Rotation { next: None, begun: mpsc::channel().0 });
             queue.is_for_thread = true;
             drop(queue);
             self.arrived.notify_one();
@@ -313,8 +313,8 @@ impl Journal {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// The flag behind [`Journal::is_full`], for frequent checks.
-    pub fn fullness(&self) -> Arc<AtomicBool> {
+    /// The flag behind [`Wal::is_full`], for frequent checks.
+    pub fn full_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_full)
     }
 
@@ -348,7 +348,7 @@ impl Journal {
         for turn in batch.turns {
             self.begin_next(&mut tail, batch.mode, turn);
         }
-        self.keep_room(&mut tail);
+        self.preallocate(&mut tail);
         waited
     }
 
@@ -372,7 +372,7 @@ impl Journal {
     }
 
     /// Rotates to a new segment.
-    fn begin_next(&self, tail: &mut Tail, mode: SyncMode, turn: Turn) {
+    fn begin_next(&self, tail: &mut Tail, mode: SyncMode, turn: Rotation) {
         if mode == SyncMode::Always {
             // Acknowledged records must not follow unsynced ones, which a power cut could lose.
             self.close(tail);
@@ -433,7 +433,7 @@ impl Journal {
         if !batch.bytes.is_empty() {
             tail.length += batch.bytes.len() as u64;
             self.bytes.fetch_add(batch.bytes.len() as u64, Ordering::Relaxed);
-            if tail.length - tail.bound >= if self.is_attended { BOUND_STEP_BYTES } else { 1 } {
+            if tail.length - tail.bound >= if self.has_threads { BOUND_STEP_BYTES } else { 1 } {
                 tail.bound = tail.length;
                 self.bounds.raise(tail.number, Bound { written_bytes: tail.length, ..Bound::default() });
             }
@@ -445,7 +445,7 @@ impl Journal {
             }
         }
         self.written.store(batch.noted, Ordering::Release);
-        self.keep_room(tail);
+        self.preallocate(tail);
         if batch.bytes.capacity() <= SPARE_BYTES_MAX {
             batch.bytes.clear();
             tail.spare = std::mem::take(&mut batch.bytes);
@@ -455,7 +455,7 @@ impl Journal {
     /// Retries `work` while the disk is full.
     fn attempt(&self, mut work: impl FnMut() -> io::Result<()>) {
         while let Err(error) = work() {
-            bear(&error);
+            exit_unless_disk_full(&error);
             self.note_full(&error);
             thread::sleep(FULL_PAUSE);
         }
@@ -467,7 +467,7 @@ impl Journal {
         }
     }
 
-    pub(super) fn note_room(&self) {
+    pub(super) fn note_space_available(&self) {
         if self.is_full.swap(false, Ordering::Relaxed) {
             tracing::info!("there is room for the write-ahead log again");
         }
@@ -500,7 +500,7 @@ impl Journal {
 
 /// Returns if a write failed because the disk is full. Any other failure ends the process: the state of the disk is
 /// unknown.
-pub(super) fn bear(error: &io::Error) {
+pub(super) fn exit_unless_disk_full(error: &io::Error) {
     if !is_full(error) {
         end_process(error);
     }
@@ -569,60 +569,60 @@ mod tests {
         records(directory).into_iter().map(|(_, index)| index).collect()
     }
 
-    fn append(journal: &Journal, partition: u16, index: u64) {
-        let (told, done) = mpsc::channel();
-        journal.append([record(partition, index)], Some(Box::new(move || told.send(()).unwrap())));
+    fn append(wal: &Wal, partition: u16, index: u64) {
+        let (sender, done) = mpsc::channel();
+        wal.append([record(partition, index)], Some(Box::new(move || sender.send(()).unwrap())));
         done.recv().unwrap();
     }
 
     #[test]
-    fn what_counts_is_in_the_file_in_any_mode() {
+    fn acknowledged_records_are_in_the_file_in_any_mode() {
         for mode in [SyncMode::Always, SyncMode::EverySecond, SyncMode::Never] {
             let dir = tempfile::tempdir().unwrap();
-            let journal = Journal::open(dir.path(), mode).unwrap();
+            let wal = Wal::open(dir.path(), mode).unwrap();
             for index in 0..20 {
-                append(&journal, 0, index);
+                append(&wal, 0, index);
                 assert_eq!(written(dir.path()).last(), Some(&index), "{mode:?}");
             }
         }
     }
 
     #[test]
-    fn only_what_is_saved_is_removed() {
+    fn only_checkpointed_segments_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open(dir.path(), SyncMode::EverySecond).unwrap();
-        append(&journal, 0, 1);
-        append(&journal, 1, 5);
-        let next = journal.begin_file().unwrap();
-        append(&journal, 0, 2);
+        let wal = Wal::open(dir.path(), SyncMode::EverySecond).unwrap();
+        append(&wal, 0, 1);
+        append(&wal, 1, 5);
+        let next = wal.rotate().unwrap();
+        append(&wal, 0, 2);
         // Partition 1 was not saved as far as that.
-        journal.forget(next, |id, _, index| id.0 == 0 || index < 5);
+        wal.forget(next, |id, _, index| id.0 == 0 || index < 5);
         assert_eq!(written(dir.path()), [1, 5, 2]);
-        journal.forget(next, |_, _, index| index <= 5);
+        wal.forget(next, |_, _, index| index <= 5);
         assert_eq!(written(dir.path()), [2], "what came later stays");
-        assert_eq!(journal.bytes(), segments(dir.path()).unwrap()[0].path.metadata().unwrap().len());
+        assert_eq!(wal.bytes(), segments(dir.path()).unwrap()[0].path.metadata().unwrap().len());
         // The next start goes on behind it.
-        let again = Journal::open(dir.path(), SyncMode::EverySecond).unwrap();
+        let again = Wal::open(dir.path(), SyncMode::EverySecond).unwrap();
         assert!(again.first() > next);
         append(&again, 0, 3);
         assert_eq!(written(dir.path()), [2, 3]);
-        let next = again.begin_file().unwrap();
+        let next = again.rotate().unwrap();
         again.forget(next, |_, _, _| true);
         assert_eq!(written(dir.path()), [0; 0]);
     }
 
     #[test]
-    fn gaps_are_open_until_what_was_missing_is_saved() {
+    fn gaps_stay_open_until_a_checkpoint_covers_them() {
         let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open(dir.path(), SyncMode::Never).unwrap();
+        let wal = Wal::open(dir.path(), SyncMode::Never).unwrap();
         let id = PartitionId(2);
-        assert!(!journal.has_gaps());
-        journal.note_gap(id);
-        let seen = journal.gaps_of(id);
-        journal.note_gap(id);
-        journal.mend(id, seen);
-        assert!(journal.has_gaps(), "one came while items were saved");
-        journal.mend(id, journal.gaps_of(id));
-        assert!(!journal.has_gaps());
+        assert!(!wal.has_gaps());
+        wal.note_gap(id);
+        let seen = wal.gaps_of(id);
+        wal.note_gap(id);
+        wal.close_gaps(id, seen);
+        assert!(wal.has_gaps(), "one came while items were saved");
+        wal.close_gaps(id, wal.gaps_of(id));
+        assert!(!wal.has_gaps());
     }
 }

@@ -3,16 +3,16 @@
 //! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the
 //! partition's lock, so a sub-batch is atomic, and a reader sees either all of an entry or nothing.
 
-use super::applying::Applying;
-use super::arrange;
+use super::applier::EntryApplier;
 use super::entry::{Applied, Entry, Payload, SnapshotMeta};
 use super::guarded::{Partition, PartitionGuard};
-use super::scripted::{EarlyEntry, Settled};
+use super::merge;
+use super::speculation::{Reconciliation, SpeculativeEntry};
 use super::state::PartitionState;
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
-use larder_engine::exec::block::BlockError;
-use larder_engine::exec::effort::{Effort, LONG};
+use larder_engine::exec::cost::{Cost, OFFLOAD_COST};
+use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::Keyspace;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -26,21 +26,21 @@ pub(super) fn is_next(state: &PartitionState, entry: &Entry) -> bool {
 }
 
 /// The result of an entry, or the channel on which it will come.
-enum Begun {
-    Done(Result<Applied, BlockError>),
-    Long(oneshot::Receiver<Result<Applied, BlockError>>),
+enum ApplyStart {
+    Done(Result<Applied, BatchError>),
+    Offloaded(oneshot::Receiver<Result<Applied, BatchError>>),
 }
 
 impl Partition {
     /// Applies one entry, after the exchange of keys with sibling partitions if the entry orders a merge or a split.
-    pub(crate) async fn apply_in_order(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
-        if let Some(layout) = arrange::due(entry) {
-            let begun = self.locked().await.settle(entry);
+    pub(crate) async fn apply_in_order(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BatchError> {
+        if let Some(layout) = merge::ordered_epoch(entry) {
+            let begun = self.locked().await.reconcile_speculation(entry);
             match begun {
-                Settled::Done(applied) => return Ok(applied),
-                Settled::Diverged => return Err(BlockError::OtherItems),
-                Settled::Other if !self.arrange(entry, layout).await => return Err(BlockError::OtherItems),
-                Settled::Other => {}
+                Reconciliation::Done(applied) => return Ok(applied),
+                Reconciliation::Diverged => return Err(BatchError::OtherItems),
+                Reconciliation::Other if !self.arrange(entry, layout).await => return Err(BatchError::OtherItems),
+                Reconciliation::Other => {}
             }
         }
         self.apply(entry, reply).await
@@ -48,51 +48,51 @@ impl Partition {
 
     /// Applies one entry; with `reply`, collects the replies to its sub-batches. Once the entry turns out to be
     /// expensive, the rest is offloaded to another thread, so that openraft keeps answering heartbeats and votes.
-    async fn apply(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
+    async fn apply(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BatchError> {
         match self.begin_apply(self.locked().await, entry, reply) {
-            Begun::Done(outcome) => outcome,
+            ApplyStart::Done(outcome) => outcome,
             // There is no result if the process is ending.
-            Begun::Long(outcome) => outcome.await.unwrap_or(Err(BlockError::Malformed)),
+            ApplyStart::Offloaded(outcome) => outcome.await.unwrap_or(Err(BatchError::Malformed)),
         }
     }
 
-    fn begin_apply(self: &Arc<Self>, mut state: PartitionGuard<'_>, entry: &Entry, reply: bool) -> Begun {
-        match state.settle(entry) {
-            Settled::Done(applied) => return Begun::Done(Ok(applied)),
-            Settled::Diverged => return Begun::Done(Err(BlockError::OtherItems)),
-            Settled::Other => {}
+    fn begin_apply(self: &Arc<Self>, mut state: PartitionGuard<'_>, entry: &Entry, reply: bool) -> ApplyStart {
+        match state.reconcile_speculation(entry) {
+            Reconciliation::Done(applied) => return ApplyStart::Done(Ok(applied)),
+            Reconciliation::Diverged => return ApplyStart::Done(Err(BatchError::OtherItems)),
+            Reconciliation::Other => {}
         }
-        let mut applying = match Applying::begin(&mut state, entry, reply) {
+        let mut applying = match EntryApplier::begin(&mut state, entry, reply) {
             Ok(applying) => applying,
-            Err(applied) => return Begun::Done(Ok(applied)),
+            Err(applied) => return ApplyStart::Done(Ok(applied)),
         };
-        match applying.run(&mut state, LONG) {
-            Ok(true) => return Begun::Done(Ok(applying.end(&mut state))),
+        match applying.run(&mut state, OFFLOAD_COST) {
+            Ok(true) => return ApplyStart::Done(Ok(applying.end(&mut state))),
             Ok(false) => {}
-            Err(error) => return Begun::Done(Err(error)),
+            Err(error) => return ApplyStart::Done(Err(error)),
         }
-        let work = self.begin_long(state);
+        let work = self.begin_offload(state);
         let (done, applied) = oneshot::channel();
-        self.run_off_core(move || {
-            let applied = work.run(|state| applying.run(state, Effort::MAX).map(|_| applying.end(state)));
+        self.offload(move || {
+            let applied = work.run(|state| applying.run(state, Cost::MAX).map(|_| applying.end(state)));
             drop(work);
             let _ = done.send(applied);
         });
-        Begun::Long(applied)
+        ApplyStart::Offloaded(applied)
     }
 
     /// Applies one entry on the calling thread. The caller must have exclusive use of the replica.
-    fn apply_at_once(&self, entry: &Entry, reply: bool) -> Result<Applied, BlockError> {
+    fn apply_at_once(&self, entry: &Entry, reply: bool) -> Result<Applied, BatchError> {
         let mut state = self.lock();
-        match state.settle(entry) {
-            Settled::Done(applied) => return Ok(applied),
-            Settled::Diverged if !planted(Bug::DivergedSurvivorGoesOn) => return Err(BlockError::OtherItems),
-            Settled::Diverged => state.uncommitted = None,
-            Settled::Other => {}
+        match state.reconcile_speculation(entry) {
+            Reconciliation::Done(applied) => return Ok(applied),
+            Reconciliation::Diverged if !planted(Bug::DivergedSurvivorGoesOn) => return Err(BatchError::OtherItems),
+            Reconciliation::Diverged => state.uncommitted = None,
+            Reconciliation::Other => {}
         }
-        match Applying::begin(&mut state, entry, reply) {
+        match EntryApplier::begin(&mut state, entry, reply) {
             Ok(mut applying) => {
-                applying.run(&mut state, Effort::MAX)?;
+                applying.run(&mut state, Cost::MAX)?;
                 Ok(applying.end(&mut state))
             }
             Err(applied) => Ok(applied),
@@ -101,13 +101,13 @@ impl Partition {
 
     /// Applies further entries to a replica whose group has stopped. Returns false if there is a gap before one of
     /// them.
-    pub fn apply_rest(self: &Arc<Self>, entries: &[Entry]) -> Result<bool, BlockError> {
+    pub fn apply_rest(self: &Arc<Self>, entries: &[Entry]) -> Result<bool, BatchError> {
         for entry in entries {
             let next = self.lock().applied.map_or(0, |id| id.index + 1);
             if entry.log_id.index != next {
                 return Ok(false);
             }
-            if let Some(layout) = arrange::due(entry) {
+            if let Some(layout) = merge::ordered_epoch(entry) {
                 // A merge or split entry never comes from a script.
                 if self.lock().has_uncommitted() || !self.arrange_now(Some(entry), layout) {
                     return Ok(false);
@@ -124,22 +124,22 @@ impl Partition {
         meta: &SnapshotMeta,
         mut keyspace: Keyspace,
         clock: UnixMs,
-        early: Option<EarlyEntry>,
+        early: Option<SpeculativeEntry>,
     ) -> Keyspace {
         let old = {
             let mut state = self.locked().await;
-            keyspace.succeed(&state.keyspace);
+            keyspace.inherit_settings(&state.keyspace);
             state.applied = meta.last_log_id;
             state.membership = meta.last_membership.clone();
-            state.before_refill = None;
+            state.before_resync = None;
             if !planted(Bug::SnapshotWithoutClock) {
                 state.clock = clock;
             }
-            state.expect_early(early);
+            state.set_speculative_entry(early);
             state.keyspace.abandon_watches();
-            state.receipts.lose_track();
+            state.tracked_requests.lose_track();
             let old = std::mem::replace(&mut state.keyspace, keyspace);
-            state.expect_again();
+            state.register_awaited_keys();
             old
         };
         self.drop_taken().await;
@@ -153,7 +153,7 @@ mod tests {
     use crate::partition::Role;
     use crate::partition::entry::{LeaderId, LogId, Mutations, Payload};
     use crate::partition::testing::{encode, partition};
-    use larder_base::level::Level;
+    use larder_base::feature_level::FeatureLevel;
     use larder_keyspace::ValueRef;
     use larder_telemetry::Stats;
     use std::sync::atomic::Ordering;
@@ -168,7 +168,7 @@ mod tests {
             seed: 0,
             expects,
             limits: None,
-            level: Level::FIRST,
+            level: FeatureLevel::FIRST,
             blocks: vec![encode(command)],
         };
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }

@@ -43,7 +43,7 @@ impl LockUse {
         add(&self.timed_ns, since.elapsed().as_nanos() as u64);
     }
 
-    pub fn figures(&self) -> Contention {
+    pub fn stats(&self) -> Contention {
         Contention {
             locks: self.taken.load(Relaxed),
             waits: self.waited.load(Relaxed),
@@ -74,10 +74,10 @@ pub struct Contention {
     /// Total time of the timed holds.
     pub held: Duration,
     /// Sub-batches that were handed to a proposer on the same core.
-    pub shares_kept: u64,
+    pub sub_batches_kept: u64,
     /// Sub-batches that were handed to a proposer on another core, which has to be woken, as has the connection's core
     /// for the reply.
-    pub shares_crossed: u64,
+    pub sub_batches_crossed: u64,
 }
 
 impl std::iter::Sum for Contention {
@@ -88,8 +88,8 @@ impl std::iter::Sum for Contention {
             waited: sum.waited + one.waited,
             timed_holds: sum.timed_holds + one.timed_holds,
             held: sum.held + one.held,
-            shares_kept: sum.shares_kept + one.shares_kept,
-            shares_crossed: sum.shares_crossed + one.shares_crossed,
+            sub_batches_kept: sum.sub_batches_kept + one.sub_batches_kept,
+            sub_batches_crossed: sum.sub_batches_crossed + one.sub_batches_crossed,
         })
     }
 }
@@ -105,7 +105,7 @@ pub(super) struct Crossings {
 
 impl Crossings {
     /// Notes that the proposer runs on this thread.
-    pub fn settle(&self) {
+    pub fn set_home_thread(&self) {
         self.home.store(this_thread(), Relaxed);
     }
 
@@ -116,7 +116,7 @@ impl Crossings {
     }
 
     /// Sub-batches that stayed on the thread, and sub-batches that went to another.
-    pub fn figures(&self) -> (u64, u64) {
+    pub fn stats(&self) -> (u64, u64) {
         (self.kept.load(Relaxed), self.crossed.load(Relaxed))
     }
 }
@@ -136,7 +136,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn locks_are_counted_and_those_who_wait() {
+    fn lock_holds_and_waits_are_counted() {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Solo));
         let before = partition.contention();
         for _ in 0..2 * TIMED {
@@ -162,12 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn shares_from_other_threads_are_told_apart() {
+    fn sub_batches_from_other_threads_are_counted_separately() {
         let crossings = Arc::new(Crossings::default());
-        crossings.settle();
+        crossings.set_home_thread();
         crossings.count();
         let elsewhere = Arc::clone(&crossings);
         std::thread::spawn(move || (0..2).for_each(|_| elsewhere.count())).join().unwrap();
-        assert_eq!(crossings.figures(), (1, 2));
+        assert_eq!(crossings.stats(), (1, 2));
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! Log ids and memberships are openraft's plain data types, which partitions keep but do not interpret.
 
-use super::share::Replies;
+use super::sub_batch::Replies;
 use bytes::Bytes;
 use larder_base::clock::{Tick, UnixMs, ms_of};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_keyspace::collections::limits::Limits;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_adv;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// A leader: a term and a replica.
 pub type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<LeaderId>;
-/// The members of a group: packed [`CopyId`]s.
+/// The members of a group: packed [`ReplicaId`]s.
 pub type Membership = openraft::Membership<u64, ()>;
 /// A membership and the log id of its entry.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, ()>;
@@ -39,7 +39,7 @@ pub struct Mutations {
     /// defaults.
     pub limits: Option<Box<Limits>>,
     /// The feature level at which all replicas apply the commands, regardless of the level that their nodes know.
-    pub level: Level,
+    pub level: FeatureLevel,
     /// One encoded batch per sub-batch.
     pub blocks: Vec<Bytes>,
 }

@@ -5,11 +5,11 @@
 //! and learns the last entry that may contain them (`dispatch::recall`).
 
 use super::guarded::Partition;
-use super::share::Share;
+use super::sub_batch::SubBatch;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
-use larder_engine::exec::block::BlockReader;
-use larder_engine::internal::receipt::Receipt;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal::request_id::RequestId;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,8 +25,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    fn shuts_out(&self, receipt: Receipt) -> bool {
-        receipt.by >> 40 == u64::from(self.node.0) && (self.first..=self.last).contains(&receipt.number)
+    fn covers(&self, request_id: RequestId) -> bool {
+        request_id.by >> 40 == u64::from(self.node.0) && (self.first..=self.last).contains(&request_id.number)
     }
 }
 
@@ -50,25 +50,25 @@ impl Fences {
 
     /// Whether a sub-batch with this request id must not enter the log.
     #[inline]
-    pub fn shut_out(&self, receipt: Receipt) -> bool {
+    pub fn shut_out(&self, request_id: RequestId) -> bool {
         self.any.load(Ordering::Acquire)
             && !planted(Bug::FenceIsForgotten)
-            && self.all.lock().iter().any(|fence| fence.shuts_out(receipt))
+            && self.all.lock().iter().any(|fence| fence.covers(request_id))
     }
 
     /// Whether a sub-batch contains a fenced request id. A client's sub-batch starts with its only one; in a round of
     /// blocked commands, each has its own.
     #[inline]
-    pub fn shut_out_any_of(&self, share: &Share) -> bool {
-        self.any.load(Ordering::Acquire) && self.shut_out_any_in(&share.block, share.by == 0)
+    pub fn fences_any_of(&self, sub_batch: &SubBatch) -> bool {
+        self.any.load(Ordering::Acquire) && self.fences_any_in(&sub_batch.block, sub_batch.by == 0)
     }
 
     #[inline(never)]
-    fn shut_out_any_in(&self, block: &[u8], has_several: bool) -> bool {
-        let mut reader = BlockReader::new(block);
+    fn fences_any_in(&self, block: &[u8], has_several: bool) -> bool {
+        let mut reader = BatchReader::new(block);
         while let Ok(Some(command)) = reader.next_command() {
-            match Receipt::read(command.spec, command.args) {
-                Some((receipt, _)) if self.shut_out(receipt) => return true,
+            match RequestId::read(command.spec, command.args) {
+                Some((request_id, _)) if self.shut_out(request_id) => return true,
                 _ if has_several => {}
                 _ => return false,
             }
@@ -84,7 +84,7 @@ impl Partition {
         self.fences.put(fence);
         let mut guard = self.locked().await;
         let state = &mut *guard;
-        state.waiters.shut_out(|receipt| fence.shuts_out(receipt), &mut state.keyspace);
+        state.waiters.shut_out(|request_id| fence.covers(request_id), &mut state.keyspace);
     }
 }
 
@@ -94,46 +94,46 @@ mod tests {
     use crate::partition::ANY_TERM;
     use crate::partition::testing::encode;
     use bytes::BytesMut;
-    use larder_engine::internal::receipt::Answer;
+    use larder_engine::internal::request_id::Answer;
     use larder_keyspace::Scope;
     use tokio::sync::oneshot;
 
-    fn receipt(node: u64, number: u64) -> Receipt {
-        Receipt { by: node << 40 | 17, number }
+    fn request_id(node: u64, number: u64) -> RequestId {
+        RequestId { by: node << 40 | 17, number }
     }
 
-    fn share(by: u64, receipts: &[Receipt]) -> Share {
+    fn sub_batch(by: u64, tracked_requests: &[RequestId]) -> SubBatch {
         let mut block = BytesMut::new();
-        for receipt in receipts {
-            receipt.encode(&mut block, Scope::Own, Answer::Follows);
+        for request_id in tracked_requests {
+            request_id.encode(&mut block, Scope::Own, Answer::Follows);
             block.extend_from_slice(&encode(&["set", "k", "v"]));
         }
-        let (count, block) = (receipts.len() as u32, block.freeze());
+        let (count, block) = (tracked_requests.len() as u32, block.freeze());
         let done = oneshot::channel().0;
-        Share { block, count, grows: true, scripts: false, watch: None, by, term_max: ANY_TERM, done }
+        SubBatch { block, count, grows: true, scripts: false, watch: None, by, term_max: ANY_TERM, done }
     }
 
     #[test]
     fn a_fence_is_for_one_run_of_one_node() {
         let fences = Fences::default();
-        assert!(!fences.shut_out(receipt(2, 100)));
+        assert!(!fences.shut_out(request_id(2, 100)));
         fences.put(Fence { node: NodeNo(2), first: 50, last: 100 });
         fences.put(Fence { node: NodeNo(2), first: 50, last: 90 });
         fences.put(Fence { node: NodeNo(3), first: 10, last: 20 });
-        let shut_out = |node, number| fences.shut_out(receipt(node, number));
+        let shut_out = |node, number| fences.shut_out(request_id(node, number));
         assert_eq!([49, 50, 100, 101].map(|number| shut_out(2, number)), [false, true, true, false]);
         assert_eq!([15, 50].map(|number| shut_out(3, number)), [true, false]);
-        assert!(!fences.shut_out(Receipt::NOBODYS));
+        assert!(!fences.shut_out(RequestId::UNTRACKED));
     }
 
     #[test]
     fn a_round_of_commands_that_wait_is_refused_if_one_of_them_is_given_up() {
         let fences = Fences::default();
-        let round = share(0, &[Receipt::NOBODYS, receipt(2, 5), receipt(3, 7)]);
-        assert!(!fences.shut_out_any_of(&round));
+        let round = sub_batch(0, &[RequestId::UNTRACKED, request_id(2, 5), request_id(3, 7)]);
+        assert!(!fences.fences_any_of(&round));
         fences.put(Fence { node: NodeNo(3), first: 1, last: 7 });
-        assert!(fences.shut_out_any_of(&round));
-        assert!(!fences.shut_out_any_of(&share(0, &[receipt(2, 5), receipt(3, 8)])));
-        assert!(fences.shut_out_any_of(&share(3 << 40 | 17, &[receipt(3, 7)])));
+        assert!(fences.fences_any_of(&round));
+        assert!(!fences.fences_any_of(&sub_batch(0, &[request_id(2, 5), request_id(3, 8)])));
+        assert!(fences.fences_any_of(&sub_batch(3 << 40 | 17, &[request_id(3, 7)])));
     }
 }

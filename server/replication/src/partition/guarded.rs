@@ -3,24 +3,24 @@
 use super::contention::{Contention, Crossings, LockUse};
 use super::entry::{LogId, StoredMembership};
 use super::fences::Fences;
-use super::held::Held;
-use super::long::Long;
-use super::memory::allotment;
+use super::lock_check::LockRecord;
+use super::maintenance::rank;
+use super::memory::quota;
+use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
-use super::receipts::Receipts;
-use super::share::{Refusal, Share, ShareOutcome};
 use super::state::PartitionState;
-use super::upkeep::rank;
+use super::sub_batch::{Refusal, SubBatch, SubBatchOutcome};
+use super::tracked_requests::TrackedRequests;
 use super::waiters::Waiters;
 use larder_base::clock::Tick;
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
-use larder_base::layout::Layout;
-use larder_base::level::Level;
-use larder_base::world::World;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::exec::observers::Observers;
 use larder_engine::scripting::scripts::Scripts;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
-use larder_telemetry::{Sampling, Stats};
+use larder_telemetry::{CommandSampler, Stats};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::VecDeque;
 use std::fmt;
@@ -31,9 +31,9 @@ use std::time::{Duration, Instant};
 
 /// How long a replica's report of its free memory is valid: ten heartbeats. An unresponsive replica thus blocks no
 /// writes.
-const COPY_FRESH_NS: u64 = 1_000_000_000;
+const REPLICA_FRESH_NS: u64 = 1_000_000_000;
 /// See [`Partition::has_led_lately`]. A scan of the keys of all nodes may take this long.
-const LATELY_NS: u64 = 60_000_000_000;
+const RECENT_LEADERSHIP_NS: u64 = 60_000_000_000;
 /// After a failed search for the leader, further searches fail at once for this long.
 const FAILED_SEARCH_COUNTS_NS: u64 = 2_000_000_000;
 
@@ -90,11 +90,11 @@ pub struct Partition {
     /// Bytes of the group's log, which updates this counter.
     log_bytes: Arc<AtomicUsize>,
     /// Memory of the other replicas' nodes, and when it was reported (boot time).
-    copies_room: Mutex<Vec<(NodeNo, ReportedMemory, u64)>>,
-    /// Whether `copies_room` has any entries, which saves taking its lock.
-    copies_told: AtomicBool,
+    replica_memory: Mutex<Vec<(NodeNo, ReportedMemory, u64)>>,
+    /// Whether `replica_memory` has any entries, which saves taking its lock.
+    has_replica_memory: AtomicBool,
     /// The group, for [`Partition::followers`].
-    copies: RwLock<Option<Weak<dyn Followers>>>,
+    replicas: RwLock<Option<Weak<dyn Followers>>>,
     /// Whether this node has a group for the partition.
     grouped: AtomicBool,
     /// Whether this node is loading the partition from its checkpoint.
@@ -102,13 +102,13 @@ pub struct Partition {
     /// See [`Partition::is_rebuilding`].
     rebuilding: AtomicBool,
     /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
-    pub(super) view_wanted: [AtomicBool; 2],
+    pub(super) reader_requested: [AtomicBool; 2],
     /// All partitions of this node, in order.
     siblings: OnceLock<Weak<[Arc<Self>]>>,
     lock_use: LockUse,
     crossings: Crossings,
-    long: Long,
-    world: World,
+    long: OffloadState,
+    env: Env,
 }
 
 /// The locked state. Before the lock is released, blocked commands are served, and the memory account is published.
@@ -117,7 +117,7 @@ pub struct PartitionGuard<'a> {
     state: MutexGuard<'a, PartitionState>,
     /// When it was locked, if this hold is timed.
     since: Option<Instant>,
-    _held: Held,
+    _held: LockRecord,
 }
 
 impl Deref for PartitionGuard<'_> {
@@ -138,15 +138,15 @@ impl PartitionGuard<'_> {
     /// Publishes the memory account now. Without this, others see it when the lock is released.
     pub fn publish_memory(&mut self) {
         self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
-        if let Some(all) = &self.state.allotments {
-            allotment::publish(all, self.partition.id, &self.state.keyspace);
+        if let Some(all) = &self.state.database_quotas {
+            quota::publish(all, self.partition.id, &self.state.keyspace);
         }
     }
 }
 
 impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
-        self.state.settle_events();
+        self.state.serve_waiters_and_store_events();
         self.state.log_changes();
         self.state.publish_events();
         self.publish_memory();
@@ -159,34 +159,34 @@ impl Drop for PartitionGuard<'_> {
 impl Partition {
     /// A partition with an empty keyspace.
     pub fn new(id: PartitionId, seed: HashSeed, role: Role) -> Self {
-        Self::within(World::default(), id, seed, role)
+        Self::within(Env::default(), id, seed, role)
     }
 
     /// A partition whose clocks, timers and tasks come from the given env.
-    pub fn within(world: World, id: PartitionId, seed: HashSeed, role: Role) -> Self {
+    pub fn within(env: Env, id: PartitionId, seed: HashSeed, role: Role) -> Self {
         let state = PartitionState {
             keyspace: Keyspace::new(seed),
-            allotments: None,
+            database_quotas: None,
             role,
             is_stopped_solo: false,
             term: 0,
             clock: 0,
-            level: Level::FIRST,
+            level: FeatureLevel::FIRST,
             applied: None,
             membership: StoredMembership::default(),
-            before_refill: None,
-            view_index: None,
+            before_resync: None,
+            reader_index: None,
             solo_log: None,
             uncommitted: None,
-            receipts: Receipts::default(),
-            waiters: Waiters::within(world),
-            long_work_unfinished: false,
+            tracked_requests: TrackedRequests::default(),
+            waiters: Waiters::within(env),
+            offload_in_progress: false,
             observers: Observers::default(),
             senders: VecDeque::new(),
             events: Vec::new(),
             messages: Vec::new(),
-            committed_figures: None,
-            sampling: Sampling::default(),
+            committed_stats: None,
+            sampling: CommandSampler::default(),
             stats: None,
             scripts: None,
         };
@@ -201,36 +201,36 @@ impl Partition {
             proposals: RwLock::new(None),
             memory_bytes: AtomicUsize::new(0),
             log_bytes: Arc::default(),
-            copies_room: Mutex::default(),
-            copies_told: AtomicBool::new(false),
-            copies: RwLock::new(None),
+            replica_memory: Mutex::default(),
+            has_replica_memory: AtomicBool::new(false),
+            replicas: RwLock::new(None),
             grouped: AtomicBool::new(false),
             loading: AtomicBool::new(false),
             rebuilding: AtomicBool::new(false),
-            view_wanted: Default::default(),
+            reader_requested: Default::default(),
             siblings: OnceLock::new(),
             lock_use: LockUse::default(),
             crossings: Crossings::default(),
-            long: Long::default(),
-            world,
+            long: OffloadState::default(),
+            env,
         }
     }
 
     /// From now on, counts the lookups that log entries and blocked commands make in `stats`.
     pub fn count_into(&self, stats: &Arc<Stats>) {
         let stats = Arc::clone(stats);
-        self.soon(move |state| state.stats = Some(stats));
+        self.run_or_defer(move |state| state.stats = Some(stats));
     }
 
     /// Sets the observers of commands.
     pub fn observe(&self, observers: Observers) {
-        self.soon(move |state| state.observers = observers);
+        self.run_or_defer(move |state| state.observers = observers);
     }
 
     /// From now on, scripts may run on this partition.
-    pub fn know_scripts(&self, scripts: &Arc<Scripts>) {
+    pub fn set_scripts(&self, scripts: &Arc<Scripts>) {
         let scripts = Arc::clone(scripts);
-        self.soon(move |state| state.scripts = Some(scripts));
+        self.run_or_defer(move |state| state.scripts = Some(scripts));
     }
 
     pub fn id(&self) -> PartitionId {
@@ -253,7 +253,7 @@ impl Partition {
 
     /// Pauses a task of this node.
     pub(crate) async fn sleep(&self, time: Duration) {
-        (self.world.sleep)(time).await;
+        (self.env.sleep)(time).await;
     }
 
     /// The seed of its key hash.
@@ -268,7 +268,7 @@ impl Partition {
     /// progress.
     #[inline]
     pub fn enter(&self) -> Option<PartitionGuard<'_>> {
-        let held = Held::new(self);
+        let held = LockRecord::new(self);
         let state = match self.state.try_lock() {
             Some(state) => state,
             None => self.long.wait(&self.state, &self.lock_use)?,
@@ -279,7 +279,7 @@ impl Partition {
     /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there
     /// cannot be offloaded work.
     pub fn lock(&self) -> PartitionGuard<'_> {
-        let mut guard = self.lock_anyway(Held::new(self));
+        let mut guard = self.lock_anyway(LockRecord::new(self));
         if self.long.is_under_way() {
             self.long.until_free(&mut guard.state);
         }
@@ -287,39 +287,39 @@ impl Partition {
     }
 
     /// Locks the state even if offloaded work is in progress.
-    pub(super) fn lock_anyway(&self, held: Held) -> PartitionGuard<'_> {
+    pub(super) fn lock_anyway(&self, held: LockRecord) -> PartitionGuard<'_> {
         let state = self.state.try_lock().unwrap_or_else(|| self.lock_use.wait(|| self.state.lock()));
         self.guard(state, held)
     }
 
-    pub(crate) fn long(&self) -> &Long {
+    pub(crate) fn long(&self) -> &OffloadState {
         &self.long
     }
 
     /// The last entry that this replica has applied completely.
     pub fn last_applied(&self) -> Option<LogId> {
-        self.see(|state| state.applied, |seen| seen.applied)
+        self.read_or_summary(|state| state.applied, |seen| seen.applied)
     }
 
     /// Starts `task` on this core.
-    pub fn go_on(&self, task: impl Future<Output = ()> + Send + 'static) {
-        (self.world.spawn)(Box::pin(task));
+    pub fn spawn_task(&self, task: impl Future<Output = ()> + Send + 'static) {
+        (self.env.spawn)(Box::pin(task));
     }
 
     /// Offloads `work` to a thread that serves no connections.
-    pub fn run_off_core(&self, work: impl FnOnce() + Send + 'static) {
-        (self.world.work)(Box::new(work));
+    pub fn offload(&self, work: impl FnOnce() + Send + 'static) {
+        (self.env.work)(Box::new(work));
     }
 
     #[inline]
-    fn guard<'a>(&'a self, state: MutexGuard<'a, PartitionState>, held: Held) -> PartitionGuard<'a> {
+    fn guard<'a>(&'a self, state: MutexGuard<'a, PartitionState>, held: LockRecord) -> PartitionGuard<'a> {
         PartitionGuard { partition: self, state, since: self.lock_use.taken(), _held: held }
     }
 
     /// Use of this partition's lock and proposer.
     pub fn contention(&self) -> Contention {
-        let (shares_kept, shares_crossed) = self.crossings.figures();
-        Contention { shares_kept, shares_crossed, ..self.lock_use.figures() }
+        let (sub_batches_kept, sub_batches_crossed) = self.crossings.stats();
+        Contention { sub_batches_kept, sub_batches_crossed, ..self.lock_use.stats() }
     }
 
     /// Lets `ask` prefetch items that are about to be looked up. Does nothing if the lock is contended.
@@ -332,12 +332,12 @@ impl Partition {
 
     /// The keys that this replica holds.
     pub fn extent(&self) -> Extent {
-        self.see(|state| state.keyspace.extent(), |seen| seen.extent)
+        self.read_or_summary(|state| state.keyspace.extent(), |seen| seen.extent)
     }
 
     /// The partition map epoch of this replica.
-    pub fn layout(&self) -> Layout {
-        self.see(|state| state.keyspace.layout(), |seen| seen.layout)
+    pub fn layout(&self) -> PartitionMapEpoch {
+        self.read_or_summary(|state| state.keyspace.layout(), |seen| seen.layout)
     }
 
     /// The idle time of the next eviction victim; `None` if unknown.
@@ -391,33 +391,33 @@ impl Partition {
 
     /// Records the memory that a peer replica's node has reported.
     pub(crate) fn note_reported_memory(&self, node: NodeNo, room: ReportedMemory, now_ns: u64) {
-        let mut all = self.copies_room.lock();
+        let mut all = self.replica_memory.lock();
         match all.iter_mut().find(|(no, ..)| *no == node) {
             Some(one) => (one.1, one.2) = (room, now_ns),
             // A node without a limit need not be remembered.
             None if room.free == u64::MAX => {}
             None => {
                 all.push((node, room, now_ns));
-                self.copies_told.store(true, Ordering::Release);
+                self.has_replica_memory.store(true, Ordering::Release);
             }
         }
     }
 
     /// The least free memory of the other replicas' nodes that have a limit and reported recently; `None` if there are
     /// none.
-    pub(super) fn copies_free_bytes(&self, now_ns: u64) -> Option<u64> {
+    pub(super) fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
         let mut least = u64::MAX;
-        self.each_copy(now_ns, |room| least = least.min(room.free));
+        self.each_replica(now_ns, |room| least = least.min(room.free));
         (least < u64::MAX).then_some(least)
     }
 
     /// Calls `look` with the memory of each peer replica's node that has a limit and reported recently.
-    pub(super) fn each_copy(&self, now_ns: u64, mut look: impl FnMut(ReportedMemory)) {
-        if !self.copies_told.load(Ordering::Acquire) {
+    pub(super) fn each_replica(&self, now_ns: u64, mut look: impl FnMut(ReportedMemory)) {
+        if !self.has_replica_memory.load(Ordering::Acquire) {
             return;
         }
-        let all = self.copies_room.lock();
-        let fresh = all.iter().filter(|(_, _, at)| now_ns.saturating_sub(*at) < COPY_FRESH_NS);
+        let all = self.replica_memory.lock();
+        let fresh = all.iter().filter(|(_, _, at)| now_ns.saturating_sub(*at) < REPLICA_FRESH_NS);
         fresh.filter(|(_, room, _)| room.free < u64::MAX).for_each(|(_, room, _)| look(*room));
     }
 
@@ -433,7 +433,7 @@ impl Partition {
     }
 
     /// Notes that the leader was found.
-    pub fn found(&self) {
+    pub fn note_leader_found(&self) {
         if self.leader_search_failed_ns.load(Ordering::Relaxed) != 0 {
             self.leader_search_failed_ns.store(0, Ordering::Relaxed);
         }
@@ -457,28 +457,28 @@ impl Partition {
     /// Whether this replica has led in the minute before boot time `now_ns`.
     pub fn has_led_lately(&self, now_ns: u64) -> bool {
         let led_until_ns = self.led_until_ns.load(Ordering::Relaxed);
-        led_until_ns != 0 && now_ns.saturating_sub(led_until_ns) < LATELY_NS
+        led_until_ns != 0 && now_ns.saturating_sub(led_until_ns) < RECENT_LEADERSHIP_NS
     }
 
     /// Hands a sub-batch to the partition's proposer. The outcome comes through `share.done`.
-    pub fn propose(&self, share: Share) {
+    pub fn propose(&self, sub_batch: SubBatch) {
         match &*self.proposals.read() {
             Some(proposals) => {
                 self.crossings.count();
-                proposals.push(share);
+                proposals.push(sub_batch);
             }
             None => {
-                let _ = share.done.send(ShareOutcome::Refused(Refusal::NoCopy));
+                let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NoReplica));
             }
         }
     }
 
     /// Like [`Partition::propose`], but ahead of the sub-batches that wait: for mutations that free memory.
-    pub(super) fn propose_first(&self, share: Share) {
+    pub(super) fn propose_first(&self, sub_batch: SubBatch) {
         match &*self.proposals.read() {
-            Some(proposals) => proposals.push_first(share),
+            Some(proposals) => proposals.push_first(sub_batch),
             None => {
-                let _ = share.done.send(ShareOutcome::Refused(Refusal::NoCopy));
+                let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NoReplica));
             }
         }
     }
@@ -488,19 +488,19 @@ impl Partition {
     pub fn followers(&self) -> Option<(u64, Vec<u64>)> {
         match self.role() {
             Role::Solo => Some((0, Vec::new())),
-            Role::Leader => self.copies.read().as_ref()?.upgrade()?.followers(),
+            Role::Leader => self.replicas.read().as_ref()?.upgrade()?.followers(),
             Role::Follower(_) | Role::Absent => None,
         }
     }
 
     /// Connects a group that starts, for [`Partition::followers`].
-    pub(crate) fn set_followers(&self, copies: Weak<dyn Followers>) {
-        *self.copies.write() = Some(copies);
+    pub(crate) fn set_followers(&self, replicas: Weak<dyn Followers>) {
+        *self.replicas.write() = Some(replicas);
     }
 
     /// Notes that the group's proposer runs on this thread.
-    pub(crate) fn settle_proposer(&self) {
-        self.crossings.settle();
+    pub(crate) fn set_proposer_thread(&self) {
+        self.crossings.set_home_thread();
     }
 
     /// Connects the proposer of a group that starts, or disconnects that of one that stops.

@@ -4,44 +4,44 @@
 //! A partition applies log entries, but knows nothing of the Raft group that produces them. It hands commands to its
 //! [`proposals`].
 
-mod ahead;
+mod applier;
 mod apply;
-mod applying;
-pub(crate) mod arrange;
+mod checkpoint;
 mod contention;
-pub(crate) mod discarded;
 pub mod entry;
+mod event_stream;
 mod fences;
 pub(crate) mod guarded;
-mod held;
-mod kept_events;
-mod long;
+mod lock_check;
+pub mod maintenance;
 pub(crate) mod memory;
+pub(crate) mod merge;
+mod offload;
+mod prefetch;
 pub(crate) mod proposals;
-mod receipts;
-mod saving;
-pub(crate) mod scripted;
-pub(crate) mod share;
+pub mod snapshot_reader;
 pub(crate) mod solo_log;
+pub(crate) mod speculation;
 mod state;
+pub(crate) mod sub_batch;
 #[cfg(test)]
 pub(crate) mod testing;
-pub mod upkeep;
-pub mod view;
+mod tracked_requests;
+pub(crate) mod truncated;
 pub(crate) mod waiters;
 
-pub use arrange::Arranged;
+pub use checkpoint::{CheckpointObstacle, ReaderPurpose};
 pub use contention::Contention;
 pub use fences::Fence;
 pub(crate) use fences::Fences;
 pub use guarded::{Partition, PartitionGuard, Role};
-pub use long::{LongWork, Seen};
-pub use memory::allotment::{Quota, growing_databases};
-pub use memory::room::Room;
-pub use receipts::{Fate, Trace};
-pub use saving::{Purpose, Unsaved};
-pub use scripted::EarlyEntry;
-pub use share::{ANY_TERM, Lookups, Refusal, Replies, Share, ShareOutcome, Slow};
+pub use memory::budget::MemoryBudget;
+pub use memory::quota::{Quota, growing_databases};
+pub use merge::MergeOutcome;
+pub use offload::{OffloadedWork, StateSummary};
+pub use snapshot_reader::SnapshotReader;
+pub use speculation::SpeculativeEntry;
 pub use state::PartitionState;
-pub use view::View;
-pub use waiters::{AskNode, Begun, Ticket, Wanted};
+pub use sub_batch::{ANY_TERM, Lookups, Refusal, Replies, Slow, SubBatch, SubBatchOutcome};
+pub use tracked_requests::{OutcomeTracker, RecoveredOutcome};
+pub use waiters::{BlockedCommand, NodeProbe, Ticket, WaitStart};

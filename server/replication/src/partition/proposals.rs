@@ -1,14 +1,14 @@
 //! The traits through which a partition calls its Raft group.
 
-use super::share::Share;
+use super::sub_batch::SubBatch;
 
 /// Accepts sub-batches to be proposed for a partition. Any thread may use it.
 pub(crate) trait Proposals: Send + Sync {
     /// Takes a sub-batch. Its outcome comes through `share.done`.
-    fn push(&self, share: Share);
+    fn push(&self, sub_batch: SubBatch);
 
     /// Takes a sub-batch that goes ahead of the others.
-    fn push_first(&self, share: Share);
+    fn push_first(&self, sub_batch: SubBatch);
 
     /// Refuses all waiting and future sub-batches.
     fn close(&self);

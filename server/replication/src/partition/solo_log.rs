@@ -10,12 +10,12 @@
 use super::entry::LogId;
 use super::state::PartitionState;
 use larder_base::clock::{Tick, UnixMs, ms_of, tick_of};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
-use larder_base::layout::Layout;
-use larder_base::level::Level;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::CommandSpec;
-use larder_engine::exec::block::CommandOptions;
-use larder_engine::internal::arrange::ARRANGE;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::internal::merge::ARRANGE;
 use larder_engine::scripting::effects::Effects;
 use larder_keyspace::Scope;
 use larder_keyspace::collections::limits::Limits;
@@ -36,7 +36,7 @@ pub struct SoloEntry<'a> {
     pub seed: u64,
     pub expects: Option<LogId>,
     pub limits: &'a Limits,
-    pub level: Level,
+    pub level: FeatureLevel,
     pub block: &'a [u8],
 }
 
@@ -116,7 +116,7 @@ impl PartitionState {
     }
 
     /// Logs maintenance done at `now` as the command `spec` with these keys.
-    pub fn note_upkeep(&mut self, spec: &'static CommandSpec, now: UnixMs, mut keys: Vec<(DatabaseNo, Vec<u8>)>) {
+    pub fn note_maintenance(&mut self, spec: &'static CommandSpec, now: UnixMs, mut keys: Vec<(DatabaseNo, Vec<u8>)>) {
         let Some(log) = &mut self.solo_log else { return };
         let now = now.max(self.clock);
         each_database(&mut keys, |options, args| {
@@ -126,7 +126,7 @@ impl PartitionState {
     }
 
     /// Logs a merge or a split.
-    pub(super) fn note_arranged(&mut self, layout: Layout) {
+    pub(super) fn log_epoch_change(&mut self, layout: PartitionMapEpoch) {
         self.log_changes();
         let Some(log) = &mut self.solo_log else { return };
         let digits = layout.0.to_string();
@@ -140,7 +140,7 @@ impl PartitionState {
     /// The time of a command that comes while the wall clock is behind the partition's.
     #[cold]
     pub(super) fn steady_clock(&mut self) -> UnixMs {
-        let boot_ms = (self.waiters.world.boot_ns)() / 1_000_000;
+        let boot_ms = (self.waiters.env.boot_ns)() / 1_000_000;
         let Some(log) = &mut self.solo_log else { return self.clock };
         // Advance by boot time. Otherwise an item with a one-second TTL would live until the wall clock has caught up.
         let (clock, since_ms) = *log.set_back.get_or_insert((self.clock, boot_ms));

@@ -2,27 +2,27 @@
 
 use super::entry::{LogId, SnapshotMeta, StoredMembership};
 use super::guarded::Role;
-use super::memory::allotment::Allotment;
-use super::receipts::Receipts;
-use super::scripted::Uncommitted;
+use super::memory::quota::DatabaseQuota;
 use super::solo_log::SoloLog;
+use super::speculation::SpeculativeResults;
+use super::tracked_requests::TrackedRequests;
 use super::waiters::Waiters;
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
-use larder_base::level::Level;
-use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::events;
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::exec::key_samples::Sample;
 use larder_engine::exec::observers::Observers;
-use larder_engine::exec::run::Ran;
+use larder_engine::exec::run::RunOutcome;
 use larder_engine::pubsub::transactional;
 use larder_engine::pubsub::transactional::PendingMessage;
 use larder_engine::scripting::scripts::Scripts;
 use larder_engine::{CommandSpec, Context};
-use larder_keyspace::{DatabaseFigures, Keyspace, Shape, reclaim};
+use larder_keyspace::{DatabaseStats, Keyspace, KeyspaceShape, reclaim};
 use larder_protocol::Args;
-use larder_telemetry::{Sampling, Stats};
+use larder_telemetry::{CommandSampler, Stats};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +32,7 @@ pub struct PartitionState {
     /// The items.
     pub keyspace: Keyspace,
     /// Per-database quotas, if any are set.
-    pub(crate) allotments: Option<Arc<[Allotment]>>,
+    pub(crate) database_quotas: Option<Arc<[DatabaseQuota]>>,
     /// This node's role. Read it under the same hold of the lock in which the command runs.
     pub role: Role,
     /// Whether this was a solo partition until its node began to shut down. It serves nothing, but its items are still
@@ -43,26 +43,26 @@ pub struct PartitionState {
     /// The clock of the last entry; never goes backwards.
     pub clock: UnixMs,
     /// The feature level at which commands execute: the cluster's, or that of the entry being applied.
-    pub level: Level,
+    pub level: FeatureLevel,
     /// The last entry applied.
     pub applied: Option<LogId>,
     /// The membership of the last entry applied that had one.
     pub(crate) membership: StoredMembership,
     /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
     /// delivered.
-    pub(crate) before_refill: Option<SnapshotMeta>,
+    pub(crate) before_resync: Option<SnapshotMeta>,
     /// The log index of the open snapshot reader; `None` if none is open.
-    pub(crate) view_index: Option<u64>,
+    pub(crate) reader_index: Option<u64>,
     /// Where a solo partition logs what it changes.
     pub solo_log: Option<Box<SoloLog>>,
     /// Speculative effects, executed here or received in a snapshot, whose entry is not committed yet.
-    pub(crate) uncommitted: Option<Uncommitted>,
+    pub(crate) uncommitted: Option<SpeculativeResults>,
     /// The sub-batches that this node has sent to leaders elsewhere.
-    pub(crate) receipts: Receipts,
+    pub(crate) tracked_requests: TrackedRequests,
     /// Blocked commands, such as BLPOP.
     pub(crate) waiters: Waiters,
     /// Whether offloaded work is unfinished: no blocked command is served before it is done.
-    pub(super) long_work_unfinished: bool,
+    pub(super) offload_in_progress: bool,
     /// The observers of commands.
     pub observers: Observers,
     /// The seeds of this leader's latest entries, each with the client id of every sub-batch.
@@ -72,9 +72,9 @@ pub struct PartitionState {
     /// Messages of transactions and scripts, which are sent together with the keyspace notifications.
     pub(crate) messages: Vec<PendingMessage>,
     /// The stats of the databases before this leader's last speculative execution.
-    pub(super) committed_figures: Option<Vec<(DatabaseNo, DatabaseFigures)>>,
+    pub(super) committed_stats: Option<Vec<(DatabaseNo, DatabaseStats)>>,
     /// Samples commands for key statistics.
-    pub(crate) sampling: Sampling,
+    pub(crate) sampling: CommandSampler,
     /// Counts the lookups that log entries and blocked commands make.
     pub(crate) stats: Option<Arc<Stats>>,
     /// The scripts that may run on this partition.
@@ -106,22 +106,22 @@ impl PartitionState {
     }
 
     /// The stats of the databases that have items, without the changes of a leader's uncommitted entry.
-    pub fn figures(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseFigures)> {
-        match &self.committed_figures {
-            Some(figures) if self.has_uncommitted() => figures.clone(),
-            _ => self.keyspace.figures(now),
+    pub fn database_stats(&self, now: UnixMs) -> Vec<(DatabaseNo, DatabaseStats)> {
+        match &self.committed_stats {
+            Some(stats) if self.has_uncommitted() => stats.clone(),
+            _ => self.keyspace.stats(now),
         }
     }
 
     /// Counts the lookups and changes of a blocked command.
-    pub(crate) fn count(&self, ran: Ran) {
+    pub(crate) fn count(&self, ran: RunOutcome) {
         if let Some(stats) = &self.stats {
             ran.count_into(stats);
         }
     }
 
     /// Runs maintenance on the items, and emits the keyspace notifications of the command `spec`.
-    pub(super) fn tended<R>(&mut self, spec: &CommandSpec, work: impl FnOnce(&mut Keyspace) -> R) -> R {
+    pub(super) fn run_maintenance<R>(&mut self, spec: &CommandSpec, work: impl FnOnce(&mut Keyspace) -> R) -> R {
         if !self.observers.events {
             return work(&mut self.keyspace);
         }
@@ -131,7 +131,7 @@ impl PartitionState {
 
     /// Whether keyspace notifications are wanted.
     #[inline]
-    pub fn tells_events(&self) -> bool {
+    pub fn emits_events(&self) -> bool {
         self.observers.events
     }
 
@@ -139,12 +139,12 @@ impl PartitionState {
     #[inline]
     pub(super) fn publish_events(&mut self) {
         if !self.events.is_empty() || !self.messages.is_empty() {
-            self.tell();
+            self.send_outbox();
         }
     }
 
     #[cold]
-    fn tell(&mut self) {
+    fn send_outbox(&mut self) {
         if let Some(node) = self.scripts.as_ref().and_then(|scripts| scripts.node()) {
             transactional::send(&*node, self.level, &self.events, &self.messages);
         }
@@ -157,9 +157,9 @@ impl PartitionState {
     }
 
     /// Counts a resync.
-    pub(crate) fn count_refill(&self) {
+    pub(crate) fn count_resync(&self) {
         if let Some(stats) = &self.stats {
-            stats.copies_refilled.fetch_add(1, Ordering::Relaxed);
+            stats.replicas_resynced.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -195,7 +195,7 @@ impl PartitionState {
             sample: Sample::of(sampled, self.stats.as_deref()),
             by: 0,
             user: options.user,
-            may_begin_again: false,
+            may_restart_offloaded: false,
             is_full: options.full,
             hits: 0,
             misses: 0,
@@ -206,7 +206,7 @@ impl PartitionState {
     /// Returns how many commands the next one stands for.
     #[cold]
     fn choose(&mut self, tick: Tick, seed: u64) -> u32 {
-        let a_second = self.stats.as_ref().map_or(1, |stats| stats.key_use.samples_a_second());
+        let a_second = self.stats.as_ref().map_or(1, |stats| stats.key_use.samples_per_second());
         self.sampling.choose(tick, seed, a_second)
     }
 
@@ -229,7 +229,7 @@ impl PartitionState {
     }
 
     /// Sets the shape of an empty partition.
-    pub fn begin_with(&mut self, shape: Shape) {
+    pub fn begin_with(&mut self, shape: KeyspaceShape) {
         if self.keyspace.shape() != shape && self.keyspace.total_len() == 0 {
             drop(self.replace_keyspace(Keyspace::of_shape(self.keyspace.seed(), shape)));
         }
@@ -243,10 +243,10 @@ impl PartitionState {
 
     fn replace_keyspace(&mut self, mut fresh: Keyspace) -> Keyspace {
         self.keyspace.abandon_watches();
-        self.receipts.lose_track();
-        fresh.succeed(&self.keyspace);
+        self.tracked_requests.lose_track();
+        fresh.inherit_settings(&self.keyspace);
         let old = std::mem::replace(&mut self.keyspace, fresh);
-        self.expect_again();
+        self.register_awaited_keys();
         old
     }
 

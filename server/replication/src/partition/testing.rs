@@ -3,8 +3,8 @@
 use super::{Partition, Role};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::{DatabaseNo, PartitionId};
-use larder_engine::exec::block;
-use larder_engine::exec::block::CommandOptions;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::spec::table;
 use larder_keyspace::HashSeed;
 use larder_protocol::Args;
@@ -29,6 +29,6 @@ pub(crate) fn encode_in(database: DatabaseNo, command: &[&str]) -> Bytes {
     let spec = table::subcommands(spec).find(|sub| sub.name == command[1]).unwrap_or(spec);
     let mut out = BytesMut::new();
     let options = CommandOptions { database, ..CommandOptions::default() };
-    block::encode(&mut out, spec, options, Args::new(&buffer, &ranges));
+    encoded_batch::encode(&mut out, spec, options, Args::new(&buffer, &ranges));
     out.freeze()
 }

@@ -5,7 +5,7 @@
 //! entries are missing. openraft must not see that conflict: it would conclude that the follower has lost its log. So
 //! the request is sent again, with all that followed it.
 
-use super::flights::Flights;
+use super::in_flight::InFlightWindow;
 use super::types::GroupTypes;
 use crate::partition::entry::LogId;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ type Answer<RT> = Result<AppendEntriesResponse<GroupTypes<RT>>, RPCError<GroupTy
 type Outcome<RT> = Result<StreamAppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>;
 
 /// The transport to one follower.
-pub(super) trait Way<RT: AsyncRuntime>: Sync {
+pub(super) trait Transport<RT: AsyncRuntime>: Sync {
     fn encode(&self, request: AppendEntriesRequest<GroupTypes<RT>>) -> Bytes;
     /// Sends a request behind `unanswered_bytes` of earlier requests.
     fn send(&self, body: Bytes, unanswered_bytes: usize, timeout: Duration) -> BoxFuture<'_, Answer<RT>>;
@@ -34,7 +34,7 @@ pub(super) trait Way<RT: AsyncRuntime>: Sync {
 const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A request that is not answered yet.
-struct Sent {
+struct PendingRequest {
     body: Bytes,
     prev: Option<LogId>,
     last: Option<LogId>,
@@ -47,8 +47,8 @@ struct Pipeline<'s, RT: AsyncRuntime, W> {
     requests: Fuse<BoxStream<'static, AppendEntriesRequest<GroupTypes<RT>>>>,
     way: &'s W,
     timeout: Duration,
-    flights: &'s Flights,
-    sent: VecDeque<Sent>,
+    flights: &'s InFlightWindow,
+    sent: VecDeque<PendingRequest>,
     answers: FuturesOrdered<BoxFuture<'s, Answer<RT>>>,
     /// The last log id of the latest request that the follower accepted.
     taken: Option<LogId>,
@@ -56,11 +56,11 @@ struct Pipeline<'s, RT: AsyncRuntime, W> {
 }
 
 /// Sends `requests` until one fails, and returns the answers in the same order.
-pub(super) fn send_all<'s, RT: AsyncRuntime, W: Way<RT>>(
+pub(super) fn send_all<'s, RT: AsyncRuntime, W: Transport<RT>>(
     requests: BoxStream<'static, AppendEntriesRequest<GroupTypes<RT>>>,
     way: &'s W,
     timeout: Duration,
-    flights: &'s Flights,
+    flights: &'s InFlightWindow,
 ) -> BoxStream<'s, Outcome<RT>> {
     let mut pipeline = Pipeline {
         requests: requests.fuse(),
@@ -75,7 +75,7 @@ pub(super) fn send_all<'s, RT: AsyncRuntime, W: Way<RT>>(
     poll_fn(move |context| pipeline.poll_outcome(context)).boxed()
 }
 
-impl<RT: AsyncRuntime, W: Way<RT>> Pipeline<'_, RT, W> {
+impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Option<Outcome<RT>>> {
         loop {
             while !self.ended && self.has_room() {
@@ -108,7 +108,7 @@ impl<RT: AsyncRuntime, W: Way<RT>> Pipeline<'_, RT, W> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let begun_ns = self.way.boot_ns();
-        let sent = Sent { body: self.way.encode(request), prev, last, begun_ns, again: false };
+        let sent = PendingRequest { body: self.way.encode(request), prev, last, begun_ns, again: false };
         self.answers.push_back(self.way.send(sent.body.clone(), self.unanswered_bytes(), self.timeout));
         self.sent.push_back(sent);
         self.flights.begin();
@@ -126,14 +126,14 @@ impl<RT: AsyncRuntime, W: Way<RT>> Pipeline<'_, RT, W> {
             }
             sent.again = true;
             let mut bytes = 0;
-            let again = self.sent.iter().map(|Sent { body, .. }| {
+            let again = self.sent.iter().map(|PendingRequest { body, .. }| {
                 bytes += body.len();
                 self.way.send(body.clone(), bytes - body.len(), self.timeout)
             });
             self.answers = again.collect();
             return None;
         }
-        let Sent { prev, last, begun_ns, .. } = self.sent.pop_front()?;
+        let PendingRequest { prev, last, begun_ns, .. } = self.sent.pop_front()?;
         self.flights.end(begun_ns, self.way.boot_ns());
         let outcome = answer.map(|answer| answer.into_stream_result(prev, last));
         match &outcome {
@@ -161,7 +161,7 @@ impl<RT: AsyncRuntime, W> Drop for Pipeline<'_, RT, W> {
 mod tests {
     use super::*;
     use crate::partition::entry::{Entry, LeaderId, Payload};
-    use crate::raft::BeatRuntime;
+    use crate::raft::AlignedTickRuntime;
     use crate::raft::types::Vote;
     use futures::{FutureExt, stream};
     use parking_lot::Mutex;
@@ -209,14 +209,14 @@ mod tests {
         }
     }
 
-    impl Way<BeatRuntime> for Follower {
-        fn encode(&self, request: AppendEntriesRequest<GroupTypes<BeatRuntime>>) -> Bytes {
+    impl Transport<AlignedTickRuntime> for Follower {
+        fn encode(&self, request: AppendEntriesRequest<GroupTypes<AlignedTickRuntime>>) -> Bytes {
             let prev = request.prev_log_id.map_or(0, |id| id.index);
             let last = request.entries.last().map_or(prev, |entry| entry.log_id.index);
             Bytes::copy_from_slice(&[prev as u8, last as u8])
         }
 
-        fn send(&self, body: Bytes, _: usize, _: Duration) -> BoxFuture<'_, Answer<BeatRuntime>> {
+        fn send(&self, body: Bytes, _: usize, _: Duration) -> BoxFuture<'_, Answer<AlignedTickRuntime>> {
             let number = self.count();
             let rank = self.order.get(number as usize).copied().unwrap_or(0) * 1000 + number;
             let (told, answer) = oneshot::channel();
@@ -235,7 +235,7 @@ mod tests {
         }
     }
 
-    fn request(prev: u64, last: u64) -> AppendEntriesRequest<GroupTypes<BeatRuntime>> {
+    fn request(prev: u64, last: u64) -> AppendEntriesRequest<GroupTypes<AlignedTickRuntime>> {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let id = |index| LogId { leader_id, index };
         let entries = (prev + 1..=last).map(|index| Entry { log_id: id(index), payload: Payload::Blank }).collect();
@@ -244,8 +244,8 @@ mod tests {
     }
 
     /// A link with a round trip of ten milliseconds.
-    fn long_way() -> Flights {
-        let flights = Flights::default();
+    fn long_way() -> InFlightWindow {
+        let flights = InFlightWindow::default();
         flights.begin();
         flights.end(0, 10 * MS);
         flights
@@ -254,7 +254,7 @@ mod tests {
     proptest! {
         /// However messages are reordered, the follower gets all of them, and openraft sees no conflict.
         #[test]
-        fn nobody_notices_that_messages_overtook_others(
+        fn reordered_requests_cause_no_conflict(
             lengths in prop::collection::vec(0u64..3, 1..12),
             order in prop::collection::vec(0u64..4, 0..16),
         ) {
@@ -293,8 +293,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn on_a_short_way_one_request_follows_another() {
-        let (follower, flights) = (Follower::new(Vec::new()), Flights::default());
+    async fn a_fast_link_has_one_request_in_flight() {
+        let (follower, flights) = (Follower::new(Vec::new()), InFlightWindow::default());
         *follower.log.lock() = 9;
         let requests = stream::iter([request(5, 6), request(6, 7)]).boxed();
         let mut outcomes = send_all(requests, &follower, Duration::ZERO, &flights);

@@ -38,11 +38,11 @@ where
 mod tests {
     use super::*;
     use crate::partition::entry::{Entry, LeaderId, LogId, Payload};
-    use crate::raft::BeatRuntime;
+    use crate::raft::AlignedTickRuntime;
     use crate::raft::types::Vote;
     use futures::channel::mpsc;
 
-    type Request = AppendEntriesRequest<GroupTypes<BeatRuntime>>;
+    type Request = AppendEntriesRequest<GroupTypes<AlignedTickRuntime>>;
 
     fn request(committed: u64, entries: &[u64]) -> Request {
         let leader_id = LeaderId { term: 1, node_id: 1 };
@@ -59,7 +59,7 @@ mod tests {
         for request in [request(1, &[]), request(2, &[]), request(3, &[2, 3]), request(4, &[4]), request(5, &[])] {
             send(request);
         }
-        let mut sent = merge_empty::<BeatRuntime, _>(input)
+        let mut sent = merge_empty::<AlignedTickRuntime, _>(input)
             .map(|request: Request| (request.leader_commit.map_or(0, |id| id.index), request.entries.len()));
         assert_eq!(sent.next().await, Some((3, 2)));
         assert_eq!(sent.next().await, Some((4, 1)));

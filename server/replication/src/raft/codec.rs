@@ -8,7 +8,7 @@ use crate::partition::entry::{Entry, LeaderId, LogId, Membership, Mutations, Pay
 use super::types::{GroupTypes, Vote};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use larder_base::clock::Tick;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_keyspace::collections::limits::Limits;
 use openraft::AsyncRuntime;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
@@ -122,7 +122,7 @@ impl Reader {
         let expects = self.optional_log_id()?;
         let blocks = self.count(4)?;
         let blocks = (0..blocks).map(|_| self.bytes()).collect::<Decoded<_>>()?;
-        Ok(Mutations { tick, seed, expects, limits: None, level: Level::FIRST, blocks })
+        Ok(Mutations { tick, seed, expects, limits: None, level: FeatureLevel::FIRST, blocks })
     }
 
     /// Size thresholds of collections: a bit for each that differs from the default, then the values of these.
@@ -140,9 +140,9 @@ impl Reader {
         Ok(Limits::from_words(words))
     }
 
-    pub(super) fn level(&mut self) -> Decoded<Level> {
-        let level = Level(self.u8()?);
-        if (Level::FIRST..=Level::NEWEST).contains(&level) { Ok(level) } else { Err(Malformed) }
+    pub(super) fn level(&mut self) -> Decoded<FeatureLevel> {
+        let level = FeatureLevel(self.u8()?);
+        if (FeatureLevel::FIRST..=FeatureLevel::NEWEST).contains(&level) { Ok(level) } else { Err(Malformed) }
     }
 
     pub(super) fn entry(&mut self) -> Decoded<Entry> {
@@ -249,12 +249,12 @@ pub trait WriteMessage: BufMut {
     /// Encodes the header of an entry with commands. `limits` are `None` if they are the default.
     fn put_commands_head(
         &mut self,
-        (limits, level): (Option<&Limits>, Level),
+        (limits, level): (Option<&Limits>, FeatureLevel),
         (tick, seed): (Tick, u64),
         expects: Option<&LogId>,
     ) {
         // Nodes of an earlier feature level cannot decode the memory limit, and it is not in force there.
-        let known = |limits: &Limits| match level >= Level::EARLY_LIMITS {
+        let known = |limits: &Limits| match level >= FeatureLevel::EARLY_LIMITS {
             true => *limits,
             false => Limits { memory_bytes: 0, ..*limits },
         };

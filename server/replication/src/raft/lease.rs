@@ -28,18 +28,18 @@ pub(super) struct LeaseSampler {
 }
 
 /// Keeps the lease from being renewed until dropped.
-pub(super) struct Held<'a>(&'a LeaseSampler);
+pub(super) struct LeaseHold<'a>(&'a LeaseSampler);
 
-impl Drop for Held<'_> {
+impl Drop for LeaseHold<'_> {
     fn drop(&mut self) {
         self.0.held.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 impl LeaseSampler {
-    pub(super) fn hold(&self) -> Held<'_> {
+    pub(super) fn hold(&self) -> LeaseHold<'_> {
         self.held.fetch_add(1, Ordering::SeqCst);
-        Held(self)
+        LeaseHold(self)
     }
 
     pub(super) fn hold_until_term_changes(&self, term: u64) {

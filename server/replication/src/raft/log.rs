@@ -2,14 +2,14 @@
 //!
 //! Its bytes count against the node's memory limit. A checkpoint stores it with the vote ([`RaftState`]), and with
 //! `appendonly` a [`Recorder`] writes each entry and vote to the write-ahead log before it counts. A replica that has
-//! lost either comes back under a new Raft id (see [`CopyId`]).
+//! lost either comes back under a new Raft id (see [`ReplicaId`]).
 
 use super::recorder::Recorder;
 use super::ring::Ring;
 use super::stored::RaftState;
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, LogId, Payload, StoredMembership};
-use larder_base::ids::CopyId;
+use larder_base::ids::ReplicaId;
 use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -27,7 +27,7 @@ use std::time::Duration;
 const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// How often a wait for the disk checks whether the replica is being stopped.
-const CLOSE_LOOK_PERIOD: Duration = Duration::from_millis(200);
+const CLOSE_POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// The log of one replica. Clones refer to the same log.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +111,7 @@ impl MemoryLog {
     /// up to that one. `None` if later entries were purged: a snapshot is about to replace the items.
     pub(super) fn capture(
         &self,
-        copy: CopyId,
+        replica: ReplicaId,
         (applied, membership): (LogId, StoredMembership),
         has_applied: bool,
     ) -> Option<RaftState> {
@@ -124,7 +124,7 @@ impl MemoryLog {
             _ => (applied, applied_count),
         };
         let entries = state.entries.range(from..).cloned().collect();
-        Some(RaftState { copy, vote: state.vote, applied, membership, purged, entries })
+        Some(RaftState { replica, vote: state.vote, applied, membership, purged, entries })
     }
 
     /// Whether a leader that this replica would follow has replaced an entry that is committed here.
@@ -163,7 +163,7 @@ impl MemoryLog {
     pub(super) async fn until_written<RT: AsyncRuntime>(&self) -> io::Result<()> {
         let Some(recorder) = &self.inner.recorder else { return Ok(()) };
         let mut written = std::pin::pin!(recorder.until_written());
-        while RT::timeout(CLOSE_LOOK_PERIOD, &mut written).await.is_err() {
+        while RT::timeout(CLOSE_POLL_PERIOD, &mut written).await.is_err() {
             if self.inner.is_closed.load(Ordering::Relaxed) {
                 return Err(io::Error::other("the replica has stopped while it waited for the disk"));
             }
@@ -359,21 +359,21 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
 mod tests {
     use super::*;
     use crate::partition::entry::{LeaderId, Mutations};
-    use crate::raft::BeatRuntime;
+    use crate::raft::AlignedTickRuntime;
     use bytes::Bytes;
-    use larder_base::level::Level;
+    use larder_base::feature_level::FeatureLevel;
 
     fn entry(index: u64, bytes: usize) -> Entry {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let blocks = vec![Bytes::from(vec![0; bytes])];
         let payload = Payload::Normal(
-            Mutations { tick: 0, seed: 0, expects: None, limits: None, level: Level::FIRST, blocks }.into(),
+            Mutations { tick: 0, seed: 0, expects: None, limits: None, level: FeatureLevel::FIRST, blocks }.into(),
         );
         Entry { log_id: LogId { leader_id, index }, payload }
     }
 
     #[test]
-    fn what_is_cut_is_the_oldest_and_no_more_than_must_be() {
+    fn compaction_purges_only_the_oldest_surplus() {
         let log = MemoryLog::default();
         for index in 0..10 {
             let entry = entry(index, 1000);
@@ -393,7 +393,8 @@ mod tests {
             log.inner.state.lock().entries.push_back(entry(index as u64, megabytes << 20));
         }
         for (from, expected) in [(0, 3), (3, 1), (4, 1), (5, 1)] {
-            let read = RaftLogReader::<GroupTypes<BeatRuntime>>::limited_get_log_entries(&mut log, from, 6).await;
+            let read =
+                RaftLogReader::<GroupTypes<AlignedTickRuntime>>::limited_get_log_entries(&mut log, from, 6).await;
             assert_eq!(read.unwrap().len(), expected, "from {from}");
         }
     }

@@ -3,16 +3,16 @@
 //! The result of an entry depends on the state and the entry alone. Each entry is applied under one hold of the
 //! partition's lock, so a sub-batch is atomic, and a reader sees either all of an entry or nothing.
 
-use super::refill::Refill;
+use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, LeaderId, LogId, SnapshotMeta, StoredMembership};
-use crate::partition::{EarlyEntry, Partition, PartitionState, Purpose, View};
+use crate::partition::{Partition, PartitionState, ReaderPurpose, SnapshotReader, SpeculativeEntry};
 use futures::{Stream, TryStreamExt};
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
-use larder_engine::exec::block::BlockError;
+use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::Keyspace;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
@@ -24,10 +24,10 @@ pub enum SnapshotData {
     /// Only marks that the log up to here may be compacted; made by `build_snapshot`, never sent.
     Marker,
     /// On the sender: the items as they were when the snapshot reader was opened.
-    View(View),
+    SnapshotReader(SnapshotReader),
     /// On the receiver: the items that arrived, the partition's clock when the snapshot was taken, and the entry after
     /// it whose changes are already among the items.
-    Staged(Box<Keyspace>, UnixMs, Option<EarlyEntry>),
+    Staged(Box<Keyspace>, UnixMs, Option<SpeculativeEntry>),
     /// The partition already has an open snapshot reader; try again later.
     Busy,
 }
@@ -40,13 +40,13 @@ pub struct Machine {
     tick: fn() -> Tick,
     /// Held by all clones: shows when openraft has dropped the last one.
     alive: Arc<()>,
-    pub(super) refill: Arc<Refill>,
+    pub(super) resync: Arc<Resync>,
 }
 
 impl Machine {
     /// The state machine that applies to `partition`.
     pub fn new(partition: Arc<Partition>, tick: fn() -> Tick) -> Self {
-        Self { partition, tick, alive: Arc::default(), refill: Arc::default() }
+        Self { partition, tick, alive: Arc::default(), resync: Arc::default() }
     }
 
     pub(super) fn partition(&self) -> &Arc<Partition> {
@@ -69,7 +69,7 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<GroupTypes<RT>> for Machine {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, (), SnapshotData>> {
         let state = self.partition.locked().await;
         // openraft demands that a snapshot has no entries that it has not handed over yet.
-        let meta = state.before_refill.clone().unwrap_or_else(|| Self::meta(&state));
+        let meta = state.before_resync.clone().unwrap_or_else(|| Self::meta(&state));
         Ok(Snapshot { meta, snapshot: SnapshotData::Marker })
     }
 }
@@ -94,7 +94,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             }
             let applied = match self.partition.apply_in_order(&entry, responder.is_some()).await {
                 // The replies are unknown.
-                Err(BlockError::OtherItems) if self.refill(&entry).await => Applied::default(),
+                Err(BatchError::OtherItems) if self.resync(&entry).await => Applied::default(),
                 applied => applied.map_err(|error| {
                     let (partition, index) = (self.partition.id().0, entry.log_id.index);
                     tracing::error!(partition, index, %error, "entry cannot be applied");
@@ -130,11 +130,13 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         }
         let meta = Self::meta(&state);
         // Waiting for a script's entry to commit could take forever: the commit may need the snapshot's receiver.
-        if state.view_index.is_some() || (state.has_uncommitted() && state.level < Level::EARLY_CHANGES) {
-            self.partition.want_view(Purpose::Sending);
+        if state.reader_index.is_some()
+            || (state.has_uncommitted() && state.level < FeatureLevel::SPECULATIVE_SNAPSHOTS)
+        {
+            self.partition.request_reader(ReaderPurpose::Sending);
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
         }
-        let view = View::open(&self.partition, &mut state);
-        Ok(Some(Snapshot { meta, snapshot: SnapshotData::View(view) }))
+        let view = SnapshotReader::open(&self.partition, &mut state);
+        Ok(Some(Snapshot { meta, snapshot: SnapshotData::SnapshotReader(view) }))
     }
 }

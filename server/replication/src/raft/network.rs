@@ -4,25 +4,25 @@
 //! A request is `partition: u16, generation: u32, from: copy, to: copy, kind: u8, payload`; a reply is
 //! `status: u8, payload`. A replica refuses requests that are addressed to another generation or incarnation.
 
-use super::append_pipeline::{Way, send_all};
+use super::append_pipeline::{Transport, send_all};
 use super::append_stream::merge_empty;
 use super::codec::{Malformed, Reader, WriteMessage};
-use super::flights::Flights;
 use super::group::GroupHost;
+use super::in_flight::InFlightWindow;
 use super::log::entry_bytes;
 use super::machine::{Machine, SnapshotData};
-use super::pieces::{Pieces, Urgency};
+use super::part_size::{PartSizer, Urgency};
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, LeaderId, Mutations, Payload, SnapshotMeta};
 use crate::partition::guarded::ReportedMemory;
-use crate::partition::{EarlyEntry, Partition, Purpose, View};
+use crate::partition::{Partition, ReaderPurpose, SnapshotReader, SpeculativeEntry};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, select};
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream};
-use larder_base::ids::{CopyId, NodeNo, PartitionId};
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_keyspace::Shape;
+use larder_keyspace::KeyspaceShape;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
@@ -38,14 +38,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Once a quarter of the log retention budget is used, the snapshot is sent at full speed and writers are throttled.
-const LOG_SHARE_FREE: usize = 4;
+const LOG_THROTTLE_DIVISOR: usize = 4;
 /// Items that change while a snapshot is sent are saved as they were (pre-images). If more bytes than this wait to be
 /// sent, the transfer starts again.
 const VIEW_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Interval at which a pause between parts checks whether a checkpoint is waiting for the snapshot reader.
 const PAUSE_STEP: Duration = Duration::from_millis(100);
 /// How long one part may take to be acknowledged.
-pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The other node was not reached, or did not answer in time.
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
@@ -96,7 +96,7 @@ pub(super) enum Kind {
     PreVote = 3,
     Transfer = 4,
     SnapshotBegin = 5,
-    SnapshotPiece = 6,
+    SnapshotPart = 6,
     SnapshotEnd = 7,
     Recency = 8,
     /// Requests a resync.
@@ -106,7 +106,7 @@ pub(super) enum Kind {
     /// Asks whether the disk of the replica lacks its items.
     Unsaved = 11,
     /// Asks a leader whether its log continues a node's checkpoint.
-    Return = 12,
+    RejoinQuery = 12,
     /// Asks what the receiver knows of the sender's votes and acknowledgements.
     Witness = 13,
 }
@@ -119,13 +119,13 @@ impl Kind {
             Self::PreVote,
             Self::Transfer,
             Self::SnapshotBegin,
-            Self::SnapshotPiece,
+            Self::SnapshotPart,
             Self::SnapshotEnd,
             Self::Recency,
             Self::Items,
             Self::ItemsEnd,
             Self::Unsaved,
-            Self::Return,
+            Self::RejoinQuery,
             Self::Witness,
         ]
         .into_iter()
@@ -144,8 +144,8 @@ pub(super) const STATUS_REFUSED: u8 = 1;
 pub(super) struct Address {
     pub partition: PartitionId,
     pub generation: u32,
-    pub from: CopyId,
-    pub to: CopyId,
+    pub from: ReplicaId,
+    pub to: ReplicaId,
 }
 
 impl Address {
@@ -160,8 +160,8 @@ impl Address {
     pub(super) fn read(reader: &mut Reader) -> Result<(Self, Kind), Malformed> {
         let partition = PartitionId(reader.u16()?);
         let generation = reader.u32()?;
-        let from = CopyId::unpack(reader.u64()?);
-        let to = CopyId::unpack(reader.u64()?);
+        let from = ReplicaId::unpack(reader.u64()?);
+        let to = ReplicaId::unpack(reader.u64()?);
         Ok((Self { partition, generation, from, to }, Kind::from_wire(reader.u8()?)?))
     }
 }
@@ -171,38 +171,38 @@ pub(super) struct Network<RT> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
     generation: u32,
-    me: CopyId,
+    me: ReplicaId,
     runtime: PhantomData<fn() -> RT>,
 }
 
 impl<RT> Network<RT> {
-    pub(super) fn new(host: Arc<GroupHost>, partition: Arc<Partition>, generation: u32, me: CopyId) -> Self {
+    pub(super) fn new(host: Arc<GroupHost>, partition: Arc<Partition>, generation: u32, me: ReplicaId) -> Self {
         Self { host, partition, generation, me, runtime: PhantomData }
     }
 
-    fn client(&self, target: u64, batched: bool) -> CopyClient<RT> {
-        let to = CopyId::unpack(target);
+    fn client(&self, target: u64, batched: bool) -> ReplicaClient<RT> {
+        let to = ReplicaId::unpack(target);
         let address = Address { partition: self.partition.id(), generation: self.generation, from: self.me, to };
         let partition = Arc::clone(&self.partition);
-        CopyClient {
+        ReplicaClient {
             host: Arc::clone(&self.host),
             partition,
             address,
             batched,
             transfer: 0,
-            flights: Flights::default(),
+            flights: InFlightWindow::default(),
             runtime: PhantomData,
         }
     }
 
     /// Sends a snapshot to a replica that requested a resync.
-    pub(super) async fn give_items(self, to: CopyId, meta: SnapshotMeta, view: View)
+    pub(super) async fn serve_resync(self, to: ReplicaId, meta: SnapshotMeta, view: SnapshotReader)
     where
         RT: AsyncRuntime,
     {
         let client = self.client(to.pack(), false);
         // The highest bit distinguishes this number from those of openraft's snapshots, which count up from 1.
-        let transfer = 1 << 63 | (self.host.world.boot_ns)();
+        let transfer = 1 << 63 | (self.host.env.boot_ns)();
         let Some(last) = meta.last_log_id else { return };
         let vote = Vote { leader_id: last.leader_id, committed: true };
         if let Err(error) = client.send_view((transfer, Kind::ItemsEnd), vote, meta, view).await {
@@ -212,19 +212,19 @@ impl<RT> Network<RT> {
 }
 
 impl<RT: AsyncRuntime> RaftNetworkFactory<GroupTypes<RT>> for Network<RT> {
-    type Network = CopyClient<RT>;
+    type Network = ReplicaClient<RT>;
 
-    async fn new_client(&mut self, target: u64, _: &()) -> CopyClient<RT> {
+    async fn new_client(&mut self, target: u64, _: &()) -> ReplicaClient<RT> {
         self.client(target, false)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, _: &()) -> CopyClient<RT> {
+    async fn new_heartbeat_client(&mut self, target: u64, _: &()) -> ReplicaClient<RT> {
         self.client(target, true)
     }
 }
 
 /// Sends messages to one other replica.
-pub(super) struct CopyClient<RT> {
+pub(super) struct ReplicaClient<RT> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
     address: Address,
@@ -234,7 +234,7 @@ pub(super) struct CopyClient<RT> {
     /// Number of the last snapshot transfer.
     transfer: u64,
     /// The requests with entries that are in flight.
-    flights: Flights,
+    flights: InFlightWindow,
     runtime: PhantomData<fn() -> RT>,
 }
 
@@ -262,7 +262,7 @@ fn read_status<RT: AsyncRuntime>(reply: Result<Bytes, PeerUnreachable>) -> Resul
     }
 }
 
-impl<RT: AsyncRuntime> CopyClient<RT> {
+impl<RT: AsyncRuntime> ReplicaClient<RT> {
     async fn call(
         &self,
         kind: Kind,
@@ -298,29 +298,29 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
         (transfer, end): (u64, Kind),
         vote: Vote,
         meta: SnapshotMeta,
-        mut view: View,
+        mut view: SnapshotReader,
     ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
-        self.call(Kind::SnapshotBegin, PIECE_TIMEOUT, |out| {
+        self.call(Kind::SnapshotBegin, PART_TIMEOUT, |out| {
             out.put_u64_le(transfer);
             out.put_vote(&vote);
             out.put_snapshot_meta(&meta);
             out.put_u64_le(view.clock());
             // Nodes of the first feature level expect a partition's own keys, and no further bytes.
-            if view.shape() != Shape::FIRST || view.early().is_some() {
-                let Shape { extent, layout, regions } = view.shape();
+            if view.shape() != KeyspaceShape::FIRST || view.early().is_some() {
+                let KeyspaceShape { extent, layout, regions } = view.shape();
                 out.put_u8(extent as u8);
                 out.put_u32_le(layout.0);
                 out.put_u16_le(regions);
             }
-            if let Some(EarlyEntry { leader_id, seed }) = view.early() {
+            if let Some(SpeculativeEntry { leader_id, seed }) = view.early() {
                 out.put_u64_le(leader_id.term);
                 out.put_u64_le(leader_id.node_id);
                 out.put_u64_le(seed);
             }
         })
         .await?;
-        let (mut number, mut sent_bytes, mut pieces) = (0u32, 0, Pieces::new());
-        let boot_ns = self.host.world.boot_ns;
+        let (mut number, mut sent_bytes, mut pieces) = (0u32, 0, PartSizer::new());
+        let boot_ns = self.host.env.boot_ns;
         let (start_ns, sending) = (boot_ns(), self.host.pace.begin(self.partition.id()));
         loop {
             let begun_ns = boot_ns();
@@ -331,7 +331,7 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
                 return Err(unreachable("too much changed while the snapshot was sent; it starts again"));
             };
             let sent = piece.len();
-            self.call_long(Kind::SnapshotPiece, PIECE_TIMEOUT, piece.len() + 256, |out| {
+            self.call_long(Kind::SnapshotPart, PART_TIMEOUT, piece.len() + 256, |out| {
                 out.put_u64_le(transfer);
                 out.put_u32_le(number);
                 out.put_bytes_value(&piece);
@@ -342,13 +342,13 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
                 break;
             }
             let (log_bytes, all_bytes) = (self.partition.log_bytes(), self.partition.memory_bytes());
-            let log_bytes_max = self.host.room.log_bytes_for_copies_max(all_bytes);
-            let log_grows = log_bytes > log_bytes_max / LOG_SHARE_FREE;
+            let log_bytes_max = self.host.room.log_bytes_for_replicas_max(all_bytes);
+            let log_grows = log_bytes > log_bytes_max / LOG_THROTTLE_DIVISOR;
             // Resyncs are rare and urgent. And a transfer that does not keep up with the writes would have to restart.
             let is_hurried = end == Kind::ItemsEnd
                 || view.backlog_bytes() > VIEW_BACKLOG_BYTES_MAX / 4
                 || log_grows
-                || self.partition.is_view_wanted(Purpose::Saving);
+                || self.partition.is_reader_requested(ReaderPurpose::Saving);
             let now_ns = boot_ns();
             let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
             let sharers = if pieces.are_held_up() { self.host.pace.sending() + receiving } else { 1 };
@@ -359,20 +359,20 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
             pieces.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
             if log_grows {
-                let share_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
-                let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(share_left.min(1e6));
+                let ratio_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
+                let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(ratio_left.min(1e6));
                 // Leave headroom for the writes that arrive while the replica catches up.
                 sending.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);
             } else {
                 sending.release();
             }
             let goes_on_ns = boot_ns() + pause.as_nanos() as u64;
-            while boot_ns() < goes_on_ns && !self.partition.is_view_wanted(Purpose::Saving) {
+            while boot_ns() < goes_on_ns && !self.partition.is_reader_requested(ReaderPurpose::Saving) {
                 let left = Duration::from_nanos(goes_on_ns.saturating_sub(boot_ns()));
                 RT::sleep(left.min(PAUSE_STEP)).await;
             }
         }
-        let answer = self.call(end, PIECE_TIMEOUT, |out| {
+        let answer = self.call(end, PART_TIMEOUT, |out| {
             out.put_u64_le(transfer);
             out.put_u32_le(number);
         });
@@ -383,9 +383,9 @@ impl<RT: AsyncRuntime> CopyClient<RT> {
     }
 }
 
-impl<RT: AsyncRuntime> Way<RT> for CopyClient<RT> {
+impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
     fn encode(&self, mut request: AppendEntriesRequest<GroupTypes<RT>>) -> Bytes {
-        if planted(Bug::EntryDiffersByCopy) && self.address.to.node.0.is_multiple_of(2) {
+        if planted(Bug::EntryDiffersByReplica) && self.address.to.node.0.is_multiple_of(2) {
             request.entries.iter_mut().for_each(turn_round);
         }
         let bytes = 256 + request.entries.iter().map(entry_bytes).sum::<usize>();
@@ -418,12 +418,12 @@ impl<RT: AsyncRuntime> Way<RT> for CopyClient<RT> {
             self.partition.note_reported_memory(
                 self.address.to.node,
                 ReportedMemory { free, demand },
-                (self.host.world.boot_ns)(),
+                (self.host.env.boot_ns)(),
             );
             // Version 0.2 does not send this flag.
             self.host.full_disks.note(self.address.to.node, answer.u8().is_ok_and(|is_full| is_full != 0));
             if demand > 0 {
-                self.host.room.press();
+                self.host.room.request_eviction();
             }
             Ok(response)
         };
@@ -431,11 +431,11 @@ impl<RT: AsyncRuntime> Way<RT> for CopyClient<RT> {
     }
 
     fn boot_ns(&self) -> u64 {
-        (self.host.world.boot_ns)()
+        (self.host.env.boot_ns)()
     }
 }
 
-impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for CopyClient<RT> {
+impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -489,7 +489,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for CopyClient<RT> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<GroupTypes<RT>>, StreamingError<GroupTypes<RT>>> {
-        let SnapshotData::View(view) = snapshot.snapshot else {
+        let SnapshotData::SnapshotReader(view) = snapshot.snapshot else {
             return Err(unreachable("another snapshot of this partition is being sent").into());
         };
         self.transfer += 1;
@@ -515,7 +515,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for CopyClient<RT> {
     }
 }
 
-/// For [`Bug::EntryDiffersByCopy`]: reverses the order of the sub-batches.
+/// For [`Bug::EntryDiffersByReplica`]: reverses the order of the sub-batches.
 fn turn_round(entry: &mut Entry) {
     let Payload::Normal(mutations) = &mut entry.payload else { return };
     let Mutations { tick, seed, expects, ref limits, level, ref blocks } = **mutations;

@@ -8,19 +8,19 @@
 //! in flight, sub-batches gather in the inbox. Only where an entry takes long to arrive are there several in flight
 //! (`raft::flights`).
 
-use super::draft::Queue;
-use super::flights::{ENTRIES_MAX, Flights};
+use super::entry_builder::Queue;
 use super::group::GroupHost;
 use super::handover::Handover;
+use super::in_flight::{ENTRIES_MAX, InFlightWindow};
 use super::machine::Machine;
-use super::types::{GroupTypes, ShareResponder};
-use super::{early, write_gate};
+use super::types::{GroupTypes, SubBatchResponder};
+use super::{planted_replies, write_gate};
 use crate::partition::entry::{LeaderId, Mutations};
 use crate::partition::memory::wait::{MemoryWait, Verdict};
 use crate::partition::proposals::Proposals;
-use crate::partition::scripted::First;
-use crate::partition::share::Waiting;
-use crate::partition::{Partition, Refusal, Share, ShareOutcome, share};
+use crate::partition::speculation::SpeculationOutcome;
+use crate::partition::sub_batch::ReplySlots;
+use crate::partition::{Partition, Refusal, SubBatch, SubBatchOutcome, sub_batch};
 use crossbeam::queue::SegQueue;
 use larder_base::clock::{Tick, UnixMs, tick_of, ticks_in};
 use larder_base::planted::{Bug, planted};
@@ -37,33 +37,33 @@ use tokio::sync::Notify;
 /// add their sub-batches. On an idle core that takes no time; on a busy one it gathers more.
 const GATHERING_TURNS: usize = 3;
 /// Retry interval for writes that wait for memory.
-const ROOM_LOOK_PERIOD: Duration = Duration::from_millis(2);
+const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(2);
 
 /// Consecutive checks after which an entry that is not in the log counts as lost.
-const LOOKS_UNTIL_LOST: u32 = 50;
+const CHECKS_UNTIL_LOST: u32 = 50;
 
 /// Where sub-batches wait for their entry. Any thread may push.
 #[derive(Default)]
 pub struct Inbox {
-    shares: SegQueue<Share>,
+    sub_batches: SegQueue<SubBatch>,
     /// Sub-batches that free memory, which others may be waiting for.
-    first: SegQueue<Share>,
+    first: SegQueue<SubBatch>,
     wake: Notify,
-    flights: Flights,
+    flights: InFlightWindow,
     /// The reply slots of entries that are not answered yet, for [`Inbox::give_up`].
-    proposed: Mutex<Vec<Weak<Waiting>>>,
+    proposed: Mutex<Vec<Weak<ReplySlots>>>,
     closed: AtomicBool,
     pub(super) handover: Handover,
 }
 
 impl Proposals for Inbox {
-    fn push(&self, share: Share) {
-        self.shares.push(share);
+    fn push(&self, sub_batch: SubBatch) {
+        self.sub_batches.push(sub_batch);
         self.pushed();
     }
 
-    fn push_first(&self, share: Share) {
-        self.first.push(share);
+    fn push_first(&self, sub_batch: SubBatch) {
+        self.first.push(sub_batch);
         self.pushed();
     }
 
@@ -76,13 +76,13 @@ impl Proposals for Inbox {
 
 impl Inbox {
     /// Takes the next sub-batch that goes ahead of the others.
-    pub(super) fn next_first(&self) -> Option<Share> {
+    pub(super) fn next_first(&self) -> Option<SubBatch> {
         self.first.pop()
     }
 
     /// Takes the next of the other sub-batches.
-    pub(super) fn next(&self) -> Option<Share> {
-        self.shares.pop()
+    pub(super) fn next(&self) -> Option<SubBatch> {
+        self.sub_batches.pop()
     }
 
     fn pushed(&self) {
@@ -98,7 +98,7 @@ impl Inbox {
         self.wake.notify_one();
     }
 
-    fn note(&self, waiting: &Arc<Waiting>) {
+    fn note(&self, waiting: &Arc<ReplySlots>) {
         let mut proposed = self.proposed.lock();
         proposed.retain(|waiting| waiting.strong_count() > 0);
         proposed.push(Arc::downgrade(waiting));
@@ -108,14 +108,14 @@ impl Inbox {
     /// leads, so their outcome is reported as unknown now. Sub-batches that were not appended are refused.
     pub fn give_up(&self) {
         for waiting in self.proposed.lock().iter().filter_map(Weak::upgrade) {
-            waiting.answer_all(|| ShareOutcome::Uncertain);
+            waiting.answer_all(|| SubBatchOutcome::Uncertain);
         }
         self.refuse_all();
     }
 
     fn refuse_all(&self) {
-        while let Some(share) = self.first.pop().or_else(|| self.shares.pop()) {
-            let _ = share.done.send(ShareOutcome::Refused(Refusal::NotLeader(None)));
+        while let Some(sub_batch) = self.first.pop().or_else(|| self.sub_batches.pop()) {
+            let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NotLeader(None)));
         }
     }
 }
@@ -147,7 +147,7 @@ pub(super) struct Proposer<RT: AsyncRuntime> {
 }
 
 /// A speculatively executed entry that has been proposed.
-struct CarriedOut {
+struct SpeculativeProposal {
     leader: LeaderId,
     mutations: Arc<Mutations>,
     /// Set if it was certainly not appended.
@@ -159,8 +159,8 @@ struct CarriedOut {
 /// Proposes until the inbox is closed.
 pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
     let Proposer { raft, partition, inbox, host, seed } = proposer;
-    let (room, tick, boot_ns) = (Arc::clone(&host.room), host.world.tick, host.world.boot_ns);
-    partition.settle_proposer();
+    let (room, tick, boot_ns) = (Arc::clone(&host.room), host.env.tick, host.env.boot_ns);
+    partition.set_proposer_thread();
     let me = *raft.node_id();
     let mut clock = EntryClock { last: 0, at: RT::Instant::now() };
     let mut number = 0u64;
@@ -168,7 +168,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
     // The waits for memory of ordinary sub-batches (first) and of a long one.
     let mut memory_wait: [Option<MemoryWait>; 2] = [None, None];
     // The last speculatively executed entry.
-    let mut carried_out: Option<CarriedOut> = None;
+    let mut speculated: Option<SpeculativeProposal> = None;
     while !inbox.closed.load(Ordering::Acquire) {
         let (mut short, mut early) = (false, false);
         queue.set_entry_bytes_max(room.entry_bytes_max(boot_ns()));
@@ -180,17 +180,17 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
         }
         while inbox.flights.has_room() {
             let leader = raft.server_metrics().borrow_watched().vote.leader_id;
-            carried_out.take_if(|before| before.leader != leader);
+            speculated.take_if(|before| before.leader != leader);
             // No other entry may be proposed while a speculative one is in flight.
-            if carried_out.is_some() && !inbox.flights.none() {
+            if speculated.is_some() && !inbox.flights.none() {
                 break;
             }
-            if let Some(before) = &mut carried_out
+            if let Some(before) = &mut speculated
                 && before.refused.load(Ordering::Acquire)
             {
                 // A leader that has lost its quorum for a while refuses entries, and may still go on in the same term.
                 // Until this one is in the log, nothing else may be.
-                RT::sleep(ROOM_LOOK_PERIOD).await;
+                RT::sleep(MEMORY_POLL_PERIOD).await;
                 before.refused.store(false, Ordering::Release);
                 before.looks = 0;
                 let begun_ns = boot_ns();
@@ -199,13 +199,13 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                     let inbox = Arc::clone(&inbox);
                     move || inbox.finish_entry(begun_ns, boot_ns())
                 };
-                let responder = ShareResponder::new(Vec::new(), Box::new(finished));
-                let responder = responder.of_carried_out(leader.node_id, &before.refused);
+                let responder = SubBatchResponder::new(Vec::new(), Box::new(finished));
+                let responder = responder.of_speculated(leader.node_id, &before.refused);
                 let write = raft.write(Arc::clone(&before.mutations)).with_leader(leader);
                 let _ = write.responder(responder).await;
                 continue;
             }
-            if let Some(before) = &mut carried_out {
+            if let Some(before) = &mut speculated {
                 let (is_settled, applied) = {
                     let state = partition.locked().await;
                     (!state.has_uncommitted(), state.applied)
@@ -215,50 +215,51 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                     // it.
                     let last = raft.data_metrics().borrow_watched().last_log;
                     before.looks = if last == applied { before.looks + 1 } else { 0 };
-                    before.refused.store(before.looks > LOOKS_UNTIL_LOST, Ordering::Release);
+                    before.refused.store(before.looks > CHECKS_UNTIL_LOST, Ordering::Release);
                     early = true;
                     break;
                 }
-                carried_out = None;
+                speculated = None;
             }
             let Some(mut draft) = queue.next(&inbox) else { break };
             draft.refuse_outdated(leader.term, &partition.fences);
             if leader.node_id == me
                 && let Some(refusal) = write_gate::refusal::<RT>(&host, &raft, &partition, draft.bytes).await
             {
-                draft.refuse_unless(|share| !write_gate::writes(&share.block), refusal);
+                draft.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.block), refusal);
             }
-            if draft.shares.is_empty() {
+            if draft.sub_batches.is_empty() {
                 continue;
             }
             // A database that has outrun its evictions must not block the others.
-            if draft.grows() && queue.hold_back(&mut draft, |share| room.allotments.hold_back(&share.block, boot_ns()))
+            if draft.grows()
+                && queue.hold_back(&mut draft, |sub_batch| room.database_quotas.hold_back(&sub_batch.block, boot_ns()))
             {
                 short = true;
-                if draft.shares.is_empty() {
+                if draft.sub_batches.is_empty() {
                     continue;
                 }
             }
             // WATCH checks and speculative execution must see all earlier entries applied.
-            if !inbox.flights.none() && (draft.goes_alone() || partition.locked().await.keeps_events()) {
+            if !inbox.flights.none() && (draft.goes_alone() || partition.locked().await.stores_events()) {
                 queue.defer(draft);
                 break;
             }
             let mut expects = None;
-            if let Some(token) = draft.shares[0].watch.clone()
+            if let Some(token) = draft.sub_batches[0].watch.clone()
                 && !planted(Bug::WatchIsCheckedTooEarly)
             {
                 // Everything before it is applied, since no entry is in flight.
                 let state = partition.locked().await;
                 if token.load(Ordering::Acquire) {
                     drop(state);
-                    let _ = draft.shares.remove(0).done.send(ShareOutcome::Dirty);
+                    let _ = draft.sub_batches.remove(0).done.send(SubBatchOutcome::Dirty);
                     continue;
                 }
                 expects = state.applied;
             }
             let needs = (draft.bytes, draft.commands);
-            let scripts = draft.shares.iter().any(|share| share.scripts);
+            let scripts = draft.sub_batches.iter().any(|sub_batch| sub_batch.scripts);
             let mut is_full = false;
             let verdict = if draft.grows() || scripts {
                 room.judge(&partition, needs, &mut memory_wait[usize::from(draft.is_long)], boot_ns())
@@ -289,43 +290,45 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
             number += 1;
             let begun_ns = boot_ns();
             inbox.flights.begin();
-            let (applied_clock, limits, level, keeps_events) = {
+            let (applied_clock, limits, level, stores_events) = {
                 let mut state = partition.locked().await;
                 if state.observers.events {
                     state.senders.truncate(ENTRIES_MAX as usize - 1);
-                    state.senders.push_front((seed ^ number, draft.shares.iter().map(|share| share.by).collect()));
+                    state
+                        .senders
+                        .push_front((seed ^ number, draft.sub_batches.iter().map(|sub_batch| sub_batch.by).collect()));
                 }
-                (state.clock, *state.keyspace.limits(), state.level, state.keeps_events())
+                (state.clock, *state.keyspace.limits(), state.level, state.stores_events())
             };
             // Keyspace notifications are stored in the same entry, so the commands have to run before it is proposed.
-            let goes_first = scripts || keeps_events && !draft.is_order();
+            let speculates = scripts || stores_events && !draft.is_order();
             let limits = (limits != Limits::DEFAULT).then(|| Box::new(limits));
             let tick = clock.next(applied_clock, tick());
             let mut mutations = Mutations { tick, seed: seed ^ number, expects, limits, level, blocks: Vec::new() };
             // Held until the entry is in flight.
             let mut _stays = None;
-            let mut is_carried_out = goes_first;
-            if goes_first {
+            let mut is_speculated = speculates;
+            if speculates {
                 _stays = inbox.handover.prevent(leader.term).await;
                 mutations.expects = None;
-                mutations.blocks = draft.shares.iter().map(|share| share.block.clone()).collect();
+                mutations.blocks = draft.sub_batches.iter().map(|sub_batch| sub_batch.block.clone()).collect();
                 let commands = Arc::new(mutations.clone());
                 let first = match _stays.is_some() && raft.is_leader() {
-                    true => partition.carry_out_first(leader, (commands, is_full), boot_ns).await,
-                    false => Ok(First::NotYet),
+                    true => partition.execute_speculatively(leader, (commands, is_full), boot_ns).await,
+                    false => Ok(SpeculationOutcome::NotYet),
                 };
                 match first {
-                    Ok(First::Propose(changes)) => mutations.blocks = changes,
+                    Ok(SpeculationOutcome::Propose(changes)) => mutations.blocks = changes,
                     Err(error) => {
                         tracing::error!(partition = partition.id().0, %error, "speculative execution of a script was aborted");
                         draft.give_up();
-                        is_carried_out = false;
+                        is_speculated = false;
                     }
                     other => {
                         room.give_back(cost);
                         inbox.flights.cancel();
                         match other {
-                            Ok(First::Answered(applied)) => share::answer(draft.shares, &applied),
+                            Ok(SpeculationOutcome::Answered(applied)) => sub_batch::answer(draft.sub_batches, &applied),
                             Ok(_) if _stays.is_some() && raft.is_leader() => {
                                 early = true;
                                 queue.put_back(draft);
@@ -336,15 +339,15 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
                     }
                 }
             }
-            let (blocks, mut done) = share::split(draft.shares);
-            if !is_carried_out {
+            let (blocks, mut done) = sub_batch::split(draft.sub_batches);
+            if !is_speculated {
                 mutations.blocks = blocks;
-                early::answer(&partition, &mutations.blocks, &mut done);
+                planted_replies::answer(&partition, &mutations.blocks, &mut done);
             }
             let finished = {
                 let (inbox, room) = (Arc::clone(&inbox), Arc::clone(&room));
                 move || {
-                    if !planted(Bug::RoomIsNotGivenBack) {
+                    if !planted(Bug::ReservedMemoryLeaks) {
                         room.give_back(cost);
                     }
                     inbox.finish_entry(begun_ns, boot_ns());
@@ -353,11 +356,11 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
             // An error means that the group has stopped; the dropped responder answers.
             let mutations = Arc::new(mutations);
             let write = raft.write(Arc::clone(&mutations)).with_leader(leader);
-            let mut responder = ShareResponder::new(done, Box::new(finished));
-            if is_carried_out {
+            let mut responder = SubBatchResponder::new(done, Box::new(finished));
+            if is_speculated {
                 let refused = Arc::default();
-                responder = responder.of_carried_out(leader.node_id, &refused);
-                carried_out = Some(CarriedOut { leader, mutations, refused, looks: 0 });
+                responder = responder.of_speculated(leader.node_id, &refused);
+                speculated = Some(SpeculativeProposal { leader, mutations, refused, looks: 0 });
             } else {
                 responder = responder.of_entry(&partition, mutations.seed, leader.term);
             }
@@ -370,9 +373,9 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
         }
         if short || early {
             if short {
-                room.press();
+                room.request_eviction();
             }
-            let _ = RT::timeout(ROOM_LOOK_PERIOD, inbox.wake.notified()).await;
+            let _ = RT::timeout(MEMORY_POLL_PERIOD, inbox.wake.notified()).await;
         } else {
             inbox.wake.notified().await;
         }

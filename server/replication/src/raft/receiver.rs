@@ -2,14 +2,14 @@
 
 use super::codec::{Malformed, Reader};
 use super::machine::SnapshotData;
-use super::network::PIECE_TIMEOUT;
+use super::network::PART_TIMEOUT;
 use super::types::Vote;
-use crate::partition::EarlyEntry;
+use crate::partition::SpeculativeEntry;
 use crate::partition::entry::{LeaderId, SnapshotMeta};
 use larder_base::clock::{Tick, UnixMs};
-use larder_base::ids::CopyId;
-use larder_base::layout::Layout;
-use larder_keyspace::{Arriving, Extent, HashSeed, Keyspace, Shape};
+use larder_base::ids::ReplicaId;
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
 use openraft::storage::Snapshot;
 use std::sync::Arc;
 
@@ -29,22 +29,22 @@ const SPEED_BYTES_MIN: u64 = 4 * 1024 * 1024;
 const SPEED_AGE_MAX_NS: u64 = 10_000_000_000;
 
 /// A transfer is dropped after this long without a part. By then its sender has given up, however long the part is.
-const INCOMING_SILENCE_MAX_NS: u64 = 6 * PIECE_TIMEOUT.as_nanos() as u64;
+const INCOMING_SILENCE_MAX_NS: u64 = 6 * PART_TIMEOUT.as_nanos() as u64;
 
 /// A snapshot that is arriving.
 struct Incoming {
     transfer: u64,
-    from: CopyId,
+    from: ReplicaId,
     vote: Vote,
     meta: SnapshotMeta,
     /// The partition's clock when the snapshot was taken.
     clock: UnixMs,
-    early: Option<EarlyEntry>,
+    early: Option<SpeculativeEntry>,
     next: u32,
     /// Boot time at which the last part of it came.
-    heard_ns: u64,
+    last_part_ns: u64,
     begun_ns: u64,
-    keyspace: Box<Arriving>,
+    keyspace: Box<SnapshotLoader>,
     /// Held while it arrives: one incoming snapshot a node at a time.
     _permit: tokio::sync::OwnedSemaphorePermit,
 }
@@ -56,7 +56,7 @@ impl Incoming {
 
     /// Bytes a second so far, once enough has arrived to measure it.
     fn speed(&self) -> Option<u64> {
-        let (bytes, took_ns) = (self.bytes(), self.heard_ns.saturating_sub(self.begun_ns));
+        let (bytes, took_ns) = (self.bytes(), self.last_part_ns.saturating_sub(self.begun_ns));
         (bytes >= SPEED_BYTES_MIN).then(|| (u128::from(bytes) * 1_000_000_000 / u128::from(took_ns.max(1))) as u64)
     }
 }
@@ -70,7 +70,7 @@ impl Receiver {
     /// snapshot.
     pub(super) fn begin(
         &mut self,
-        from: CopyId,
+        from: ReplicaId,
         reader: &mut Reader,
         seed: HashSeed,
         permits: &Arc<tokio::sync::Semaphore>,
@@ -85,18 +85,18 @@ impl Receiver {
         let shape = match reader.u8() {
             Ok(extent) => {
                 let extent = Extent::from_number(extent).ok_or(Malformed)?;
-                Shape { extent, layout: Layout(reader.u32()?), regions: reader.u16()? }
+                KeyspaceShape { extent, layout: PartitionMapEpoch(reader.u32()?), regions: reader.u16()? }
             }
-            Err(_) => Shape::FIRST,
+            Err(_) => KeyspaceShape::FIRST,
         };
         let early = match reader.u64() {
             Ok(term) => {
                 let leader_id = LeaderId { term, node_id: reader.u64()? };
-                Some(EarlyEntry { leader_id, seed: reader.u64()? })
+                Some(SpeculativeEntry { leader_id, seed: reader.u64()? })
             }
             Err(_) => None,
         };
-        let keyspace = Box::new(Arriving::into(Keyspace::of_shape(seed, shape)));
+        let keyspace = Box::new(SnapshotLoader::into(Keyspace::of_shape(seed, shape)));
         self.incoming = Some(Incoming {
             transfer,
             from,
@@ -105,7 +105,7 @@ impl Receiver {
             clock,
             early,
             next: 0,
-            heard_ns: now_ns,
+            last_part_ns: now_ns,
             begun_ns: now_ns,
             keyspace,
             _permit: permit,
@@ -116,7 +116,7 @@ impl Receiver {
     /// Takes a part. Returns false if it does not continue the current transfer.
     pub(super) fn piece(
         &mut self,
-        from: CopyId,
+        from: ReplicaId,
         reader: &mut Reader,
         tick: Tick,
         now_ns: u64,
@@ -133,7 +133,7 @@ impl Receiver {
             return Ok(false);
         }
         incoming.next += 1;
-        incoming.heard_ns = now_ns;
+        incoming.last_part_ns = now_ns;
         let loaded = incoming.keyspace.load(&piece, tick);
         if loaded.is_err() {
             self.incoming = None;
@@ -142,14 +142,14 @@ impl Receiver {
     }
 
     /// Ends a transfer and returns the snapshot if it is complete.
-    pub(super) fn end(&mut self, from: CopyId, reader: &mut Reader) -> Result<Option<Arrived>, Malformed> {
+    pub(super) fn end(&mut self, from: ReplicaId, reader: &mut Reader) -> Result<Option<Arrived>, Malformed> {
         let transfer = reader.u64()?;
         let pieces = reader.u32()?;
         let whole = self
             .incoming
             .take_if(|incoming| (incoming.transfer, incoming.from, incoming.next) == (transfer, from, pieces));
         let Some(incoming) = whole else { return Ok(None) };
-        self.last = incoming.speed().map(|speed| (speed, incoming.heard_ns)).or(self.last);
+        self.last = incoming.speed().map(|speed| (speed, incoming.last_part_ns)).or(self.last);
         let keyspace = Box::new(incoming.keyspace.finish().map_err(|_| Malformed)?);
         let snapshot = SnapshotData::Staged(keyspace, incoming.clock, incoming.early);
         Ok(Some((incoming.vote, Snapshot { meta: incoming.meta, snapshot })))
@@ -157,7 +157,8 @@ impl Receiver {
 
     /// Drops a transfer whose sender has given up or is gone. Otherwise this node could receive no other snapshot.
     pub(super) fn expire(&mut self, now_ns: u64) {
-        let is_silent = |incoming: &mut Incoming| now_ns.saturating_sub(incoming.heard_ns) > INCOMING_SILENCE_MAX_NS;
+        let is_silent =
+            |incoming: &mut Incoming| now_ns.saturating_sub(incoming.last_part_ns) > INCOMING_SILENCE_MAX_NS;
         self.incoming.take_if(is_silent);
     }
 
@@ -169,8 +170,8 @@ impl Receiver {
     }
 
     /// Boot time at which the last part of the current transfer came.
-    pub(super) fn heard_ns(&self) -> Option<u64> {
-        self.incoming.as_ref().map(|incoming| incoming.heard_ns)
+    pub(super) fn last_part_ns(&self) -> Option<u64> {
+        self.incoming.as_ref().map(|incoming| incoming.last_part_ns)
     }
 
     /// Drops the current transfer.

@@ -1,15 +1,15 @@
-//! Encodes and decodes the WAL records of replicas (`journal`).
+//! Encodes and decodes the WAL records of replicas (`wal`).
 
 use super::codec::{Decoded, Malformed, Reader, WriteMessage};
 use super::types::Vote;
 use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload, SnapshotMeta, StoredMembership};
 use crate::partition::solo_log::{EntryWriter, SoloEntry, SoloLog, seed_of_entry};
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_base::ids::{CopyId, PartitionId};
-use larder_base::layout::Layout;
+use larder_base::ids::{PartitionId, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_keyspace::collections::limits::Limits;
-use larder_keyspace::{Extent, Shape};
-use larder_persist::wal::{Done, Journal, Record, RecordKind};
+use larder_keyspace::{Extent, KeyspaceShape};
+use larder_persist::wal::{Done, Record, RecordKind, Wal};
 use std::fmt;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ pub type Progress = (u32, (u64, u64, u64));
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// No items.
-    Empty(Shape),
+    Empty(KeyspaceShape),
     /// The items of this node's earlier replica at this position.
     Earlier(Progress),
     /// Items from another source, which the WAL does not contain.
@@ -37,23 +37,23 @@ pub(super) enum Change {
     /// A snapshot was installed. Holds the leader of its last entry.
     Gap(Option<LeaderId>),
     Start {
-        copy: CopyId,
+        replica: ReplicaId,
         vote: Option<Vote>,
         membership: StoredMembership,
         /// Whether the replica begins with the items and entries that the disk has at this point.
         continues: bool,
     },
-    Vote(CopyId, Vote),
+    Vote(ReplicaId, Vote),
     Commit(LogId),
 }
 
 /// Writes one replica's Raft log and votes to the WAL.
 #[derive(Clone)]
 pub struct Recorder {
-    journal: Arc<Journal>,
+    wal: Arc<Wal>,
     partition: PartitionId,
     generation: u32,
-    copy: CopyId,
+    replica: ReplicaId,
 }
 
 impl fmt::Debug for Recorder {
@@ -63,7 +63,7 @@ impl fmt::Debug for Recorder {
 }
 
 /// The id of the entry that stands for all that a generation begins with.
-pub(super) fn first_log_id(me: CopyId) -> LogId {
+pub(super) fn first_log_id(me: ReplicaId) -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: me.pack() }, index: 1 }
 }
 
@@ -79,8 +79,8 @@ impl Origin {
 }
 
 impl Recorder {
-    pub fn new(journal: Arc<Journal>, partition: PartitionId, generation: u32, copy: CopyId) -> Self {
-        Self { journal, partition, generation, copy }
+    pub fn new(wal: Arc<Wal>, partition: PartitionId, generation: u32, replica: ReplicaId) -> Self {
+        Self { wal, partition, generation, replica }
     }
 
     fn record(&self, kind: RecordKind, index: u64, body: Bytes) -> Record<Bytes> {
@@ -96,61 +96,61 @@ impl Recorder {
 
     /// Writes entries, and calls `done` when they are as durable as the sync mode requires.
     pub(super) fn append(&self, entries: Vec<Record<Bytes>>, done: Done) {
-        self.journal.append(entries, Some(done));
+        self.wal.append(entries, Some(done));
     }
 
     /// Resolves when all records so far are as durable as the sync mode requires.
     pub(super) async fn until_written(&self) {
-        let (told, written) = oneshot::channel();
+        let (sender, written) = oneshot::channel();
         let done: Done = Box::new(|| {
-            let _ = told.send(());
+            let _ = sender.send(());
         });
-        self.journal.append([] as [Record<Bytes>; 0], Some(done));
+        self.wal.append([] as [Record<Bytes>; 0], Some(done));
         let _ = written.await;
     }
 
     pub(super) fn start(&self, vote: Option<Vote>, membership: &StoredMembership, continues: bool) {
         let mut body = BytesMut::new();
-        body.put_u64_le(self.copy.pack());
+        body.put_u64_le(self.replica.pack());
         body.put_optional_vote(vote.as_ref());
         body.put_snapshot_meta(&SnapshotMeta { last_log_id: None, last_membership: membership.clone() });
         body.put_u8(continues.into());
-        self.journal.append([self.record(RecordKind::Start, 0, body.freeze())], None);
+        self.wal.append([self.record(RecordKind::Start, 0, body.freeze())], None);
     }
 
     pub(super) fn vote(&self, vote: &Vote) {
         let mut body = BytesMut::new();
-        body.put_u64_le(self.copy.pack());
+        body.put_u64_le(self.replica.pack());
         body.put_vote(vote);
-        self.journal.append([self.record(RecordKind::Vote, 0, body.freeze())], None);
+        self.wal.append([self.record(RecordKind::Vote, 0, body.freeze())], None);
     }
 
     pub(super) fn commit(&self, committed: LogId) {
         let mut body = BytesMut::new();
         body.put_log_id(&committed);
-        self.journal.hint(&self.record(RecordKind::Commit, 0, body.freeze()));
+        self.wal.hint(&self.record(RecordKind::Commit, 0, body.freeze()));
     }
 
     /// Records a log truncation after `index`.
     pub(super) fn truncate(&self, index: u64) {
-        self.journal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
+        self.wal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
     }
 
     /// Records that the replica has installed a snapshot that ends at this entry.
     pub(super) fn gap(&self, last: Option<LogId>) {
-        self.journal.note_gap(self.partition);
+        self.wal.note_gap(self.partition);
         let mut body = BytesMut::new();
         last.iter().for_each(|last| body.put_log_id(last));
-        self.journal.append([self.record(RecordKind::Gap, last.map_or(0, |id| id.index), body.freeze())], None);
+        self.wal.append([self.record(RecordKind::Gap, last.map_or(0, |id| id.index), body.freeze())], None);
     }
 
     /// Records that this node's replica starts a generation as its only member.
     pub fn begin(&self, origin: Origin) {
         if origin == Origin::Elsewhere {
-            self.journal.note_gap(self.partition);
+            self.wal.note_gap(self.partition);
         }
         let mut body = BytesMut::new();
-        body.put_u64_le(self.copy.pack());
+        body.put_u64_le(self.replica.pack());
         match origin {
             Origin::Empty(shape) => {
                 body.put_u8(0);
@@ -165,7 +165,7 @@ impl Recorder {
             }
             Origin::Elsewhere => body.put_u8(2),
         }
-        self.journal.append([self.record(RecordKind::Begin, 1, body.freeze())], None);
+        self.wal.append([self.record(RecordKind::Begin, 1, body.freeze())], None);
     }
 }
 
@@ -183,7 +183,7 @@ impl Recorder {
     /// The log of a partition that begins here and is in no group.
     pub fn begin_solo(self, origin: Origin) -> (LogId, Box<SoloLog>) {
         self.begin(origin);
-        let first = first_log_id(self.copy);
+        let first = first_log_id(self.replica);
         (first, SoloLog::new(Box::new(SoloWriter { recorder: self, body: BytesMut::new() }), first))
     }
 }
@@ -208,9 +208,9 @@ impl EntryWriter for SoloWriter {
                 RecordKind::Solo
             }
         };
-        let Recorder { journal, partition, generation, .. } = &self.recorder;
+        let Recorder { wal, partition, generation, .. } = &self.recorder;
         let index = entry.log_id.index;
-        journal.note(&Record { kind, partition: *partition, generation: *generation, index, body: &self.body });
+        wal.note(&Record { kind, partition: *partition, generation: *generation, index, body: &self.body });
         self.body.clear();
         if self.body.capacity() > KEPT_BYTES_MAX {
             self.body = BytesMut::new();
@@ -240,19 +240,23 @@ impl Change {
             RecordKind::Gap if body.0.is_empty() => Self::Gap(None),
             RecordKind::Gap => Self::Gap(Some(body.log_id()?.leader_id)),
             RecordKind::Start => Self::Start {
-                copy: CopyId::unpack(body.u64()?),
+                replica: ReplicaId::unpack(body.u64()?),
                 vote: body.optional_vote()?,
                 membership: body.snapshot_meta()?.last_membership,
                 continues: body.u8()? != 0,
             },
-            RecordKind::Vote => Self::Vote(CopyId::unpack(body.u64()?), body.vote()?),
+            RecordKind::Vote => Self::Vote(ReplicaId::unpack(body.u64()?), body.vote()?),
             RecordKind::Commit => Self::Commit(body.log_id()?),
             RecordKind::Begin => {
-                let first = first_log_id(CopyId::unpack(body.u64()?));
+                let first = first_log_id(ReplicaId::unpack(body.u64()?));
                 let origin = match body.u8()? {
                     0 => {
                         let extent = Extent::from_number(body.u8()?).ok_or(Malformed)?;
-                        Origin::Empty(Shape { extent, layout: Layout(body.u32()?), regions: body.u16()? })
+                        Origin::Empty(KeyspaceShape {
+                            extent,
+                            layout: PartitionMapEpoch(body.u32()?),
+                            regions: body.u16()?,
+                        })
                     }
                     1 => Origin::Earlier((body.u32()?, (body.u64()?, body.u64()?, body.u64()?))),
                     2 => Origin::Elsewhere,

@@ -8,12 +8,12 @@ use super::recorder::{Change, Origin, Progress, progress};
 use super::stored::RaftState;
 use super::types::Vote;
 use crate::partition::entry::{Entry, LeaderId, LogId, StoredMembership};
-use crate::partition::{EarlyEntry, Partition, Role};
+use crate::partition::{Partition, Role, SpeculativeEntry};
 use larder_base::clock::UnixMs;
-use larder_base::ids::{CopyId, PartitionId};
+use larder_base::env::Env;
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_base::world::World;
-use larder_engine::exec::block::BlockError;
+use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_persist::checkpoint::Section;
 use larder_persist::wal::{Record, RecordKind};
@@ -26,7 +26,7 @@ const APPLIED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A WAL replay in progress: one replica for each partition of the node, without Raft groups.
 pub struct Replay {
     partitions: Arc<[Arc<Partition>]>,
-    copies: Vec<Copy>,
+    replicas: Vec<ReplicaReplay>,
     /// Whether entries that are not known to be committed stay unapplied.
     keeps_tails: bool,
     /// For each partition and generation, its truncations: the record number, and the last index that was kept.
@@ -38,7 +38,7 @@ pub struct Replay {
 }
 
 #[derive(Default)]
-struct Copy {
+struct ReplicaReplay {
     /// Whether the checkpoint or the WAL has this replica.
     is_here: bool,
     generation: u32,
@@ -49,7 +49,7 @@ struct Copy {
     /// Whether all changes since its checkpoint were logged.
     is_logged: bool,
     /// The replica that wrote the latest records. `None` for a partition without a group, and in files of version 0.2.
-    id: Option<CopyId>,
+    id: Option<ReplicaId>,
     /// Whether that replica began empty, so that the items are those of its predecessor.
     is_foreign: bool,
     vote: Option<Vote>,
@@ -64,7 +64,7 @@ struct Copy {
 }
 
 /// A replica after the replay.
-pub struct Replayed {
+pub struct ReplayedReplica {
     pub partition: Arc<Partition>,
     pub progress: Progress,
     /// Whether its WAL was replayed completely.
@@ -75,9 +75,9 @@ pub struct Replayed {
     pub raft: Option<RaftState>,
 }
 
-impl Copy {
+impl ReplicaReplay {
     /// Takes a vote of the replica `id`. Records may be older than the checkpoint.
-    fn note_vote(&mut self, id: CopyId, vote: Option<Vote>) {
+    fn note_vote(&mut self, id: ReplicaId, vote: Option<Vote>) {
         if Some(id) > self.id {
             (self.id, self.vote, self.is_foreign) = (Some(id), None, true);
         }
@@ -107,43 +107,43 @@ impl Copy {
 }
 
 impl Replay {
-    pub fn new(world: World, seed: HashSeed, partitions: u16, keeps_tails: bool) -> Self {
-        let partition = |index| Arc::new(Partition::within(world, PartitionId(index), seed, Role::Follower(None)));
+    pub fn new(env: Env, seed: HashSeed, partitions: u16, keeps_tails: bool) -> Self {
+        let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Follower(None)));
         let partitions: Arc<[Arc<Partition>]> = (0..partitions).map(partition).collect();
         partitions.iter().for_each(|partition| partition.set_siblings(&partitions));
-        let copies = partitions.iter().map(|_| Copy::default()).collect();
-        Self { partitions, copies, keeps_tails, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
+        let replicas = partitions.iter().map(|_| ReplicaReplay::default()).collect();
+        Self { partitions, replicas, keeps_tails, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
     }
 
     /// Begins a partition with its section of the checkpoint. To be called after the first pass.
     pub fn begin(&mut self, section: &Section, raft: Option<RaftState>, (keyspace, clock): (Keyspace, UnixMs)) {
         let (id, position) = (section.partition, section.position);
-        let Some(copy) = self.copies.get_mut(id.index()) else { return };
-        (copy.is_here, copy.generation) = (true, position.generation);
-        (copy.is_final, copy.is_logged) = (position.is_final && raft.is_some(), position.is_logged);
+        let Some(replica) = self.replicas.get_mut(id.index()) else { return };
+        (replica.is_here, replica.generation) = (true, position.generation);
+        (replica.is_final, replica.is_logged) = (position.is_final && raft.is_some(), position.is_logged);
         let mut state = self.partitions[id.index()].lock();
         state.begin_with_items(keyspace, clock);
         state.applied = log_id(position.applied);
-        state.expect_early(early_entry(section));
+        state.set_speculative_entry(speculative_entry(section));
         let Some(raft) = raft else { return };
-        (copy.id, copy.vote, copy.committed) = (Some(raft.copy), raft.vote, raft.applied.index);
+        (replica.id, replica.vote, replica.committed) = (Some(raft.replica), raft.vote, raft.applied.index);
         state.membership = raft.membership;
         // Entries that came after a truncation are in the log.
-        let truncations = self.truncations.get(&(id, position.generation)).filter(|_| !copy.is_final);
+        let truncations = self.truncations.get(&(id, position.generation)).filter(|_| !replica.is_final);
         let kept = truncations.into_iter().flatten().map(|(_, after)| *after).min().unwrap_or(u64::MAX);
         let mut before = raft.purged;
         for entry in raft.entries {
             let before = std::mem::replace(&mut before, entry.log_id);
             match entry.log_id.index {
-                index if index <= raft.applied.index => copy.keep_applied(entry, Some(before)),
-                index if index <= kept => copy.waiting.push_back(entry),
+                index if index <= raft.applied.index => replica.keep_applied(entry, Some(before)),
+                index if index <= kept => replica.waiting.push_back(entry),
                 _ => break,
             }
         }
     }
 
     /// First pass: collects truncations, which invalidate earlier records.
-    pub fn look(&mut self, record: &Record<Vec<u8>>) {
+    pub fn scan_record(&mut self, record: &Record<Vec<u8>>) {
         if record.kind == RecordKind::Truncate {
             let truncations = self.truncations.entry((record.partition, record.generation)).or_default();
             truncations.push((self.next, record.index));
@@ -163,61 +163,65 @@ impl Replay {
     ///
     /// # Errors
     /// If an entry of the checkpoint does not decode.
-    pub fn begin_again(&mut self) -> Result<(), BlockError> {
+    pub fn begin_again(&mut self) -> Result<(), BatchError> {
         self.next = 0;
-        (0..self.copies.len() as u16).try_for_each(|index| self.go_on(PartitionId(index)))
+        (0..self.replicas.len() as u16).try_for_each(|index| self.apply_pending(PartitionId(index)))
     }
 
     /// Second pass, over the same records: applies one to the replicas.
     ///
     /// # Errors
     /// If it does not decode.
-    pub fn repeat(&mut self, record: Record<Vec<u8>>) -> Result<(), BlockError> {
+    pub fn replay_record(&mut self, record: Record<Vec<u8>>) -> Result<(), BatchError> {
         let (id, generation, index, number) = (record.partition, record.generation, record.index, self.next);
         self.next += 1;
-        let Some(copy) = self.copies.get_mut(id.index()) else { return Ok(()) };
-        if generation < copy.generation || copy.is_final || copy.is_broken && record.kind != RecordKind::Begin {
+        let Some(replica) = self.replicas.get_mut(id.index()) else { return Ok(()) };
+        if generation < replica.generation || replica.is_final || replica.is_broken && record.kind != RecordKind::Begin
+        {
             return Ok(());
         }
         let applied = self.partitions[id.index()].last_applied();
-        let (term, node_id, last) = progress(generation, copy.waiting.back().map(|entry| entry.log_id).or(applied)).1;
+        let (term, node_id, last) =
+            progress(generation, replica.waiting.back().map(|entry| entry.log_id).or(applied)).1;
         let leader_id = LeaderId { term, node_id };
-        let is_current = copy.is_here && generation == copy.generation;
-        match Change::read(record, leader_id).map_err(|_| BlockError::Malformed)? {
+        let is_current = replica.is_here && generation == replica.generation;
+        match Change::read(record, leader_id).map_err(|_| BatchError::Malformed)? {
             Change::Begin(first, origin) if !is_current => self.begin_generation(id, (generation, first), origin)?,
-            Change::Start { copy: replica, vote, membership, continues } if is_current => {
-                copy.note_vote(replica, vote);
-                if continues && copy.id == Some(replica) {
-                    (copy.is_foreign, copy.is_logged) = (false, true);
+            Change::Start { replica: writer, vote, membership, continues } if is_current => {
+                replica.note_vote(writer, vote);
+                if continues && replica.id == Some(writer) {
+                    (replica.is_foreign, replica.is_logged) = (false, true);
                     let mut state = self.partitions[id.index()].lock();
                     if state.membership.log_id().is_none() {
                         state.membership = membership;
                     }
                 }
             }
-            Change::Vote(replica, vote) if is_current => copy.note_vote(replica, Some(vote)),
+            Change::Vote(writer, vote) if is_current => replica.note_vote(writer, Some(vote)),
             Change::Commit(committed) if is_current => {
-                if copy.waiting.binary_search_by_key(&committed, |entry| entry.log_id).is_ok() {
-                    copy.committed = copy.committed.max(committed.index);
-                    self.go_on(id)?;
+                if replica.waiting.binary_search_by_key(&committed, |entry| entry.log_id).is_ok() {
+                    replica.committed = replica.committed.max(committed.index);
+                    self.apply_pending(id)?;
                 }
             }
             // The node's earlier log may be just as long, and end with entries that a later leader has replaced.
-            Change::Gap(by) => copy.is_broken |= generation > copy.generation || index > last || by > Some(leader_id),
+            Change::Gap(by) => {
+                replica.is_broken |= generation > replica.generation || index > last || by > Some(leader_id)
+            }
             Change::Entry(entry) => {
                 let is_void = |truncations: &Vec<(u64, u64)>| {
                     truncations.iter().any(|(later, after)| *later > number && *after < index)
                 };
                 // Left by an earlier start of the node, and replaced before the items were saved.
-                let is_outdated = generation == copy.generation && entry.log_id.leader_id < leader_id;
+                let is_outdated = generation == replica.generation && entry.log_id.leader_id < leader_id;
                 if is_outdated || self.truncations.get(&(id, generation)).is_some_and(is_void) {
                     return Ok(());
                 }
                 if !is_current || index > last + 1 {
-                    copy.is_broken = true;
+                    replica.is_broken = true;
                 } else if index == last + 1 {
-                    copy.waiting.push_back(entry);
-                    self.go_on(id)?;
+                    replica.waiting.push_back(entry);
+                    self.apply_pending(id)?;
                 }
             }
             Change::Truncate | Change::Begin(..) | Change::Start { .. } | Change::Vote(..) | Change::Commit(_) => {}
@@ -230,32 +234,32 @@ impl Replay {
         id: PartitionId,
         (generation, first): (u32, LogId),
         origin: Origin,
-    ) -> Result<(), BlockError> {
+    ) -> Result<(), BatchError> {
         if let Origin::Earlier((_, (.., index))) = origin {
             // The survivor has applied its tail.
-            self.copies[id.index()].committed = index;
-            self.go_on(id)?;
+            self.replicas[id.index()].committed = index;
+            self.apply_pending(id)?;
         }
-        let (copy, mut state) = (&mut self.copies[id.index()], self.partitions[id.index()].lock());
-        copy.is_broken = match origin {
+        let (replica, mut state) = (&mut self.replicas[id.index()], self.partitions[id.index()].lock());
+        replica.is_broken = match origin {
             Origin::Empty(shape) => {
                 drop(state.reset());
                 state.begin_with(shape);
                 false
             }
-            Origin::Earlier(earlier) => copy.is_broken || earlier != progress(copy.generation, state.applied),
+            Origin::Earlier(earlier) => replica.is_broken || earlier != progress(replica.generation, state.applied),
             Origin::Elsewhere => true,
         };
-        if !copy.is_broken {
-            *copy = Copy { is_here: true, generation, is_logged: true, ..Copy::default() };
+        if !replica.is_broken {
+            *replica = ReplicaReplay { is_here: true, generation, is_logged: true, ..ReplicaReplay::default() };
             (state.applied, state.membership) = (Some(first), StoredMembership::default());
-            state.expect_early(None);
+            state.set_speculative_entry(None);
         }
         Ok(())
     }
 
     /// Applies a replica's pending entries, and then those of replicas that waited for it in a merge or split.
-    fn go_on(&mut self, id: PartitionId) -> Result<(), BlockError> {
+    fn apply_pending(&mut self, id: PartitionId) -> Result<(), BatchError> {
         let mut has_moved = self.apply(id)?;
         while has_moved && !self.stopped.is_empty() {
             has_moved = false;
@@ -267,43 +271,44 @@ impl Replay {
     }
 
     /// Applies a replica's pending entries as far as possible. Returns whether any was applied.
-    fn apply(&mut self, id: PartitionId) -> Result<bool, BlockError> {
-        let (partition, copy) = (&self.partitions[id.index()], &mut self.copies[id.index()]);
-        let keeps_tail = self.keeps_tails && copy.id.is_some();
-        let limit = if keeps_tail && !planted(Bug::TailIsApplied) { copy.committed } else { u64::MAX };
-        let before = copy.waiting.len();
+    fn apply(&mut self, id: PartitionId) -> Result<bool, BatchError> {
+        let (partition, replica) = (&self.partitions[id.index()], &mut self.replicas[id.index()]);
+        let keeps_tail = self.keeps_tails && replica.id.is_some();
+        let limit = if keeps_tail && !planted(Bug::TailIsApplied) { replica.committed } else { u64::MAX };
+        let before = replica.waiting.len();
         self.stopped.remove(&id);
-        while let Some(entry) = copy.waiting.pop_front_if(|entry| entry.log_id.index <= limit) {
+        while let Some(entry) = replica.waiting.pop_front_if(|entry| entry.log_id.index <= limit) {
             let last = partition.last_applied();
             match partition.apply_rest(std::slice::from_ref(&entry)) {
-                Ok(true) if keeps_tail => copy.keep_applied(entry, last),
+                Ok(true) if keeps_tail => replica.keep_applied(entry, last),
                 Ok(true) => {}
                 // If the items have the effects of a lost script, the replica will resync.
-                Ok(false) | Err(BlockError::OtherItems) => {
-                    copy.waiting.push_front(entry);
+                Ok(false) | Err(BatchError::OtherItems) => {
+                    replica.waiting.push_front(entry);
                     self.stopped.insert(id);
                     break;
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(copy.waiting.len() < before)
+        Ok(replica.waiting.len() < before)
     }
 
     /// Whether any replica has a gap: it depends on items that are in neither the WAL nor the checkpoint.
     pub fn has_gap(&self) -> bool {
-        self.copies.iter().any(|copy| copy.is_broken)
+        self.replicas.iter().any(|replica| replica.is_broken)
     }
 
     /// Whether all replicas are fully replayed, and at the same partition map epoch.
     pub fn is_settled(&self) -> bool {
-        let here = || self.partitions.iter().zip(&self.copies).filter(|(_, copy)| copy.is_here);
+        let here = || self.partitions.iter().zip(&self.replicas).filter(|(_, replica)| replica.is_here);
         let layouts: BTreeSet<_> = here().map(|(partition, _)| partition.lock().keyspace.layout()).collect();
         layouts.len() == 1
-            && here().all(|(partition, copy)| {
+            && here().all(|(partition, replica)| {
                 let state = partition.lock();
-                let is_waiting = copy.is_broken || !copy.waiting.is_empty() || state.early_entry().is_some();
-                !is_waiting && !state.keyspace.extent().is_between()
+                let is_waiting =
+                    replica.is_broken || !replica.waiting.is_empty() || state.speculative_entry().is_some();
+                !is_waiting && !state.keyspace.extent().is_in_transit()
             })
     }
 
@@ -311,11 +316,11 @@ impl Replay {
     ///
     /// # Errors
     /// If an entry does not decode.
-    pub fn end(mut self) -> Result<Vec<Replayed>, BlockError> {
-        for id in (0..self.copies.len() as u16).map(PartitionId) {
-            if !self.copies[id.index()].can_resume() {
-                self.copies[id.index()].id = None;
-                self.go_on(id)?;
+    pub fn end(mut self) -> Result<Vec<ReplayedReplica>, BatchError> {
+        for id in (0..self.replicas.len() as u16).map(PartitionId) {
+            if !self.replicas[id.index()].can_resume() {
+                self.replicas[id.index()].id = None;
+                self.apply_pending(id)?;
             }
         }
         let layout = self.partitions.iter().map(|partition| partition.lock().keyspace.layout()).max();
@@ -328,21 +333,21 @@ impl Replay {
                 partition.arrange_now(None, layout);
             }
         }
-        let ended = |(partition, copy): (&Arc<Partition>, Copy)| {
+        let ended = |(partition, replica): (&Arc<Partition>, ReplicaReplay)| {
             let state = partition.lock();
             let (applied, membership) = (state.applied, state.membership.clone());
             drop(state);
-            let Copy { generation, is_broken, is_final, is_logged, vote, .. } = copy;
-            let is_applied = copy.waiting.is_empty();
-            let raft = copy.id.zip(applied).filter(|_| self.keeps_tails).map(|(id, applied)| {
-                let purged = copy.purged.filter(|_| !copy.applied.is_empty()).unwrap_or(applied);
-                let entries = copy.applied.into_iter().chain(copy.waiting).collect();
-                RaftState { copy: id, vote, applied, membership, purged, entries }
+            let ReplicaReplay { generation, is_broken, is_final, is_logged, vote, .. } = replica;
+            let is_applied = replica.waiting.is_empty();
+            let raft = replica.id.zip(applied).filter(|_| self.keeps_tails).map(|(id, applied)| {
+                let purged = replica.purged.filter(|_| !replica.applied.is_empty()).unwrap_or(applied);
+                let entries = replica.applied.into_iter().chain(replica.waiting).collect();
+                RaftState { replica: id, vote, applied, membership, purged, entries }
             });
             let (progress, is_complete) = (progress(generation, applied), !is_broken && (is_applied || raft.is_some()));
-            Replayed { partition: Arc::clone(partition), progress, is_complete, is_final, is_logged, raft }
+            ReplayedReplica { partition: Arc::clone(partition), progress, is_complete, is_final, is_logged, raft }
         };
-        Ok(self.partitions.iter().zip(self.copies).filter(|(_, copy)| copy.is_here).map(ended).collect())
+        Ok(self.partitions.iter().zip(self.replicas).filter(|(_, replica)| replica.is_here).map(ended).collect())
     }
 }
 
@@ -352,8 +357,8 @@ pub fn log_id((term, node_id, index): (u64, u64, u64)) -> Option<LogId> {
 }
 
 /// The entry whose speculative effects the items of a section have.
-pub fn early_entry(section: &Section) -> Option<EarlyEntry> {
-    section.early.map(|(term, node_id, seed)| EarlyEntry { leader_id: LeaderId { term, node_id }, seed })
+pub fn speculative_entry(section: &Section) -> Option<SpeculativeEntry> {
+    section.early.map(|(term, node_id, seed)| SpeculativeEntry { leader_id: LeaderId { term, node_id }, seed })
 }
 
 #[cfg(test)]

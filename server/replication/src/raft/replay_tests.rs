@@ -7,18 +7,18 @@ use crate::partition::entry::{Mutations, Payload};
 use crate::partition::testing::encode;
 use crate::raft::{Origin, Recorder};
 use bytes::BytesMut;
-use larder_base::ids::{CopyId, Incarnation, NodeNo};
-use larder_base::level::Level;
-use larder_keyspace::Shape;
-use larder_persist::wal::Journal;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
+use larder_keyspace::KeyspaceShape;
+use larder_persist::wal::Wal;
 use proptest::prelude::*;
 
 const SEED: HashSeed = HashSeed([5; 16]);
-const ME: CopyId = CopyId { node: NodeNo(1), incarnation: Incarnation(3) };
+const ME: ReplicaId = ReplicaId { node: NodeNo(1), incarnation: Incarnation(3) };
 
 fn entry(term: u64, index: u64, value: u8) -> Entry {
     let command = ["append", ["a", "b", "c"][usize::from(value % 3)], &value.to_string()];
-    let (tick, seed, level) = (10_000, 0, Level::FIRST);
+    let (tick, seed, level) = (10_000, 0, FeatureLevel::FIRST);
     let mutations = Mutations { tick, seed, expects: None, limits: None, level, blocks: vec![encode(&command)] };
     let log_id = LogId { leader_id: LeaderId { term, node_id: ME.pack() }, index };
     Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
@@ -33,9 +33,9 @@ fn record(kind: RecordKind, index: u64, entry: Option<&Entry>) -> Record<Vec<u8>
 /// How a generation begins, as it is written.
 fn begin(origin: Origin) -> Record<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
-    let journal = Journal::open(dir.path(), larder_persist::wal::SyncMode::Never).unwrap();
-    Recorder::new(Arc::clone(&journal), PartitionId(1), 2, ME).begin(origin);
-    journal.begin_file().unwrap();
+    let wal = Wal::open(dir.path(), larder_persist::wal::SyncMode::Never).unwrap();
+    Recorder::new(Arc::clone(&wal), PartitionId(1), 2, ME).begin(origin);
+    wal.rotate().unwrap();
     larder_persist::wal::segments(dir.path()).unwrap()[0].records().unwrap().next().unwrap().unwrap()
 }
 
@@ -57,17 +57,17 @@ fn replayed(
     early: Option<(u64, u64, u64)>,
     base: Option<(Progress, Keyspace)>,
     records: &[Record<Vec<u8>>],
-) -> Replayed {
-    let mut replay = Replay::new(World::default(), SEED, 3, keeps_tails);
-    records.iter().for_each(|record| replay.look(record));
+) -> ReplayedReplica {
+    let mut replay = Replay::new(Env::default(), SEED, 3, keeps_tails);
+    records.iter().for_each(|record| replay.scan_record(record));
     if let Some(((generation, applied), keyspace)) = base {
         let position = larder_persist::checkpoint::Position { generation, applied, ..Default::default() };
-        let mut section = Section::new(PartitionId(1), position, 0, Shape::FIRST);
+        let mut section = Section::new(PartitionId(1), position, 0, KeyspaceShape::FIRST);
         section.early = early;
         replay.begin(&section, None, (keyspace, 0));
     }
     replay.begin_again().unwrap();
-    records.iter().for_each(|record| replay.repeat(record.clone()).unwrap());
+    records.iter().for_each(|record| replay.replay_record(record.clone()).unwrap());
     let mut ended = replay.end().unwrap();
     assert_eq!((ended.len(), ended[0].partition.id()), (1, PartitionId(1)));
     ended.remove(0)
@@ -76,28 +76,28 @@ fn replayed(
 #[test]
 fn a_replica_resumes_with_its_vote_and_an_unapplied_tail() {
     let dir = tempfile::tempdir().unwrap();
-    let journal = Journal::open(dir.path(), larder_persist::wal::SyncMode::Never).unwrap();
+    let wal = Wal::open(dir.path(), larder_persist::wal::SyncMode::Never).unwrap();
     let records = || {
-        journal.begin_file().unwrap();
+        wal.rotate().unwrap();
         let segments = larder_persist::wal::segments(dir.path()).unwrap();
         segments.iter().flat_map(|segment| segment.records().unwrap()).map(Result::unwrap).collect::<Vec<_>>()
     };
-    let recorder = |copy| Recorder::new(Arc::clone(&journal), PartitionId(1), 2, copy);
+    let recorder = |replica| Recorder::new(Arc::clone(&wal), PartitionId(1), 2, replica);
     let log: Vec<Entry> = (2..7).map(|index| entry(1, index, index as u8)).collect();
     let vote = Vote { leader_id: LeaderId { term: 4, node_id: 9 }, committed: false };
     let own = recorder(ME);
-    own.begin(Origin::Empty(Shape::FIRST));
+    own.begin(Origin::Empty(KeyspaceShape::FIRST));
     own.start(None, &StoredMembership::default(), true);
     own.append(log.iter().map(|entry| own.entry(entry)).collect(), Box::new(|| ()));
     own.commit(log[2].log_id);
     own.vote(&vote);
     let ended = replayed(true, None, None, &records());
     let raft = ended.raft.unwrap();
-    assert_eq!((raft.copy, raft.vote, raft.tail(), &raft.entries), (ME, Some(vote), &log[3..], &log));
+    assert_eq!((raft.replica, raft.vote, raft.tail(), &raft.entries), (ME, Some(vote), &log[3..], &log));
     let digest = ended.partition.lock().keyspace.digest();
     assert_eq!(digest, applied(&log[..3]).lock().keyspace.digest());
     // Its successor began empty, and may have voted without these entries.
-    recorder(CopyId { incarnation: Incarnation(4), ..ME }).start(None, &StoredMembership::default(), false);
+    recorder(ReplicaId { incarnation: Incarnation(4), ..ME }).start(None, &StoredMembership::default(), false);
     let ended = replayed(true, None, None, &records());
     assert_eq!((ended.raft, ended.progress), (None, progress(2, Some(log[4].log_id))));
 }
@@ -113,11 +113,11 @@ fn applied(entries: &[Entry]) -> Arc<Partition> {
 proptest! {
     /// Whatever was truncated, and wherever the checkpoint was taken, the replica matches its final log.
     #[test]
-    fn the_log_leads_to_what_the_copy_had(
+    fn the_log_leads_to_what_the_replica_had(
         steps in prop::collection::vec((0u8..6, any::<u8>(), any::<prop::sample::Index>()), 1..40),
         saved in prop::option::of(any::<prop::sample::Index>()),
     ) {
-        let (mut log, mut records) = (Vec::<Entry>::new(), vec![begin(Origin::Empty(Shape::FIRST))]);
+        let (mut log, mut records) = (Vec::<Entry>::new(), vec![begin(Origin::Empty(KeyspaceShape::FIRST))]);
         let (mut term, mut committed) = (1, 0);
         for (kind, value, at) in steps {
             if kind == 0 && log.len() > committed {
@@ -149,7 +149,7 @@ proptest! {
 
 /// A node may stop while a script's entry is in flight, with its effects already in the items.
 #[test]
-fn changes_that_were_there_early_are_not_repeated() {
+fn speculative_effects_are_not_replayed() {
     let log: Vec<Entry> = (2..5).map(|index| entry(1, index, index as u8)).collect();
     let mut early = log[1].clone();
     let Payload::Normal(mutations) = &mut early.payload else { unreachable!() };
@@ -177,7 +177,7 @@ fn entries_of_an_earlier_start_are_not_mixed_with_those_that_replace_them() {
     let gap = Record { body: body.to_vec(), ..record(RecordKind::Gap, 3, None) };
     assert!(Replay::is_beyond(&gap, progress(2, Some(old[3].log_id))));
     assert!(!Replay::is_beyond(&gap, progress(2, Some(new[1].log_id))));
-    let mut records = vec![begin(Origin::Empty(Shape::FIRST))];
+    let mut records = vec![begin(Origin::Empty(KeyspaceShape::FIRST))];
     records.extend(old.iter().map(logged).chain([gap]).chain(new[2..].iter().map(logged)));
     let outcome = |log: &[Entry], is_complete| {
         let partition = applied(log);
@@ -191,10 +191,10 @@ fn entries_of_an_earlier_start_are_not_mixed_with_those_that_replace_them() {
 }
 
 #[test]
-fn a_copy_is_followed_up_to_the_first_thing_that_is_missing() {
+fn a_replica_is_followed_up_to_the_first_thing_that_is_missing() {
     let log: Vec<Entry> = (2..6).map(|index| entry(1, index, index as u8)).collect();
     let entries: Vec<_> = log.iter().map(|entry| record(RecordKind::Entry, entry.log_id.index, Some(entry))).collect();
-    let begun = begin(Origin::Empty(Shape::FIRST));
+    let begun = begin(Origin::Empty(KeyspaceShape::FIRST));
     let after = |count: usize| {
         let partition = applied(&log[..count]);
         let digest = partition.lock().keyspace.digest();

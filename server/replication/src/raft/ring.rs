@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_let_go_in_order_is_used_again() {
+    fn chunks_freed_in_order_are_reused() {
         let mut ring = Ring::default();
         let mut log = VecDeque::new();
         for number in 0..100_000u32 {

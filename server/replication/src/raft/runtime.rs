@@ -22,9 +22,9 @@ const TICK_PERIOD: Duration = Duration::from_millis(50);
 /// openraft's tokio runtime, except that `sleep_until` wakes up on the process-wide timer tick. openraft uses it for
 /// its own ticks and nothing else.
 #[derive(Debug)]
-pub struct BeatRuntime(TokioRuntime);
+pub struct AlignedTickRuntime(TokioRuntime);
 
-impl AsyncRuntime for BeatRuntime {
+impl AsyncRuntime for AlignedTickRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -51,7 +51,7 @@ impl AsyncRuntime for BeatRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        tokio::time::sleep_until(clock::beat_after(deadline - Self::Instant::now(), TICK_PERIOD))
+        tokio::time::sleep_until(clock::timer_tick_after(deadline - Self::Instant::now(), TICK_PERIOD))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {

@@ -2,20 +2,20 @@
 
 use super::recorder::{Origin, Recorder};
 use super::replay::Replay;
+use crate::partition::maintenance::Maintenance;
 use crate::partition::testing::encode_in;
-use crate::partition::upkeep::Upkeep;
-use crate::partition::{Arranged, Partition, Role, Room};
+use crate::partition::{MemoryBudget, MergeOutcome, Partition, Role};
 use larder_base::clock::{ms_of, tick, tick_of};
-use larder_base::ids::{CopyId, DatabaseNo, Incarnation, NodeNo, PartitionId};
-use larder_base::layout::Layout;
-use larder_base::level::Level;
-use larder_base::world::World;
-use larder_engine::exec::block;
-use larder_engine::exec::block::BlockReader;
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{DatabaseNo, Incarnation, NodeNo, PartitionId, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::exec::run::run_one;
 use larder_engine::scripting::scripts::Scripts;
-use larder_keyspace::{EvictionPolicy, HashSeed, LfuParameters, Scope, Shape, ValueRef};
-use larder_persist::wal::{Journal, SyncMode, segments};
+use larder_keyspace::{EvictionPolicy, HashSeed, KeyspaceShape, LfuParameters, Scope, ValueRef};
+use larder_persist::wal::{SyncMode, Wal, segments};
 use larder_protocol::{ReplyBuffer, slot_of};
 use larder_telemetry::Stats;
 use proptest::prelude::*;
@@ -81,26 +81,27 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 struct Node {
     partitions: Arc<[Arc<Partition>]>,
-    upkeep: Arc<Upkeep>,
-    layout: Layout,
+    maintenance: Arc<Maintenance>,
+    layout: PartitionMapEpoch,
     seed: u64,
 }
 
 impl Node {
-    fn new(journal: &Arc<Journal>) -> Self {
+    fn new(wal: &Arc<Wal>) -> Self {
         let partition = |id| Arc::new(Partition::new(PartitionId(id), SEED, Role::Solo));
         let partitions: Arc<[Arc<Partition>]> = (0..PARTITIONS).map(partition).collect();
-        let me = CopyId { node: NodeNo(1), incarnation: Incarnation(1) };
+        let me = ReplicaId { node: NodeNo(1), incarnation: Incarnation(1) };
         for partition in partitions.iter() {
             partition.set_siblings(&partitions);
-            partition.know_scripts(&Arc::new(Scripts::default()));
-            let recorder = Recorder::new(Arc::clone(journal), partition.id(), 1, me);
-            let (first, log) = recorder.begin_solo(Origin::Empty(Shape::FIRST));
+            partition.set_scripts(&Arc::new(Scripts::default()));
+            let recorder = Recorder::new(Arc::clone(wal), partition.id(), 1, me);
+            let (first, log) = recorder.begin_solo(Origin::Empty(KeyspaceShape::FIRST));
             let mut state = partition.lock();
-            (state.applied, state.solo_log, state.level) = (Some(first), Some(log), Level::NEWEST);
+            (state.applied, state.solo_log, state.level) = (Some(first), Some(log), FeatureLevel::NEWEST);
         }
-        let upkeep = Upkeep::new(Arc::clone(&partitions), Room::new(&partitions), Arc::new(Stats::new(0)));
-        Self { partitions, upkeep, layout: Layout(0), seed: 0 }
+        let maintenance =
+            Maintenance::new(Arc::clone(&partitions), MemoryBudget::new(&partitions), Arc::new(Stats::new(0)));
+        Self { partitions, maintenance, layout: PartitionMapEpoch(0), seed: 0 }
     }
 
     fn run(&mut self, partition: PartitionId, database: u16, commands: &[Vec<&str>], scope: Scope) {
@@ -108,8 +109,8 @@ impl Node {
         let mut state = self.partitions[partition.index()].lock();
         for command in commands {
             self.seed += 1;
-            let block = block::with_scope(&encode_in(DatabaseNo(database), command), scope).unwrap();
-            let mut reader = BlockReader::new(&block);
+            let block = encoded_batch::with_scope(&encode_in(DatabaseNo(database), command), scope).unwrap();
+            let mut reader = BatchReader::new(&block);
             let command = reader.next_command().unwrap().unwrap();
             let run = command.spec.handler.data().unwrap();
             let context = state.context(ms_of(now), now + self.seed % 5, command.options, self.seed);
@@ -122,26 +123,26 @@ impl Node {
             Step::Run(key, database, commands) => {
                 let key = KEYS[*key];
                 let own = PartitionId::of_slot(slot_of(key.as_bytes()), PARTITIONS);
-                let partition = if self.layout.is_together() { PartitionId(0) } else { own };
+                let partition = if self.layout.is_merged() { PartitionId(0) } else { own };
                 let with_key = |command: &[&'static str]| {
                     command.iter().map(|word| if *word == "K" { key } else { word }).collect()
                 };
                 let commands: Vec<_> = commands.iter().map(|at| with_key(COMMANDS[*at])).collect();
                 self.run(partition, *database, &commands, Scope::Own);
             }
-            Step::RunTogether(at) if self.layout.is_together() => {
+            Step::RunTogether(at) if self.layout.is_merged() => {
                 self.run(PartitionId(0), 0, &[TOGETHER[*at].to_vec()], Scope::All);
             }
             Step::RunTogether(_) => {}
             Step::Tend(evicts) => {
                 let limit_bytes = if *evicts { 1 } else { 0 };
-                self.upkeep.configure(limit_bytes, EvictionPolicy::AllKeysLru, LfuParameters::default());
-                self.upkeep.look();
+                self.maintenance.configure(limit_bytes, EvictionPolicy::AllKeysLru, LfuParameters::default());
+                self.maintenance.run_pass();
             }
             Step::Arrange => {
-                self.layout = self.layout.towards(!self.layout.is_together());
+                self.layout = self.layout.towards(!self.layout.is_merged());
                 let arranged = Partition::arrange_alone(&self.partitions, self.layout, || {});
-                assert!(matches!(arranged, Arranged::Done));
+                assert!(matches!(arranged, MergeOutcome::Done));
             }
         }
     }
@@ -153,20 +154,20 @@ proptest! {
     #[test]
     fn the_log_leads_to_the_same_items(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open_after(&larder_persist::wal::Survey::take(dir.path(), Some(0), None).unwrap(), SyncMode::Never, false).unwrap();
-        let mut node = Node::new(&journal);
+        let wal = Wal::open_after(&larder_persist::wal::WalSurvey::take(dir.path(), Some(0), None).unwrap(), SyncMode::Never, false).unwrap();
+        let mut node = Node::new(&wal);
         steps.iter().for_each(|step| node.step(step));
-        journal.write();
+        wal.write();
         let records: Vec<_> = segments(dir.path())
             .unwrap()
             .iter()
             .flat_map(|segment| segment.records().unwrap())
             .map(Result::unwrap)
             .collect();
-        let mut replay = Replay::new(World::default(), SEED, PARTITIONS, false);
-        records.iter().for_each(|record| replay.look(record));
+        let mut replay = Replay::new(Env::default(), SEED, PARTITIONS, false);
+        records.iter().for_each(|record| replay.scan_record(record));
         replay.begin_again().unwrap();
-        records.into_iter().for_each(|record| replay.repeat(record).unwrap());
+        records.into_iter().for_each(|record| replay.replay_record(record).unwrap());
         let ended = replay.end().unwrap().into_iter().map(|one| (one.partition, one.progress, one.is_complete));
 let ended: Vec<_> = ended.collect();
         prop_assert_eq!(ended.len(), usize::from(PARTITIONS));
@@ -182,15 +183,15 @@ let ended: Vec<_> = ended.collect();
 }
 
 #[test]
-fn reads_choose_anew_each_time() {
+fn each_read_gets_a_new_seed() {
     let dir = tempfile::tempdir().unwrap();
-    let journal = Journal::open_after(
-        &larder_persist::wal::Survey::take(dir.path(), Some(0), None).unwrap(),
+    let wal = Wal::open_after(
+        &larder_persist::wal::WalSurvey::take(dir.path(), Some(0), None).unwrap(),
         SyncMode::Never,
         false,
     )
     .unwrap();
-    let mut node = Node::new(&journal);
+    let mut node = Node::new(&wal);
     // Stores how many different members nine choices have led to.
     let script = "for i = 1, 99 do redis.call('sadd', KEYS[1], i) end local seen, count = {}, 0 for i = 1, 9 do \
                   local member = redis.call('srandmember', KEYS[1]) if not seen[member] then count = count + 1 end \
@@ -201,24 +202,24 @@ fn reads_choose_anew_each_time() {
         ValueRef::String(count) => assert!(count[0] > b'4', "{count:?}"),
         other => panic!("{other:?}"),
     }
-    let mut seed = |seed| state.context(5_000, tick_of(5_000), block::CommandOptions::default(), seed).seed;
+    let mut seed = |seed| state.context(5_000, tick_of(5_000), encoded_batch::CommandOptions::default(), seed).seed;
     assert_ne!(seed(1), seed(2), "reads of a transaction have the same time");
 }
 
 /// Time keeps advancing when the wall clock is set back.
 #[test]
-fn what_is_to_be_gone_soon_does_not_wait_for_the_wall_clock() {
+fn expiry_continues_when_the_wall_clock_is_set_back() {
     let dir = tempfile::tempdir().unwrap();
-    let journal = Journal::open_after(
-        &larder_persist::wal::Survey::take(dir.path(), Some(0), None).unwrap(),
+    let wal = Wal::open_after(
+        &larder_persist::wal::WalSurvey::take(dir.path(), Some(0), None).unwrap(),
         SyncMode::Never,
         false,
     )
     .unwrap();
-    let node = Node::new(&journal);
+    let node = Node::new(&wal);
     let mut state = node.partitions[0].lock();
     state.clock = 10_000;
-    let mut now = || state.context(5_000, tick_of(5_000), block::CommandOptions::default(), 1).now;
+    let mut now = || state.context(5_000, tick_of(5_000), encoded_batch::CommandOptions::default(), 1).now;
     let first = now();
     assert!(first >= 10_000);
     while now() < first + 2 {

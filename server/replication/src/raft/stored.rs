@@ -4,13 +4,13 @@ use super::codec::{Decoded, Malformed, Reader, WriteMessage};
 use super::log::entry_bytes;
 use super::types::Vote;
 use crate::partition::entry::{Entry, LogId, Payload, SnapshotMeta, StoredMembership};
-use crate::partition::{EarlyEntry, arrange};
+use crate::partition::{SpeculativeEntry, merge};
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_base::ids::CopyId;
+use larder_base::ids::ReplicaId;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct RaftState {
-    pub copy: CopyId,
+    pub replica: ReplicaId,
     pub vote: Option<Vote>,
     /// The last entry that the items contain. It is committed.
     pub applied: LogId,
@@ -24,7 +24,7 @@ pub struct RaftState {
 
 /// The number of `tail` entries that can be applied to items with the speculative effects of `early`. `None` if all
 /// can.
-pub(super) fn divergence(early: Option<EarlyEntry>, tail: &[Entry]) -> Option<usize> {
+pub(super) fn divergence(early: Option<SpeculativeEntry>, tail: &[Entry]) -> Option<usize> {
     let early = early?;
     let is_own = |entry: &Entry| entry.log_id.leader_id == early.leader_id;
     let at = tail.iter().position(|entry| !is_own(entry) || matches!(entry.payload, Payload::Normal(_)))?;
@@ -43,9 +43,9 @@ impl RaftState {
     }
 
     /// The part of the tail that a new generation can begin with. It needs no other partition, and no other items.
-    pub fn applicable(&self, early: Option<EarlyEntry>) -> &[Entry] {
+    pub fn applicable(&self, early: Option<SpeculativeEntry>) -> &[Entry] {
         let tail = &self.tail()[..divergence(early, self.tail()).unwrap_or(self.tail().len())];
-        &tail[..tail.iter().take_while(|entry| arrange::due(entry).is_none()).count()]
+        &tail[..tail.iter().take_while(|entry| merge::ordered_epoch(entry).is_none()).count()]
     }
 
     /// Drops the oldest applied entries, until the log takes at most `bytes` or none is left.
@@ -63,7 +63,7 @@ impl RaftState {
     /// Encodes it in parts, so that a long log is not in memory twice.
     pub fn encode(&self) -> impl Iterator<Item = BytesMut> {
         let mut head = BytesMut::new();
-        head.put_u64_le(self.copy.pack());
+        head.put_u64_le(self.replica.pack());
         head.put_optional_vote(self.vote.as_ref());
         head.put_snapshot_meta(&SnapshotMeta {
             last_log_id: Some(self.applied),
@@ -82,10 +82,10 @@ impl RaftState {
     /// If the bytes are no such state.
     pub fn decode(bytes: Bytes) -> Decoded<Self> {
         let mut reader = Reader(bytes);
-        let (copy, vote) = (CopyId::unpack(reader.u64()?), reader.optional_vote()?);
+        let (replica, vote) = (ReplicaId::unpack(reader.u64()?), reader.optional_vote()?);
         let SnapshotMeta { last_log_id, last_membership: membership } = reader.snapshot_meta()?;
         let (applied, purged) = (last_log_id.ok_or(Malformed)?, reader.log_id()?);
-        let mut state = Self { copy, vote, applied, membership, purged, entries: Vec::new() };
+        let mut state = Self { replica, vote, applied, membership, purged, entries: Vec::new() };
         while !reader.0.is_empty() {
             let entry = reader.entry()?;
             if Some(entry.log_id.index) != state.last().index.checked_add(1) {
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
     use crate::partition::entry::{LeaderId, Mutations};
     use crate::partition::testing::encode;
-    use larder_base::level::Level;
+    use larder_base::feature_level::FeatureLevel;
 
     fn id(term: u64, index: u64) -> LogId {
         LogId { leader_id: LeaderId { term, node_id: 1 }, index }
@@ -111,13 +111,21 @@ mod tests {
     /// One whose seed is its index.
     fn entry(term: u64, index: u64) -> Entry {
         let blocks = vec![encode(&["set", "k", "v"])];
-        let mutations = Mutations { tick: 1, seed: index, expects: None, limits: None, level: Level::NEWEST, blocks };
+        let mutations =
+            Mutations { tick: 1, seed: index, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks };
         Entry { log_id: id(term, index), payload: Payload::Normal(mutations.into()) }
     }
 
     fn state(entries: Vec<Entry>) -> RaftState {
-        let (copy, vote) = (CopyId::unpack(7), Some(Vote { leader_id: id(3, 0).leader_id, committed: true }));
-        RaftState { copy, vote, applied: id(1, 5), membership: StoredMembership::default(), purged: id(1, 3), entries }
+        let (replica, vote) = (ReplicaId::unpack(7), Some(Vote { leader_id: id(3, 0).leader_id, committed: true }));
+        RaftState {
+            replica,
+            vote,
+            applied: id(1, 5),
+            membership: StoredMembership::default(),
+            purged: id(1, 3),
+            entries,
+        }
     }
 
     #[test]
@@ -135,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_tail_does_not_apply_to_the_effects_of_a_lost_script() {
-        let early = |seed| Some(EarlyEntry { leader_id: id(1, 0).leader_id, seed });
+        let early = |seed| Some(SpeculativeEntry { leader_id: id(1, 0).leader_id, seed });
         let blank = |term| Entry { log_id: id(term, 6), payload: Payload::Blank };
         let applicable =
             |early, sixth, term| state(vec![entry(1, 4), entry(1, 5), sixth, entry(term, 7)]).applicable(early).len();

@@ -1,18 +1,18 @@
 //! Groups of three replicas in one process, over channels in the place of sockets.
 
-use super::Pace;
+use super::SnapshotThrottle;
 use super::codec::Reader;
 use super::network::Kind;
-use super::runtime::BeatRuntime;
+use super::runtime::AlignedTickRuntime;
 use super::*;
+use crate::partition::maintenance::Maintenance;
 use crate::partition::testing::{encode, partition};
-use crate::partition::upkeep::Upkeep;
-use crate::partition::{ANY_TERM, Partition, Role, Room, Share, ShareOutcome};
+use crate::partition::{ANY_TERM, MemoryBudget, Partition, Role, SubBatch, SubBatchOutcome};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock;
-use larder_base::ids::{CopyId, Incarnation, NodeNo};
-use larder_base::world::World;
+use larder_base::env::Env;
+use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
 use larder_engine::spec::table;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-pub(super) type TokioGroup = Group<BeatRuntime>;
+pub(super) type TokioGroup = Group<AlignedTickRuntime>;
 
 /// Delivers at once to the groups that are attached.
 #[derive(Default)]
@@ -71,7 +71,7 @@ impl GroupRpc for Port {
             }
             let mut reader = Reader(body);
             let (_, generation, from, to, kind) = read_address(&mut reader).expect("our own messages decode");
-            if (group.generation(), group.copy()) != (generation, to) {
+            if (group.generation(), group.replica()) != (generation, to) {
                 return Ok(refusal());
             }
             let answer = tokio::time::timeout(timeout, group.handle(kind, from, reader)).await;
@@ -84,21 +84,21 @@ impl GroupRpc for Port {
     }
 }
 
-pub(super) fn copy(node: u32, incarnation: u32) -> CopyId {
-    CopyId { node: NodeNo(node), incarnation: Incarnation(incarnation) }
+pub(super) fn replica(node: u32, incarnation: u32) -> ReplicaId {
+    ReplicaId { node: NodeNo(node), incarnation: Incarnation(incarnation) }
 }
 
 fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
-    let room = Arc::new(Room::default());
+    let room = Arc::new(MemoryBudget::default());
     // A limit so high that nothing is evicted. Without one, followers would not be notified of reads.
     room.set_limit_bytes(1 << 40);
     Arc::new(GroupHost {
-        pace: Pace::default(),
-        journal: OnceLock::new(),
+        pace: SnapshotThrottle::default(),
+        wal: OnceLock::new(),
         saves_at_stop: false.into(),
         full_disks: Default::default(),
         diverged: Default::default(),
-        world: World::default(),
+        env: Env::default(),
         roles_changed: Notify::new(),
         rpc: Arc::new(Port(Arc::downgrade(wire))),
         timing: Timing::default(),
@@ -107,7 +107,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
     })
 }
 
-pub(super) async fn start(wire: &Arc<Wire>, me: CopyId, partition: Arc<Partition>, how: Start) -> Arc<TokioGroup> {
+pub(super) async fn start(wire: &Arc<Wire>, me: ReplicaId, partition: Arc<Partition>, how: Start) -> Arc<TokioGroup> {
     let group = Group::start(host(wire), partition, 1, me, how).await.expect("a replica starts");
     wire.groups.lock().insert(me.node, Arc::clone(&group));
     let sampled = Arc::clone(&group);
@@ -121,18 +121,18 @@ pub(super) async fn start(wire: &Arc<Wire>, me: CopyId, partition: Arc<Partition
 }
 
 /// A group of three replicas.
-async fn three_copies(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
+async fn three_replicas(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
     let mut groups = Vec::new();
     for node in 1..=3 {
-        groups.push(start(wire, copy(node, 1), partition(Role::Absent), Start::Empty).await);
+        groups.push(start(wire, replica(node, 1), partition(Role::Absent), Start::Empty).await);
     }
-    groups[0].raft().initialize(BTreeSet::from([1, 2, 3].map(|node| copy(node, 1).pack()))).await.unwrap();
+    groups[0].raft().initialize(BTreeSet::from([1, 2, 3].map(|node| replica(node, 1).pack()))).await.unwrap();
     groups
 }
 
-pub(super) async fn propose(partition: &Partition, command: &[&str]) -> ShareOutcome {
+pub(super) async fn propose(partition: &Partition, command: &[&str]) -> SubBatchOutcome {
     let (done, outcome) = oneshot::channel();
-    partition.propose(Share {
+    partition.propose(SubBatch {
         block: encode(command),
         count: 1,
         grows: true,
@@ -142,7 +142,7 @@ pub(super) async fn propose(partition: &Partition, command: &[&str]) -> ShareOut
         term_max: ANY_TERM,
         done,
     });
-    outcome.await.unwrap_or(ShareOutcome::Uncertain)
+    outcome.await.unwrap_or(SubBatchOutcome::Uncertain)
 }
 
 pub(super) async fn until<T>(mut condition: impl FnMut() -> Option<T>) -> T {
@@ -165,7 +165,7 @@ fn value(partition: &Partition, key: &str) -> Option<Vec<u8>> {
 async fn write(groups: &[Arc<TokioGroup>], key: &str, text: &str) -> Arc<TokioGroup> {
     loop {
         for group in groups.iter().filter(|group| group.leads()) {
-            if let ShareOutcome::Applied(replies) = propose(group.partition(), &["set", key, text]).await {
+            if let SubBatchOutcome::Applied(replies) = propose(group.partition(), &["set", key, text]).await {
                 assert_eq!(replies.get(0), b"+OK\r\n");
                 return Arc::clone(group);
             }
@@ -175,19 +175,19 @@ async fn write(groups: &[Arc<TokioGroup>], key: &str, text: &str) -> Arc<TokioGr
 }
 
 #[tokio::test]
-async fn an_answered_write_is_on_every_copy_and_survives_its_leader() {
+async fn an_acknowledged_write_is_on_every_replica_and_survives_its_leader() {
     let wire = Arc::new(Wire::default());
-    let mut groups = three_copies(&wire).await;
+    let mut groups = three_replicas(&wire).await;
     let leader = write(&groups, "a", "1").await;
     until(|| leader.partition().lease_holds(clock::boot_ns()).then_some(())).await;
     assert_eq!(leader.partition().lock().role, Role::Leader);
     for group in &groups {
         until(|| (value(group.partition(), "a") == Some(b"1".to_vec())).then_some(())).await;
     }
-    wire.groups.lock().remove(&leader.copy().node);
+    wire.groups.lock().remove(&leader.replica().node);
     leader.stop().await;
     assert!(!leader.partition().lease_holds(clock::boot_ns()));
-    groups.retain(|group| group.copy() != leader.copy());
+    groups.retain(|group| group.replica() != leader.replica());
     let next = write(&groups, "b", "2").await;
     assert_eq!(value(next.partition(), "a"), Some(b"1".to_vec()));
     for group in groups {
@@ -196,11 +196,11 @@ async fn an_answered_write_is_on_every_copy_and_survives_its_leader() {
 }
 
 #[tokio::test]
-async fn who_leads_is_told_at_once() {
+async fn a_new_leader_is_announced_at_once() {
     let wire = Arc::new(Wire::default());
     let host = host(&wire);
     let group: Arc<TokioGroup> =
-        Group::start(Arc::clone(&host), partition(Role::Solo), 1, copy(1, 1), Start::Alone).await.unwrap();
+        Group::start(Arc::clone(&host), partition(Role::Solo), 1, replica(1, 1), Start::Alone).await.unwrap();
     until(|| (group.partition().lock().role == Role::Leader).then_some(())).await;
     tokio::time::timeout(Duration::from_secs(60), host.roles_changed.notified())
         .await
@@ -211,18 +211,19 @@ async fn who_leads_is_told_at_once() {
 /// Live replicas are sealed before a new generation starts. A sealed replica accepts nothing more and grants no vote,
 /// so its report about its log stays true. The replica with the greatest last entry has all acknowledged writes.
 #[tokio::test]
-async fn a_sealed_copy_takes_no_part_and_keeps_what_it_has() {
+async fn a_sealed_replica_takes_no_part_and_keeps_what_it_has() {
     let wire = Arc::new(Wire::default());
-    let groups = three_copies(&wire).await;
+    let groups = three_replicas(&wire).await;
     let leader = write(&groups, "a", "1").await;
     assert!(leader.standing().leads_on && !leader.standing().sealed);
-    let (laggard, other) = match groups.iter().filter(|group| group.copy() != leader.copy()).collect::<Vec<_>>()[..] {
+    let (laggard, other) = match groups.iter().filter(|group| group.replica() != leader.replica()).collect::<Vec<_>>()[..]
+    {
         [one, other] => (Arc::clone(one), Arc::clone(other)),
         _ => unreachable!("three copies"),
     };
     assert!(laggard.seal().await && laggard.seal().await, "once more does no harm");
     let before = laggard.standing();
-    assert!(before.sealed && before.configs == [[copy(1, 1), copy(2, 1), copy(3, 1)]]);
+    assert!(before.sealed && before.configs == [[replica(1, 1), replica(2, 1), replica(3, 1)]]);
     let leader = write(&[leader, Arc::clone(&other)], "b", "2").await;
     assert_eq!(laggard.standing(), before);
     assert!(leader.standing().last > before.last);
@@ -230,7 +231,7 @@ async fn a_sealed_copy_takes_no_part_and_keeps_what_it_has() {
     assert!(!leader.leads() && !leader.partition().lease_holds(clock::boot_ns()));
     assert!(matches!(leader.partition().lock().role, Role::Follower(None)));
     let last = leader.standing().last;
-    assert!(matches!(propose(leader.partition(), &["set", "c", "3"]).await, ShareOutcome::Refused(_)));
+    assert!(matches!(propose(leader.partition(), &["set", "c", "3"]).await, SubBatchOutcome::Refused(_)));
     assert!(other.seal().await);
     assert_eq!(leader.standing().last, last);
     let furthest = groups.iter().max_by_key(|group| group.standing().last).unwrap();
@@ -240,9 +241,9 @@ async fn a_sealed_copy_takes_no_part_and_keeps_what_it_has() {
 }
 
 #[tokio::test]
-async fn on_a_long_way_entries_follow_each_other() {
+async fn entries_are_pipelined_on_a_slow_link() {
     let wire = Arc::new(Wire::default());
-    let groups = three_copies(&wire).await;
+    let groups = three_replicas(&wire).await;
     let leader = write(&groups, "a", "1").await;
     wire.lag_ms.store(20, Ordering::Relaxed);
     let over = Arc::new(AtomicBool::new(false));
@@ -272,7 +273,7 @@ async fn on_a_long_way_entries_follow_each_other() {
 #[tokio::test]
 async fn no_write_is_left_uncertain_by_transfers() {
     let wire = Arc::new(Wire::default());
-    let groups = three_copies(&wire).await;
+    let groups = three_replicas(&wire).await;
     write(&groups, "a", "1").await;
     // With this delay, votes overtake acknowledgements.
     wire.lag_ms.store(20, Ordering::Relaxed);
@@ -286,8 +287,8 @@ async fn no_write_is_left_uncertain_by_transfers() {
                 while !over.load(Ordering::Relaxed) {
                     for group in groups.iter().filter(|group| group.leads()) {
                         match propose(group.partition(), &["set", &key, "value"]).await {
-                            ShareOutcome::Applied(_) => applied += 1,
-                            ShareOutcome::Refused(_) => {}
+                            SubBatchOutcome::Applied(_) => applied += 1,
+                            SubBatchOutcome::Refused(_) => {}
                             other => panic!("{other:?}"),
                         }
                     }
@@ -299,8 +300,8 @@ async fn no_write_is_left_uncertain_by_transfers() {
         .collect();
     for turn in 0..20 {
         let leader = until(|| groups.iter().find(|group| group.leads())).await;
-        let heir = groups[(turn + 1) % 3].copy();
-        if heir != leader.copy() && leader.transfer(heir).await.is_ok() {
+        let heir = groups[(turn + 1) % 3].replica();
+        if heir != leader.replica() && leader.transfer(heir).await.is_ok() {
             until(|| (!leader.leads()).then_some(())).await;
         }
         write(&groups, "between", "1").await;
@@ -315,7 +316,7 @@ async fn no_write_is_left_uncertain_by_transfers() {
 }
 
 /// Changes the voters, starting from the membership in force, as soon as there is a settled one.
-pub(super) async fn change_voters(group: &TokioGroup, target: &BTreeSet<CopyId>) {
+pub(super) async fn change_voters(group: &TokioGroup, target: &BTreeSet<ReplicaId>) {
     let (settled, _) = until(|| group.settled()).await;
     group.change_voters((settled.leader_id.term, settled.index), target, false, Duration::from_secs(20)).await.unwrap();
 }
@@ -329,11 +330,11 @@ async fn a_solo_partition_becomes_a_group_with_all_it_holds() {
         let key = format!("key{number}");
         solo.lock().keyspace.set_string(key.as_bytes(), b"value", larder_keyspace::Deadline::Clear, touch);
     }
-    let first = start(&wire, copy(1, 1), Arc::clone(&solo), Start::Alone).await;
+    let first = start(&wire, replica(1, 1), Arc::clone(&solo), Start::Alone).await;
     write(&[Arc::clone(&first)], "during", "1").await;
-    let second = start(&wire, copy(2, 1), partition(Role::Absent), Start::Empty).await;
-    let third = start(&wire, copy(3, 4), partition(Role::Absent), Start::Empty).await;
-    let target = BTreeSet::from([copy(1, 1), copy(2, 1), copy(3, 4)]);
+    let second = start(&wire, replica(2, 1), partition(Role::Absent), Start::Empty).await;
+    let third = start(&wire, replica(3, 4), partition(Role::Absent), Start::Empty).await;
+    let target = BTreeSet::from([replica(1, 1), replica(2, 1), replica(3, 4)]);
     change_voters(&first, &target).await;
     assert_eq!(first.voters(), (target, false));
     let digest = first.partition().lock().keyspace.digest();
@@ -341,8 +342,8 @@ async fn a_solo_partition_becomes_a_group_with_all_it_holds() {
         until(|| (group.partition().lock().keyspace.digest() == digest).then_some(())).await;
     }
     // The first is drained: it hands over, then the new leader removes it.
-    let rest = BTreeSet::from([copy(2, 1), copy(3, 4)]);
-    first.transfer(copy(2, 1)).await.unwrap();
+    let rest = BTreeSet::from([replica(2, 1), replica(3, 4)]);
+    first.transfer(replica(2, 1)).await.unwrap();
     until(|| second.leads().then_some(())).await;
     change_voters(&second, &rest).await;
     first.stop().await;
@@ -353,10 +354,10 @@ async fn a_solo_partition_becomes_a_group_with_all_it_holds() {
 #[tokio::test]
 async fn a_change_that_was_called_off_does_not_happen() {
     let wire = Arc::new(Wire::default());
-    let first = start(&wire, copy(1, 1), partition(Role::Solo), Start::Alone).await;
+    let first = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
     let (settled, voters) = until(|| first.settled()).await;
     let expected = (settled.leader_id.term, settled.index);
-    let dead = BTreeSet::from([copy(1, 1), copy(2, 1)]);
+    let dead = BTreeSet::from([replica(1, 1), replica(2, 1)]);
     let waiting = {
         let (first, dead) = (Arc::clone(&first), dead.clone());
         tokio::spawn(async move { first.change_voters(expected, &dead, false, Duration::from_secs(60)).await })
@@ -372,8 +373,8 @@ async fn a_change_that_was_called_off_does_not_happen() {
     assert_eq!(late, Err(MembershipError::Unexpected));
     assert_eq!(first.settled().map(|(id, _)| id), Some(off));
     // Other replicas can still join.
-    let second = start(&wire, copy(2, 2), partition(Role::Absent), Start::Empty).await;
-    change_voters(&first, &BTreeSet::from([copy(1, 1), copy(2, 2)])).await;
+    let second = start(&wire, replica(2, 2), partition(Role::Absent), Start::Empty).await;
+    change_voters(&first, &BTreeSet::from([replica(1, 1), replica(2, 2)])).await;
     write(&[Arc::clone(&first)], "after", "1").await;
     first.stop().await;
     second.stop().await;
@@ -381,14 +382,14 @@ async fn a_change_that_was_called_off_does_not_happen() {
 
 /// A leader that is left as the only voter answers reads alone again, however long ago others last answered it.
 #[tokio::test]
-async fn who_is_left_alone_keeps_its_lease() {
+async fn a_sole_voter_keeps_its_lease() {
     let wire = Arc::new(Wire::default());
-    let first = start(&wire, copy(1, 1), partition(Role::Solo), Start::Alone).await;
+    let first = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
     until(|| first.leads().then_some(())).await;
-    let second = start(&wire, copy(2, 1), partition(Role::Absent), Start::Empty).await;
-    change_voters(&first, &BTreeSet::from([copy(1, 1), copy(2, 1)])).await;
+    let second = start(&wire, replica(2, 1), partition(Role::Absent), Start::Empty).await;
+    change_voters(&first, &BTreeSet::from([replica(1, 1), replica(2, 1)])).await;
     apply(&first, &["set", "key", "value"]).await;
-    change_voters(&first, &BTreeSet::from([copy(1, 1)])).await;
+    change_voters(&first, &BTreeSet::from([replica(1, 1)])).await;
     second.stop().await;
     let stopped_ns = clock::boot_ns();
     // Later than any answer of the other replica would allow.
@@ -399,29 +400,29 @@ async fn who_is_left_alone_keeps_its_lease() {
 
 /// Proposes a command until the group has applied it.
 pub(super) async fn apply(group: &TokioGroup, command: &[&str]) {
-    while !matches!(propose(group.partition(), command).await, ShareOutcome::Applied(_)) {
+    while !matches!(propose(group.partition(), command).await, SubBatchOutcome::Applied(_)) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// Runs maintenance for a replica's partition until dropped.
-fn upkeep(partition: &Arc<Partition>) -> Arc<Upkeep> {
+fn maintenance(partition: &Arc<Partition>) -> Arc<Maintenance> {
     let partitions: Arc<[Arc<Partition>]> = Arc::new([Arc::clone(partition)]);
-    let (room, stats) = (Room::new(&partitions), Arc::new(Stats::new(table::named().len())));
-    let upkeep = Upkeep::new(partitions, room, stats);
-    tokio::spawn(Arc::clone(&upkeep).run());
-    upkeep
+    let (room, stats) = (MemoryBudget::new(&partitions), Arc::new(Stats::new(table::named().len())));
+    let maintenance = Maintenance::new(partitions, room, stats);
+    tokio::spawn(Arc::clone(&maintenance).run());
+    maintenance
 }
 
 /// Expired fields of hashes are removed from every replica by entries of the leader, in slices, without any client's
 /// request.
 #[tokio::test]
-async fn due_fields_leave_every_copy() {
+async fn expired_fields_leave_every_replica() {
     let wire = Arc::new(Wire::default());
-    let first = start(&wire, copy(1, 1), partition(Role::Solo), Start::Alone).await;
+    let first = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
     until(|| first.leads().then_some(())).await;
-    let second = start(&wire, copy(2, 1), partition(Role::Absent), Start::Empty).await;
-    let third = start(&wire, copy(3, 1), partition(Role::Absent), Start::Empty).await;
+    let second = start(&wire, replica(2, 1), partition(Role::Absent), Start::Empty).await;
+    let third = start(&wire, replica(3, 1), partition(Role::Absent), Start::Empty).await;
     for number in 0..700 {
         let field = format!("field:{number}");
         apply(&first, &["hsetex", "large", "px", "1", "fields", "1", &field, "value"]).await;
@@ -429,13 +430,13 @@ async fn due_fields_leave_every_copy() {
     }
     apply(&first, &["hsetex", "small", "px", "1", "fields", "1", "a", "1"]).await;
     apply(&first, &["hsetex", "later", "px", "1000000", "fields", "1", "a", "1"]).await;
-    change_voters(&first, &BTreeSet::from([1, 2, 3].map(|node| copy(node, 1)))).await;
+    change_voters(&first, &BTreeSet::from([1, 2, 3].map(|node| replica(node, 1)))).await;
     let groups = [first, second, third];
-    let kept = groups.each_ref().map(|group| upkeep(group.partition()));
+    let kept = groups.each_ref().map(|group| maintenance(group.partition()));
     for group in &groups {
         until(|| {
             let mut state = group.partition().lock();
-            (state.keyspace.len() == 2 && state.keyspace.due(clock::unix_ms(), 1).is_empty()).then_some(())
+            (state.keyspace.len() == 2 && state.keyspace.expired_keys(clock::unix_ms(), 1).is_empty()).then_some(())
         })
         .await;
     }

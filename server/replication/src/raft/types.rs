@@ -3,13 +3,13 @@
 //!
 //! Generic over openraft's `AsyncRuntime`, so that the same groups run on tokio and in the seeded simulation.
 
-use super::runtime::BeatRuntime;
-use crate::partition::discarded::Discarded;
+use super::runtime::AlignedTickRuntime;
 use crate::partition::entry::{Applied, Entry, LeaderId, Mutations, Payload};
-use crate::partition::share::{Waiting, outcome};
-use crate::partition::{Partition, Refusal, Replies, ShareOutcome};
+use crate::partition::sub_batch::{ReplySlots, outcome};
+use crate::partition::truncated::TruncatedEntry;
+use crate::partition::{Partition, Refusal, Replies, SubBatchOutcome};
 use bytes::Bytes;
-use larder_base::ids::{CopyId, NodeNo};
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::{BoxedErrorSource, InlineBatch};
@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The type configuration of a partition's group.
-pub struct GroupTypes<RT = BeatRuntime>(PhantomData<fn() -> RT>);
+pub struct GroupTypes<RT = AlignedTickRuntime>(PhantomData<fn() -> RT>);
 
 // Written by hand: derives would demand the same traits of `RT`.
 impl<RT> fmt::Debug for GroupTypes<RT> {
@@ -75,7 +75,7 @@ impl<RT: AsyncRuntime> RaftTypeConfig for GroupTypes<RT> {
     type Entry = Entry;
     type AsyncRuntime = RT;
     type Responder<T>
-        = ShareResponder
+        = SubBatchResponder
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -86,8 +86,8 @@ impl<RT: AsyncRuntime> RaftTypeConfig for GroupTypes<RT> {
 }
 
 /// Holds the reply slots of an entry's sub-batches while it is in flight.
-pub struct ShareResponder {
-    waiting: Arc<Waiting>,
+pub struct SubBatchResponder {
+    waiting: Arc<ReplySlots>,
     /// Called once when the entry is finished, whatever its outcome.
     finished: Option<Box<dyn FnOnce() + Send>>,
     /// For a speculatively executed entry: this replica's id, and a flag that is set if the entry is refused while no
@@ -98,17 +98,17 @@ pub struct ShareResponder {
 }
 
 /// How long the sub-batches of a truncated entry wait for their outcome.
-const DISCARDED_WAIT: Duration = Duration::from_secs(3);
+const TRUNCATED_WAIT: Duration = Duration::from_secs(3);
 
-impl ShareResponder {
+impl SubBatchResponder {
     /// A responder for these sub-batches, in the order of the entry's encoded batches.
-    pub fn new(waiting: Vec<oneshot::Sender<ShareOutcome>>, finished: Box<dyn FnOnce() + Send>) -> Self {
-        Self { waiting: Arc::new(Waiting::of(waiting)), finished: Some(finished), refused: None, entry: None }
+    pub fn new(waiting: Vec<oneshot::Sender<SubBatchOutcome>>, finished: Box<dyn FnOnce() + Send>) -> Self {
+        Self { waiting: Arc::new(ReplySlots::of(waiting)), finished: Some(finished), refused: None, entry: None }
     }
 
     /// Marks the entry as speculatively executed by the replica `own`. If it is refused although no other replica
     /// leads, `refused` is set: it must be proposed again.
-    pub fn of_carried_out(mut self, own: u64, refused: &Arc<AtomicBool>) -> Self {
+    pub fn of_speculated(mut self, own: u64, refused: &Arc<AtomicBool>) -> Self {
         self.refused = Some((own, Arc::clone(refused)));
         self
     }
@@ -120,22 +120,22 @@ impl ShareResponder {
     }
 
     /// The reply slots, so that the sub-batches can be answered early if the leader loses its quorum.
-    pub fn waiting(&self) -> &Arc<Waiting> {
+    pub fn waiting(&self) -> &Arc<ReplySlots> {
         &self.waiting
     }
 }
 
-impl Drop for ShareResponder {
+impl Drop for SubBatchResponder {
     fn drop(&mut self) {
         // Dropped without a result: the group has stopped. The entry may be on other replicas.
-        self.waiting.answer_all(|| ShareOutcome::Uncertain);
+        self.waiting.answer_all(|| SubBatchOutcome::Uncertain);
         if let Some(finished) = self.finished.take() {
             finished();
         }
     }
 }
 
-impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> for ShareResponder {
+impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> for SubBatchResponder {
     fn on_complete(mut self, result: T) {
         let result: &dyn Any = &result;
         match result.downcast_ref::<ClientWriteResult<GroupTypes<RT>>>() {
@@ -143,7 +143,7 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
                 // There are no replies if this replica got its items from one that had applied the entry.
                 let mut replies = response.data.0.iter();
                 for done in self.waiting.take() {
-                    let _ = done.send(replies.next().map_or(ShareOutcome::Uncertain, outcome));
+                    let _ = done.send(replies.next().map_or(SubBatchOutcome::Uncertain, outcome));
                 }
             }
             Some(Err(ClientWriteError::ForwardToLeader(forward)))
@@ -151,16 +151,16 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
                     && forward.leader_id.is_none_or(|leader| leader == *own) =>
             {
                 refused.store(true, AtomicOrdering::Release);
-                self.waiting.answer_all(|| ShareOutcome::Uncertain);
+                self.waiting.answer_all(|| SubBatchOutcome::Uncertain);
             }
             // openraft refuses before it appends, so nothing happened.
             Some(Err(ClientWriteError::ForwardToLeader(forward))) => {
                 let leader = leader_of(forward);
-                self.waiting.answer_all(|| ShareOutcome::Refused(Refusal::NotLeader(leader)));
+                self.waiting.answer_all(|| SubBatchOutcome::Refused(Refusal::NotLeader(leader)));
             }
             _ if planted(Bug::LostIsAnsweredOk) => self.waiting.answer_all(|| {
                 let bytes = Bytes::from_static(b"+OK\r\n");
-                ShareOutcome::Applied(Replies {
+                SubBatchOutcome::Applied(Replies {
                     ends: [bytes.len() as u32].into_iter().collect(),
                     bytes,
                     ..Replies::default()
@@ -170,20 +170,20 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
                 if let Some((partition, seed, term)) = self.entry.take() =>
             {
                 let waiting = std::mem::take(&mut self.waiting);
-                let discarded = Discarded { seed, term, waiting: Arc::clone(&waiting) };
-                partition.soon(move |state| state.receipts.discard(discarded));
+                let discarded = TruncatedEntry { seed, term, waiting: Arc::clone(&waiting) };
+                partition.run_or_defer(move |state| state.tracked_requests.discard(discarded));
                 drop(RT::spawn(async move {
-                    RT::sleep(DISCARDED_WAIT).await;
-                    waiting.answer_all(|| ShareOutcome::Uncertain);
+                    RT::sleep(TRUNCATED_WAIT).await;
+                    waiting.answer_all(|| SubBatchOutcome::Uncertain);
                 }));
             }
             // Appended and then truncated or purged: another leader may have committed it.
-            _ => self.waiting.answer_all(|| ShareOutcome::Uncertain),
+            _ => self.waiting.answer_all(|| SubBatchOutcome::Uncertain),
         }
     }
 }
 
 /// The leader's node, if the refusal names one.
 pub fn leader_of<RT: AsyncRuntime>(forward: &ForwardToLeader<GroupTypes<RT>>) -> Option<NodeNo> {
-    forward.leader_id.map(|id| CopyId::unpack(id).node)
+    forward.leader_id.map(|id| ReplicaId::unpack(id).node)
 }

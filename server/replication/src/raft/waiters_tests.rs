@@ -1,15 +1,15 @@
 //! Blocked commands at the leader of a group of three.
 
 use super::Start;
-use super::tests::{TokioGroup, Wire, copy, propose, start, until};
+use super::tests::{TokioGroup, Wire, propose, replica, start, until};
 use crate::partition::testing::partition;
 use crate::partition::waiters::tests::{channel, element, text, ticket, wanted};
-use crate::partition::{Begun, Refusal, Role, ShareOutcome, Ticket};
+use crate::partition::{Refusal, Role, SubBatchOutcome, Ticket, WaitStart};
 use futures::FutureExt;
 use futures::future::ready;
 use larder_base::clock;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
-use larder_base::level::Level;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,9 +18,9 @@ use std::time::Duration;
 async fn three(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
     let mut groups = Vec::new();
     for node in 1..=3 {
-        groups.push(start(wire, copy(node, 1), partition(Role::Absent), Start::Empty).await);
+        groups.push(start(wire, replica(node, 1), partition(Role::Absent), Start::Empty).await);
     }
-    groups[0].raft().initialize(BTreeSet::from([1, 2, 3].map(|node| copy(node, 1).pack()))).await.unwrap();
+    groups[0].raft().initialize(BTreeSet::from([1, 2, 3].map(|node| replica(node, 1).pack()))).await.unwrap();
     groups
 }
 
@@ -64,14 +64,14 @@ async fn a_leader_serves_in_order_and_moves_those_who_wait_on() {
     assert!(!tickets.is_empty());
     assert_eq!(at.waiting().0, tickets.len());
     // The waiting commands learn that the replica does not lead any more, and that nothing was done.
-    wire.groups.lock().remove(&led.copy().node);
+    wire.groups.lock().remove(&led.replica().node);
     at.lock().role = Role::Follower(None);
     for ticket in &mut tickets {
-        assert!(matches!(channel(ticket).await.unwrap(), ShareOutcome::Refused(Refusal::NotLeader(_))));
+        assert!(matches!(channel(ticket).await.unwrap(), SubBatchOutcome::Refused(Refusal::NotLeader(_))));
     }
     drop(tickets);
     led.stop().await;
-    groups.retain(|group| group.copy() != led.copy());
+    groups.retain(|group| group.replica() != led.replica());
     let next = leader(&groups).await;
     let first = ticket(next.partition(), &["blmove", "c", "d", "left", "left", "0"]);
     let second = ticket(next.partition(), &["blpop", "d", "0"]);
@@ -88,9 +88,9 @@ async fn a_leader_serves_in_order_and_moves_those_who_wait_on() {
     let wrong = ticket(next.partition(), &["blpop", "s", "0"]);
     let outcome = wrong.outcome(never(), never()).await.0;
     assert_eq!(text(outcome), "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n");
-    let soon = tokio::time::sleep(Duration::from_millis(20));
+    let run_or_defer = tokio::time::sleep(Duration::from_millis(20));
     let late = ticket(next.partition(), &["blpop", "e", "0"]);
-    assert_eq!(text(late.outcome(soon, never()).await.0), "*-1\r\n");
+    assert_eq!(text(late.outcome(run_or_defer, never()).await.0), "*-1\r\n");
     until(|| (next.partition().waiting() == (0, 0)).then_some(())).await;
     for group in groups {
         group.stop().await;
@@ -124,7 +124,7 @@ async fn readers_of_streams_wait_at_a_leader() {
     let [first, second] = consumers;
     assert_eq!(text(first.outcome(never(), never()).await.0), entry(2));
     // Idle entries are claimed in time, although the key does not change.
-    at.lock().level = Level::NEWEST;
+    at.lock().level = FeatureLevel::NEWEST;
     let claims = ["xreadgroup", "group", "g", "d", "block", "0", "claim", "200", "count", "1", "streams", "s", ">"];
     let claimed = text(ticket(at, &claims).outcome(never(), never()).await.0);
     assert!(claimed.starts_with("*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*4\r\n$3\r\n1-0"), "{claimed}");
@@ -149,7 +149,7 @@ async fn nothing_is_taken_for_clients_of_a_node_that_does_not_answer() {
         let (mut wanted, answers) = (wanted(&["blpop", key, "0"]), Arc::clone(&answers));
         wanted.came_from(NodeNo(7), Arc::new(move || ready(answers.load(Ordering::Relaxed)).boxed()));
         match at.wait(&mut wanted, clock::unix_ms(), clock::boot_ns()) {
-            Begun::Waits(ticket) => ticket,
+            WaitStart::Waits(ticket) => ticket,
             _ => panic!("there is nothing yet"),
         }
     };
@@ -167,7 +167,7 @@ async fn nothing_is_taken_for_clients_of_a_node_that_does_not_answer() {
     drop(gone);
     let refused = over.outcome(ready(()), std::future::pending::<()>()).await.0;
     assert!(
-        matches!(refused, ShareOutcome::Refused(Refusal::Unreachable)),
+        matches!(refused, SubBatchOutcome::Refused(Refusal::Unreachable)),
         "there is something, so null would be wrong"
     );
     propose(at, &["rpush", "a", "5"]).await;

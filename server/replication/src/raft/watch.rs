@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
-/// The channels of [`super::BeatRuntime`].
+/// The channels of [`super::AlignedTickRuntime`].
 #[derive(Debug)]
 pub struct FlagWatch;
 
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sent_to_nobody() {
+    fn sending_without_receivers_fails() {
         let (sender, receiver) = FlagWatch::channel(1);
         drop(receiver);
         assert_eq!(sender.send(2), Err(SendError(2)));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waited_and_went_is_forgotten() {
+    fn a_dropped_receiver_leaves_the_wait_list() {
         let (sender, receiver) = FlagWatch::channel(0);
         for _ in 0..10 {
             let mut transient = receiver.clone();

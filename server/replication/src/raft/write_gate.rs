@@ -6,10 +6,10 @@
 use super::group::GroupHost;
 use super::network::GroupRaft;
 use crate::partition::{Partition, Refusal};
-use larder_base::ids::{CopyId, NodeNo};
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_engine::exec::block::BlockReader;
+use larder_engine::exec::encoded_batch::BatchReader;
 use larder_protocol::Flags;
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -41,8 +41,8 @@ impl FullDisks {
 
 impl GroupHost {
     /// Whether this node's disk lacks the space for `bytes` of writes.
-    pub(super) fn lacks_room(&self, bytes: usize) -> bool {
-        self.journal.get().is_some_and(|journal| journal.is_full() || !journal.has_room_for(bytes))
+    pub(super) fn lacks_disk_space(&self, bytes: usize) -> bool {
+        self.wal.get().is_some_and(|wal| wal.is_full() || !wal.has_space_for(bytes))
     }
 
     /// Whether the voters with free disk space are short of a majority. `is_full` says whether this node's disk is
@@ -54,7 +54,7 @@ impl GroupHost {
         let (full, metrics) = (self.full_disks.nodes(), raft.server_metrics());
         let metrics = metrics.borrow_watched();
         let has_room =
-            |id: &&u64| if **id == metrics.id { !is_full } else { !full.contains(&CopyId::unpack(**id).node) };
+            |id: &&u64| if **id == metrics.id { !is_full } else { !full.contains(&ReplicaId::unpack(**id).node) };
         let configs = metrics.membership_config.membership().get_joint_config();
         configs.iter().any(|voters| voters.iter().filter(has_room).count() <= voters.len() / 2)
     }
@@ -67,9 +67,9 @@ pub(super) async fn refusal<RT: AsyncRuntime>(
     partition: &Partition,
     bytes: usize,
 ) -> Option<Refusal> {
-    let is_full = host.lacks_room(bytes);
-    if host.lacks_disks::<RT>(raft, is_full) || is_full && host.journal.get().is_some_and(|log| !log.is_full()) {
-        let is_known = partition.locked().await.level >= Level::FULL_DISK_REFUSAL;
+    let is_full = host.lacks_disk_space(bytes);
+    if host.lacks_disks::<RT>(raft, is_full) || is_full && host.wal.get().is_some_and(|log| !log.is_full()) {
+        let is_known = partition.locked().await.level >= FeatureLevel::FULL_DISK_REFUSAL;
         return Some(if is_known { Refusal::DiskFull } else { Refusal::NotLeader(None) });
     }
     // A leader whose own disk is full is about to hand over.
@@ -79,7 +79,7 @@ pub(super) async fn refusal<RT: AsyncRuntime>(
 
 /// Whether an encoded batch of commands may change anything.
 pub(super) fn writes(block: &[u8]) -> bool {
-    let mut reader = BlockReader::new(block);
+    let mut reader = BatchReader::new(block);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;
         if spec.flags.contains(Flags::WRITE) || spec.runs_scripts && !spec.flags.contains(Flags::READONLY) {

@@ -2,9 +2,9 @@
 
 use super::super::failed;
 use super::manifest::Manifest;
-use super::{Fault, checkpoint};
+use super::{BackupError, checkpoint};
 use larder_base::ids::PartitionId;
-use larder_persist::checkpoint::SaveFile;
+use larder_persist::checkpoint::CheckpointFile;
 use larder_rdb::file::{FileItem, FileReader, FileValue, Record};
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// One key with its value as DUMP encodes it.
-pub(super) struct Key {
+pub(super) struct ArchivedKey {
     pub database: u64,
     pub name: Vec<u8>,
     pub expiry_ms: Option<u64>,
@@ -22,22 +22,22 @@ pub(super) struct Key {
     pub partition: Option<PartitionId>,
 }
 
-pub(super) enum Entry {
-    Key(Key),
+pub(super) enum ArchiveRecord {
+    ArchivedKey(ArchivedKey),
     Library(Vec<u8>),
 }
 
-pub(super) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
+pub(super) type ArchiveRecords<'a> = Box<dyn Iterator<Item = Result<ArchiveRecord, String>> + 'a>;
 
-enum Content {
+enum ArchiveFile {
     Backup(File),
-    Checkpoint(Box<SaveFile>),
+    Checkpoint(Box<CheckpointFile>),
 }
 
 /// A file that was read to its end and found intact. It stays open, so a newer file of the same name is not mixed in.
 pub(in crate::app) struct Archive {
     path: PathBuf,
-    content: Content,
+    content: ArchiveFile,
     pub manifest: Manifest,
     /// The code of the function libraries.
     pub libraries: Vec<Vec<u8>>,
@@ -57,14 +57,14 @@ pub(in crate::app) fn is_checkpoint(path: &Path) -> bool {
 
 impl Archive {
     /// Opens a file and verifies all of it. `progress` is called with the number of keys so far.
-    pub fn verify(path: &Path, progress: impl Fn(u64)) -> Result<Self, Fault> {
+    pub fn verify(path: &Path, progress: impl Fn(u64)) -> Result<Self, BackupError> {
         let (content, manifest) = open(path).map_err(|reason| unreadable(path, reason))?;
         let (mut libraries, mut keys, mut databases, mut largest_payload_bytes) = (Vec::new(), 0, 0, 0);
         let mut coverage = checkpoint::Coverage::default();
         for entry in content.entries() {
             match entry.map_err(|reason| unreadable(path, reason))? {
-                Entry::Library(code) => libraries.push(code),
-                Entry::Key(key) => {
+                ArchiveRecord::Library(code) => libraries.push(code),
+                ArchiveRecord::ArchivedKey(key) => {
                     keys += 1;
                     databases = key.database.saturating_add(1).max(databases);
                     largest_payload_bytes = (key.payload.len() as u64).max(largest_payload_bytes);
@@ -76,8 +76,8 @@ impl Archive {
             }
         }
         let only_partitions = match &content {
-            Content::Backup(_) => None,
-            Content::Checkpoint(file) => {
+            ArchiveFile::Backup(_) => None,
+            ArchiveFile::Checkpoint(file) => {
                 libraries.extend(file.metadata().libraries.texts.iter().map(|(_, code)| code.0.clone()));
                 coverage.only_partitions(file)
             }
@@ -87,33 +87,33 @@ impl Archive {
     }
 
     /// Reads the keys from the beginning.
-    pub(super) fn read_keys(&self) -> impl Iterator<Item = Result<Key, Fault>> {
+    pub(super) fn read_keys(&self) -> impl Iterator<Item = Result<ArchivedKey, BackupError>> {
         self.content.entries().filter_map(|entry| match entry {
-            Ok(Entry::Key(key)) => Some(Ok(key)),
-            Ok(Entry::Library(_)) => None,
+            Ok(ArchiveRecord::ArchivedKey(key)) => Some(Ok(key)),
+            Ok(ArchiveRecord::Library(_)) => None,
             Err(reason) => Some(Err(unreadable(&self.path, reason))),
         })
     }
 }
 
-fn unreadable(path: &Path, reason: impl Display) -> Fault {
+fn unreadable(path: &Path, reason: impl Display) -> BackupError {
     // Checkpoint errors already include the path.
     let (path, reason) = (path.display().to_string(), reason.to_string());
     let text = if reason.starts_with(&path) { reason } else { format!("{path}: {reason}") };
     failed(text.replace(char::is_control, "?"))
 }
 
-fn open(path: &Path) -> Result<(Content, Manifest), String> {
+fn open(path: &Path) -> Result<(ArchiveFile, Manifest), String> {
     let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
     if !metadata.is_file() {
         return Err("it is not a regular file".to_owned());
     }
     if is_checkpoint(path) {
-        let file = SaveFile::open(path).map_err(|error| error.to_string())?.ok_or("it does not exist")?;
+        let file = CheckpointFile::open(path).map_err(|error| error.to_string())?.ok_or("it does not exist")?;
         let mut manifest = Manifest::default();
         manifest.users =
             file.metadata().users.all.iter().map(|(name, user)| (name.clone(), user.rules.clone())).collect();
-        return Ok((Content::Checkpoint(Box::new(file)), manifest));
+        return Ok((ArchiveFile::Checkpoint(Box::new(file)), manifest));
     }
     let file = File::open(path).map_err(|error| error.to_string())?;
     let manifest = Manifest::read(&file)?
@@ -124,11 +124,11 @@ fn open(path: &Path) -> Result<(Content, Manifest), String> {
     if checksum == [0; 8] {
         return Err("it is damaged: its checksum is missing".to_owned());
     }
-    Ok((Content::Backup(file), manifest))
+    Ok((ArchiveFile::Backup(file), manifest))
 }
 
-impl Content {
-    fn entries(&self) -> Entries<'_> {
+impl ArchiveFile {
+    fn entries(&self) -> ArchiveRecords<'_> {
         match self {
             Self::Backup(file) => backup_entries(file).unwrap_or_else(|reason| Box::new(std::iter::once(Err(reason)))),
             Self::Checkpoint(file) => checkpoint::entries(file),
@@ -136,7 +136,7 @@ impl Content {
     }
 }
 
-fn backup_entries(mut file: &File) -> Result<Entries<'_>, String> {
+fn backup_entries(mut file: &File) -> Result<ArchiveRecords<'_>, String> {
     file.rewind().map_err(|error| error.to_string())?;
     let mut database = 0;
     let records = FileReader::new(file).map_err(|error| error.to_string())?;
@@ -145,9 +145,15 @@ fn backup_entries(mut file: &File) -> Result<Entries<'_>, String> {
             database = number;
             None
         }
-        Ok(Record::Library(code)) => Some(Ok(Entry::Library(code))),
+        Ok(Record::Library(code)) => Some(Ok(ArchiveRecord::Library(code))),
         Ok(Record::Item(FileItem { key, deadline_ms, value: FileValue::Payload(payload), .. })) => {
-            Some(Ok(Entry::Key(Key { database, name: key, expiry_ms: deadline_ms, payload, partition: None })))
+            Some(Ok(ArchiveRecord::ArchivedKey(ArchivedKey {
+                database,
+                name: key,
+                expiry_ms: deadline_ms,
+                payload,
+                partition: None,
+            })))
         }
         Ok(_) => Some(Err("it is damaged: it has a record that no backup has".to_owned())),
         Err(error) => Some(Err(error.to_string())),

@@ -1,33 +1,33 @@
 //! Reads the keys of a node's checkpoint. One partition is in memory at a time.
 
-use super::archive::{Entries, Entry, Key};
+use super::archive::{ArchiveRecord, ArchiveRecords, ArchivedKey};
 use larder_base::clock;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_commands::generic::dump::payload;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
-use larder_persist::checkpoint::SaveFile;
+use larder_persist::checkpoint::CheckpointFile;
 use larder_protocol::{SLOTS, slot_of};
 use std::collections::BTreeMap;
 
 /// All keys, also those that have expired.
-pub(super) fn entries(file: &SaveFile) -> Entries<'_> {
-    Box::new(file.sections().iter().flat_map(|section| -> Entries<'static> {
+pub(super) fn entries(file: &CheckpointFile) -> ArchiveRecords<'_> {
+    Box::new(file.sections().iter().flat_map(|section| -> ArchiveRecords<'static> {
         match file.load(section, HashSeed::default(), clock::tick(), |_| {}) {
-            Ok(keyspace) => Box::new(keys(keyspace, section.partition).map(|key| Ok(Entry::Key(key)))),
+            Ok(keyspace) => Box::new(keys(keyspace, section.partition).map(|key| Ok(ArchiveRecord::ArchivedKey(key)))),
             Err(error) => Box::new(std::iter::once(Err(error.to_string()))),
         }
     }))
 }
 
-fn keys(mut keyspace: Keyspace, partition: PartitionId) -> impl Iterator<Item = Key> {
-    let mut databases: Vec<DatabaseNo> = keyspace.figures(0).into_iter().map(|(database, _)| database).collect();
+fn keys(mut keyspace: Keyspace, partition: PartitionId) -> impl Iterator<Item = ArchivedKey> {
+    let mut databases: Vec<DatabaseNo> = keyspace.stats(0).into_iter().map(|(database, _)| database).collect();
     let mut position = 0;
     let step = move || {
         let (database, mut found) = (*databases.last()?, Vec::new());
         keyspace.select(database);
         position = keyspace.scan(position, 1, 0, &mut |name, item| {
             let (database, payload) = (u64::from(database.0), payload(item.value));
-            found.push(Key {
+            found.push(ArchivedKey {
                 database,
                 name: name.to_vec(),
                 expiry_ms: item.deadline,
@@ -52,7 +52,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    pub fn add(&mut self, key: &Key) {
+    pub fn add(&mut self, key: &ArchivedKey) {
         let Some(partition) = key.partition else { return };
         let slot = slot_of(&key.name);
         let (lowest, highest) = self.slots.entry(partition).or_insert((slot, slot));
@@ -60,7 +60,7 @@ impl Coverage {
     }
 
     /// The partitions whose keys the file has, unless these are all.
-    pub fn only_partitions(&self, file: &SaveFile) -> Option<Vec<u16>> {
+    pub fn only_partitions(&self, file: &CheckpointFile) -> Option<Vec<u16>> {
         let sections = file.sections();
         if sections.iter().any(|section| section.extent() == Some(Extent::All)) {
             return None;

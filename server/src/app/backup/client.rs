@@ -2,7 +2,7 @@
 
 use super::super::takeover::Server;
 use super::super::{Failure, failed};
-use super::Fault;
+use super::BackupError;
 use futures::future::join_all;
 use larder_client::{Connection, Error, Value};
 use larder_commands::cluster::larder::Status;
@@ -37,7 +37,7 @@ impl ClusterClient {
     }
 
     /// Connects to the node that has reported `status`, and fails over to another member if that node is lost.
-    pub async fn connect_to_cluster(server: &Server, status: &Status) -> Result<Self, Fault> {
+    pub async fn connect_to_cluster(server: &Server, status: &Status) -> Result<Self, BackupError> {
         let mut client = Self::connect(server).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
         for node in status.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left")) {
             let address = if node.id == status.me { Ok(server.address.clone()) } else { node.client.parse() };
@@ -55,7 +55,7 @@ impl ClusterClient {
     pub(super) async fn pipeline<C: AsRef<[A]>, A: AsRef<[u8]>>(
         &mut self,
         commands: &[C],
-    ) -> Result<Vec<Reply>, Fault> {
+    ) -> Result<Vec<Reply>, BackupError> {
         let begun = Instant::now();
         loop {
             let replies = self.connection.pipeline(commands).await.into_iter().map(|reply| match reply {
@@ -94,16 +94,16 @@ impl ClusterClient {
         Some(())
     }
 
-    pub(super) async fn try_call(&mut self, command: &[&[u8]]) -> Result<Reply, Fault> {
+    pub(super) async fn try_call(&mut self, command: &[&[u8]]) -> Result<Reply, BackupError> {
         Ok(self.pipeline(&[command]).await?.pop().unwrap_or(Ok(Value::Null)))
     }
 
     /// Sends a command for which an error reply is a failure.
-    pub async fn call(&mut self, command: &[&[u8]]) -> Result<Value, Fault> {
+    pub async fn call(&mut self, command: &[&[u8]]) -> Result<Value, BackupError> {
         self.try_call(command).await?.map_err(|reason| failed(format!("{}: {reason}", command[0].escape_ascii())))
     }
 
-    pub(super) async fn select(&mut self, database: u64) -> Result<(), Fault> {
+    pub(super) async fn select(&mut self, database: u64) -> Result<(), BackupError> {
         if database != self.database {
             self.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
             self.database = database;
@@ -112,18 +112,18 @@ impl ClusterClient {
     }
 
     /// The value of a setting. Empty if the node does not know it.
-    pub(super) async fn setting(&mut self, name: &str) -> Result<String, Fault> {
+    pub(super) async fn setting(&mut self, name: &str) -> Result<String, BackupError> {
         let reply = self.call(&[b"CONFIG", b"GET", name.as_bytes()]).await?;
         Ok(reply.get(name).and_then(Value::as_str).unwrap_or_default().to_owned())
     }
 
-    pub async fn number_setting(&mut self, name: &str) -> Result<u64, Fault> {
+    pub async fn number_setting(&mut self, name: &str) -> Result<u64, BackupError> {
         self.setting(name).await?.parse().map_err(|_| failed(format!("the node does not report its setting {name}")))
     }
 
     /// The non-empty databases among the first `databases`, with their key counts. INFO would omit partitions whose
     /// leaders are slow to answer.
-    pub(super) async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, Fault> {
+    pub(super) async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, BackupError> {
         let mut sizes = Vec::new();
         for database in 0..databases {
             self.select(database).await?;
@@ -134,7 +134,7 @@ impl ClusterClient {
     }
 
     /// The cluster's clock in Unix milliseconds, by which keys expire.
-    pub(super) async fn now_ms(&mut self) -> Result<u64, Fault> {
+    pub(super) async fn now_ms(&mut self) -> Result<u64, BackupError> {
         let reply = self.call(&[b"TIME"]).await?;
         let part = |at: usize| reply.as_slice()?.get(at)?.as_str()?.parse::<u64>().ok();
         let time = part(0).zip(part(1)).map(|(seconds, micros)| seconds.saturating_mul(1000) + micros / 1000);

@@ -5,7 +5,7 @@
 //! is missed.
 
 use super::super::failed;
-use super::Fault;
+use super::BackupError;
 use super::client::{ClusterClient, Reply};
 use bytes::Bytes;
 use larder_client::Value;
@@ -18,14 +18,17 @@ const SCAN_COUNT: &[u8] = b"250";
 const BATCH_BYTES: u64 = 8 << 20;
 
 /// The code of the cluster's function libraries.
-pub(super) async fn libraries(client: &mut ClusterClient) -> Result<Vec<Bytes>, Fault> {
+pub(super) async fn libraries(client: &mut ClusterClient) -> Result<Vec<Bytes>, BackupError> {
     let list = client.call(&[b"FUNCTION", b"LIST", b"WITHCODE"]).await?;
     let code = |library: &Value| library.get("library_code")?.as_bytes().cloned();
     list.as_slice().and_then(|list| list.iter().map(code).collect()).ok_or_else(|| failed("FUNCTION LIST: no code"))
 }
 
 /// Writes the function libraries, and returns their number.
-pub(in crate::app) async fn dump_libraries(client: &mut ClusterClient, file: &mut FileWriter) -> Result<usize, Fault> {
+pub(in crate::app) async fn dump_libraries(
+    client: &mut ClusterClient,
+    file: &mut FileWriter,
+) -> Result<usize, BackupError> {
     let libraries = libraries(client).await?;
     libraries.iter().try_for_each(|code| file.library(code)).map_err(unwritten)?;
     Ok(libraries.len())
@@ -50,7 +53,7 @@ pub(in crate::app) async fn dump_keys(
     databases: u64,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64, u64),
-) -> Result<u64, Fault> {
+) -> Result<u64, BackupError> {
     let sizes = client.sizes(databases).await?;
     let total = sizes.iter().map(|(_, keys)| keys).sum();
     let mut written = 0;
@@ -77,7 +80,7 @@ pub(in crate::app) async fn dump_keys(
     Ok(written)
 }
 
-async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), Fault> {
+async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), BackupError> {
     let reply = client.call(&[b"SCAN", cursor, b"COUNT", SCAN_COUNT]).await?;
     let parse = || {
         let [next, keys] = reply.as_slice()? else { return None };
@@ -88,7 +91,7 @@ async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<B
 }
 
 /// Groups keys by the size of their values, so that memory stays bounded here and on the node.
-async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec<Bytes>>, Fault> {
+async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec<Bytes>>, BackupError> {
     let commands: Vec<[&[u8]; 3]> = keys.iter().map(|key| [&b"MEMORY"[..], b"USAGE", key]).collect();
     let sizes = client.pipeline(&commands).await?;
     let (mut batches, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
@@ -109,7 +112,7 @@ async fn batches(client: &mut ClusterClient, keys: Vec<Bytes>) -> Result<Vec<Vec
     Ok(batches)
 }
 
-async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, Fault> {
+async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[Bytes]) -> Result<u64, BackupError> {
     // A transaction for each key would cost a round trip between nodes each. It is needed only where the expiry time
     // changes.
     let names: [&[u8]; 3] = [b"PEXPIRETIME", b"DUMP", b"PEXPIRETIME"];
@@ -135,7 +138,7 @@ async fn dump_batch(client: &mut ClusterClient, file: &mut FileWriter, keys: &[B
     Ok(written)
 }
 
-async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Value, Value), Fault> {
+async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Value, Value), BackupError> {
     let commands: [&[&[u8]]; 4] = [&[b"MULTI"], &[b"DUMP", key], &[b"PEXPIRETIME", key], &[b"EXEC"]];
     match value_of(key, client.pipeline(&commands).await?.pop())?.as_slice() {
         Some([payload, expiry]) => Ok((payload.clone(), expiry.clone())),
@@ -143,14 +146,14 @@ async fn dump_atomically(client: &mut ClusterClient, key: &[u8]) -> Result<(Valu
     }
 }
 
-fn value_of(key: &[u8], reply: Option<Reply>) -> Result<Value, Fault> {
+fn value_of(key: &[u8], reply: Option<Reply>) -> Result<Value, BackupError> {
     reply.unwrap_or_else(|| Err("no reply".to_owned())).map_err(|reason| unread(key, &reason))
 }
 
-fn unread(key: &[u8], reason: &str) -> Fault {
+fn unread(key: &[u8], reason: &str) -> BackupError {
     failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
 }
 
-fn unwritten(error: std::io::Error) -> Fault {
+fn unwritten(error: std::io::Error) -> BackupError {
     failed(format!("the file cannot be written: {error}"))
 }

@@ -1,9 +1,9 @@
 //! Loads the functions and keys of a file into a cluster, and verifies that the keys were not evicted.
 
 use super::super::failed;
-use super::archive::Key;
+use super::archive::ArchivedKey;
 use super::client::ClusterClient;
-use super::{Archive, Fault};
+use super::{Archive, BackupError};
 use std::iter::Peekable;
 
 /// Maximum keys and bytes per batch.
@@ -13,11 +13,13 @@ const BATCH_BYTES: usize = 4 << 20;
 const CLOCK_MARGIN_MS: u64 = 1000;
 
 /// The next keys, all of one database. Empty at the end.
-fn next_batch(keys: &mut Peekable<impl Iterator<Item = Result<Key, Fault>>>) -> Result<Vec<Key>, Fault> {
-    let (mut batch, mut bytes) = (Vec::<Key>::new(), 0);
+fn next_batch(
+    keys: &mut Peekable<impl Iterator<Item = Result<ArchivedKey, BackupError>>>,
+) -> Result<Vec<ArchivedKey>, BackupError> {
+    let (mut batch, mut bytes) = (Vec::<ArchivedKey>::new(), 0);
     while batch.len() < BATCH_KEYS && bytes < BATCH_BYTES {
         let database = batch.first().map(|key| key.database);
-        let belongs = |next: &Result<Key, Fault>| match (next, database) {
+        let belongs = |next: &Result<ArchivedKey, BackupError>| match (next, database) {
             (Ok(next), Some(database)) => next.database == database,
             _ => true,
         };
@@ -34,7 +36,7 @@ pub(in crate::app) async fn load(
     client: &mut ClusterClient,
     archive: &Archive,
     progress: impl Fn(u64),
-) -> Result<u64, Fault> {
+) -> Result<u64, BackupError> {
     for code in &archive.libraries {
         client.call(&[b"FUNCTION", b"LOAD", b"REPLACE", code]).await?;
     }
@@ -65,7 +67,7 @@ pub(in crate::app) async fn count_missing(
     client: &mut ClusterClient,
     archive: &Archive,
     progress: impl Fn(u64),
-) -> Result<u64, Fault> {
+) -> Result<u64, BackupError> {
     let (mut keys, mut done, mut missing) = (archive.read_keys().peekable(), 0, 0);
     loop {
         let batch = next_batch(&mut keys)?;
@@ -86,7 +88,7 @@ pub(in crate::app) async fn count_missing(
     }
 }
 
-fn may_have_expired(key: &Key, now_ms: u64) -> bool {
+fn may_have_expired(key: &ArchivedKey, now_ms: u64) -> bool {
     // A hash expires with its last field. Its payload begins with the earliest expiry time of a field.
     let first_field_ms = match key.payload.split_first() {
         Some((&(larder_rdb::TYPE_HASH_METADATA | larder_rdb::TYPE_HASH_LISTPACK_EX), rest)) => {

@@ -2,7 +2,7 @@
 //! Redis skips.
 
 use super::super::failed;
-use super::Fault;
+use super::BackupError;
 use super::client::ClusterClient;
 use larder_base::clock;
 use larder_base::text::Text;
@@ -53,7 +53,7 @@ fn is_cluster_wide(setting: &Setting) -> bool {
 
 impl Manifest {
     /// Reads the manifest from the cluster that reported `status`.
-    pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, Fault> {
+    pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, BackupError> {
         let mut settings = BTreeMap::new();
         for setting in SETTINGS.iter().filter(|setting| is_cluster_wide(setting)) {
             // CONFIG GET shows a policy even if none was chosen.
@@ -95,7 +95,7 @@ impl Manifest {
         Ok(Some(manifest))
     }
 
-    pub async fn restore_settings(&self, client: &mut ClusterClient) -> Result<(), Fault> {
+    pub async fn restore_settings(&self, client: &mut ClusterClient) -> Result<(), BackupError> {
         for (name, value) in &self.settings {
             client.call(&[b"CONFIG", b"SET", name.as_bytes(), value.as_bytes()]).await?;
         }
@@ -106,7 +106,7 @@ impl Manifest {
     }
 
     /// The last step of a restore. The connection's own user comes last of all, since it may lose its permissions.
-    pub async fn restore_users(&self, client: &mut ClusterClient) -> Result<RestoredUsers, Fault> {
+    pub async fn restore_users(&self, client: &mut ClusterClient) -> Result<RestoredUsers, BackupError> {
         if self.users.is_empty() {
             return Ok(RestoredUsers::default());
         }
@@ -127,11 +127,11 @@ impl Manifest {
     }
 }
 
-pub(super) async fn own_user(client: &mut ClusterClient) -> Result<Vec<u8>, Fault> {
+pub(super) async fn own_user(client: &mut ClusterClient) -> Result<Vec<u8>, BackupError> {
     Ok(client.call(&[b"ACL", b"WHOAMI"]).await?.as_bytes().map(|name| name.to_vec()).unwrap_or_default())
 }
 
-async fn users(client: &mut ClusterClient) -> Result<BTreeMap<Text, Text>, Fault> {
+async fn users(client: &mut ClusterClient) -> Result<BTreeMap<Text, Text>, BackupError> {
     let list = client.call(&[b"ACL", b"LIST"]).await?;
     let mut users = BTreeMap::new();
     for line in list.as_slice().unwrap_or_default() {

@@ -22,4 +22,4 @@ pub(super) use manifest::Manifest;
 pub(super) use preflight::{Existing, check_target};
 
 /// An exit code and an error message.
-type Fault = (super::Failure, String);
+type BackupError = (super::Failure, String);

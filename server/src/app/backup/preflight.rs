@@ -3,7 +3,7 @@
 use super::super::failed;
 use super::client::ClusterClient;
 use super::manifest::own_user;
-use super::{Archive, Fault, dump};
+use super::{Archive, BackupError, dump};
 
 /// How a restore treats existing keys and functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(in crate::app) async fn check_target(
     client: &mut ClusterClient,
     archive: &Archive,
     existing: Existing,
-) -> Result<(), Fault> {
+) -> Result<(), BackupError> {
     let databases = client.number_setting("databases").await?;
     if archive.databases > databases {
         return Err(failed(format!(
@@ -45,7 +45,11 @@ pub(in crate::app) async fn check_target(
     Ok(())
 }
 
-async fn check_permissions(client: &mut ClusterClient, archive: &Archive, existing: Existing) -> Result<(), Fault> {
+async fn check_permissions(
+    client: &mut ClusterClient,
+    archive: &Archive,
+    existing: Existing,
+) -> Result<(), BackupError> {
     let manifest = &archive.manifest;
     let needed = [
         (true, "TIME"),

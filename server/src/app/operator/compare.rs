@@ -1,7 +1,7 @@
 //! Verifies an import against its source: key counts, and a sample of values.
 
 use super::super::takeover::info::{self, Database};
-use super::super::takeover::{Sample, Sampled, Server};
+use super::super::takeover::{Sample, SampledKey, Server};
 use super::super::{Failure, failed};
 use super::remote_keys::libraries;
 use larder_base::clock;
@@ -17,7 +17,7 @@ const ELEMENTS_MAX: i64 = 1000;
 /// Tolerance for TTL comparisons, since time passes between the two queries.
 const DEADLINE_MS: i64 = 5000;
 /// Consecutive mismatches before a value or a key count counts as different.
-const LOOKS: usize = 4;
+const ATTEMPTS: usize = 4;
 /// Redis removes expired keys ten times a second.
 const RECOUNT_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of differing keys that are named.
@@ -36,7 +36,7 @@ pub(super) struct Count {
 
 /// The result of a comparison.
 #[derive(Default)]
-pub(super) struct Compared {
+pub(super) struct Comparison {
     pub counts: Vec<Count>,
     /// How many values were compared.
     pub values: usize,
@@ -66,7 +66,7 @@ impl Count {
     }
 }
 
-impl Compared {
+impl Comparison {
     fn note(&mut self, database: u64, key: &[u8], is_same: bool) {
         self.values += 1;
         if !is_same {
@@ -76,7 +76,7 @@ impl Compared {
     }
 
     /// Count differences that recently expired keys can explain.
-    pub fn doubts(&self) -> impl Iterator<Item = String> {
+    pub fn benign_differences(&self) -> impl Iterator<Item = String> {
         let counts = self.counts.iter().filter(|one| one.here != one.there && !one.is_wrong());
         counts.map(|one| format!("{}. Servers count keys that have expired until they remove them", one.words()))
     }
@@ -120,9 +120,9 @@ pub(super) async fn offset(source: &Server) -> Result<u64> {
 }
 
 /// Compares a node with the servers that its items came from, or `only` one of their databases.
-pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) -> Result<Compared> {
+pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) -> Result<Comparison> {
     let mut here = target.connect_plainly().await.map_err(unreachable)?;
-    let mut compared = Compared::default();
+    let mut compared = Comparison::default();
     let (mut theirs, mut their_libraries) = (Vec::new(), BTreeSet::new());
     for source in sources {
         let mut there = source.connect_plainly().await.map_err(unreachable)?;
@@ -147,7 +147,7 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
             for key in sample(there, SAMPLE.div_ceil(sources.len())).await? {
                 let mut is_same = false;
                 // The key, or some of its fields, may expire between the two reads.
-                for _ in 0..LOOKS {
+                for _ in 0..ATTEMPTS {
                     is_same = is_same || value(there, &key).await? == value(&mut here, &key).await?;
                 }
                 compared.note(number, &key, is_same);
@@ -155,7 +155,7 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
         }
         let mut count = Count::of(number, &ours, theirs.iter().flat_map(|(databases, _)| databases));
         // A node does not count keys and TTLs at the same instant, so its numbers may disagree while keys expire.
-        for _ in 1..LOOKS {
+        for _ in 1..ATTEMPTS {
             if !count.is_wrong() {
                 break;
             }
@@ -172,12 +172,12 @@ pub(super) async fn run(sources: &[Server], target: &Server, only: Option<u64>) 
 }
 
 /// Compares a node with a sample of the imported file.
-pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Compared> {
+pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Comparison> {
     let mut here = target.connect_plainly().await.map_err(unreachable)?;
-    let mut compared = Compared::default();
+    let mut compared = Comparison::default();
     for (number, items) in sample.into_databases() {
         here.call(&[b"SELECT", number.to_string().as_bytes()]).await.map_err(failed)?;
-        for Sampled { key, deadline_ms, payload } in items {
+        for SampledKey { key, deadline_ms, payload } in items {
             let found = here.call(&[b"DUMP", &key]).await.map_err(failed)?;
             let its_deadline_ms = here.call(&[b"PEXPIRETIME", &key]).await.map_err(failed)?.as_i64();
             // The clocks may differ.
@@ -201,14 +201,14 @@ async fn sample(connection: &mut Connection, count: usize) -> Result<BTreeSet<Ve
 
 /// A key's value and TTL in comparable form.
 #[derive(Debug)]
-struct Content {
+struct KeyContent {
     kind: String,
     length: i64,
     elements: Vec<Vec<u8>>,
     left_ms: i64,
 }
 
-impl PartialEq for Content {
+impl PartialEq for KeyContent {
     fn eq(&self, other: &Self) -> bool {
         let is_forever = |one: &Self| one.left_ms < 0;
         (&self.kind, self.length, &self.elements) == (&other.kind, other.length, &other.elements)
@@ -217,7 +217,7 @@ impl PartialEq for Content {
     }
 }
 
-async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content>> {
+async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyContent>> {
     let kind = connection.call(&[b"TYPE", key]).await.map_err(failed)?.as_str().unwrap_or_default().to_string();
     let (length, content): (&[u8], &[&[u8]]) = match kind.as_str() {
         "string" => (b"STRLEN", &[b"GETRANGE", key, b"0", b"99999"]),
@@ -266,7 +266,7 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<Content
     if is_unordered {
         elements.sort_unstable();
     }
-    Ok(Some(Content { kind, length, elements, left_ms }))
+    Ok(Some(KeyContent { kind, length, elements, left_ms }))
 }
 
 /// Clears the cardinality that PFCOUNT caches in the header of a HyperLogLog on Redis, and not here.
@@ -302,8 +302,9 @@ mod tests {
     fn only_keys_that_may_have_expired_excuse_a_difference() {
         // Failures, and remarks.
         let said = |here, there, expiring| {
-            let compared = Compared { counts: vec![Count { number: 2, here, there, expiring }], ..Compared::default() };
-            (compared.reasons().len().min(1), compared.doubts().count())
+            let compared =
+                Comparison { counts: vec![Count { number: 2, here, there, expiring }], ..Comparison::default() };
+            (compared.reasons().len().min(1), compared.benign_differences().count())
         };
         assert_eq!(said(10, 10, (6, 6)), (0, 0));
         assert_eq!(said(10, 10, (7, 6)), (0, 0), "an estimate");

@@ -1,11 +1,11 @@
 //! `larder export`: writes all items to a file that redis-server loads.
 
 use super::super::{Failure, Outcome, failed, say};
-use super::import::complain;
-use super::remote_keys::{Dumped, Source};
+use super::import::report_warning;
+use super::remote_keys::{DumpedKey, Source};
 use super::{Progress, Remote};
 use clap::ArgMatches;
-use larder_rdb::file_writer::{FileWriter, Reads};
+use larder_rdb::file_writer::{FileWriter, TargetServer};
 use serde_json::json;
 use std::path::Path;
 
@@ -14,12 +14,12 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let path = matches.get_one::<String>("FILE").map_or("", String::as_str);
     let mut source = Source::connect(remote.server(), "--password").await?;
     let progress = Progress::new(remote.json);
-    let reads = if matches.get_flag("valkey") { Reads::Valkey } else { Reads::Redis };
-    let told = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
-    let Written { keys, has_timed_fields } = write_file(&mut source, Path::new(path), reads, told).await?;
+    let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
+    let on_progress = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
+    let ExportSummary { keys, has_timed_fields } = write_file(&mut source, Path::new(path), reads, on_progress).await?;
     progress.end();
     if has_timed_fields {
-        complain(
+        report_warning(
             "hash fields have TTLs: only Redis from version 7.4 on loads the file. For Valkey 9 give --valkey".into(),
         );
     }
@@ -31,19 +31,19 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
 }
 
 /// Summary of an exported file.
-struct Written {
+struct ExportSummary {
     keys: u64,
     /// Whether hash fields have TTLs, which older servers cannot read.
     has_timed_fields: bool,
 }
 
-/// Writes all data of `source` to a file. `told` is called with the keys written and the total.
+/// Writes all data of `source` to a file. `on_progress` is called with the keys written and the total.
 async fn write_file(
     source: &mut Source,
     path: &Path,
-    reads: Reads,
-    told: impl Fn(u64, u64),
-) -> Result<Written, (Failure, String)> {
+    reads: TargetServer,
+    on_progress: impl Fn(u64, u64),
+) -> Result<ExportSummary, (Failure, String)> {
     let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
     let mut writer = FileWriter::create(path, reads).map_err(explained)?;
     for code in source.libraries().await {
@@ -59,14 +59,14 @@ async fn write_file(
         while more {
             let items;
             (items, more) = source.next().await?;
-            for Dumped { key, deadline_ms, payload } in items {
+            for DumpedKey { key, deadline_ms, payload } in items {
                 writer.item(&key, deadline_ms, &payload).map_err(explained)?;
                 keys += 1;
             }
-            told(keys, total);
+            on_progress(keys, total);
         }
     }
     let has_timed_fields = writer.has_timed_fields();
     writer.finish().map_err(explained)?;
-    Ok(Written { keys, has_timed_fields })
+    Ok(ExportSummary { keys, has_timed_fields })
 }

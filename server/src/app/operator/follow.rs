@@ -1,9 +1,9 @@
 //! `larder import --follow`: copies a running server, then replicates its writes until the operator has switched the
 //! clients over.
 
-use super::super::takeover::{Evictions, Follower, Hold, Origin, Phase, Server, Status, Target};
+use super::super::takeover::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target};
 use super::super::{Outcome, failed, say};
-use super::import::{complain, release, show_loaded};
+use super::import::{release, report_warning, show_loaded};
 use super::signals::Signals;
 use super::{Progress, Remote, compare};
 use serde_json::json;
@@ -31,17 +31,17 @@ pub(super) async fn run(
     }
     let may_begin_again = target.replace;
     drop(target);
-    let follower = Follower {
+    let follower = SourceFollower {
         origin,
         target: remote.server(),
         hold: Arc::new(Hold::new(remote.server())),
         directory: std::env::temp_dir(),
         may_begin_again,
-        complain,
+        report_warning,
         status: Arc::default(),
     };
     let mut signals = Signals::new()?;
-    let followed = until_told(&follower, remote.json, &mut signals, progress).await;
+    let followed = follow_until_signal(&follower, remote.json, &mut signals, progress).await;
     release(followed, &follower.hold, &mut signals, progress).await?;
     progress.show("comparing");
     let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
@@ -62,7 +62,7 @@ pub(super) async fn run(
     } else {
         say(format_args!("keys: {keys}; values compared: {}", compared.values));
     }
-    compared.doubts().for_each(complain);
+    compared.benign_differences().for_each(report_warning);
     let mut wrong = compared.reasons();
     wrong.extend(follower.status.missing());
     wrong.extend(Evictions::reason(evicted));
@@ -70,10 +70,15 @@ pub(super) async fn run(
 }
 
 /// Follows until a signal comes, and then until the writes up to that moment are applied.
-async fn until_told(follower: &Follower, json: bool, signals: &mut Signals, progress: &Progress) -> Outcome {
+async fn follow_until_signal(
+    follower: &SourceFollower,
+    json: bool,
+    signals: &mut Signals,
+    progress: &Progress,
+) -> Outcome {
     let status = &follower.status;
     let mut work = pin!(follower.run());
-    let (mut shown, mut before, mut is_told) = (tokio::time::interval(PERIOD), u64::MAX, !json);
+    let (mut shown, mut before, mut is_announced) = (tokio::time::interval(PERIOD), u64::MAX, !json);
     loop {
         tokio::select! {
             ended = &mut work => return ended.map(|never| match never {}),
@@ -82,7 +87,7 @@ async fn until_told(follower: &Follower, json: bool, signals: &mut Signals, prog
                 let is_in_step = is_in_step(status, before);
                 before = status.received();
                 show(&follower.origin.server, status, is_in_step, progress);
-                if is_in_step && !std::mem::replace(&mut is_told, true) {
+                if is_in_step && !std::mem::replace(&mut is_announced, true) {
                     say(json!({ "in_step": true }));
                 }
             }

@@ -1,10 +1,10 @@
 //! `larder import`: imports an RDB file, an AOF, or the keys of running servers.
 
 use super::super::takeover::{
-    ADVICE, Evictions, Figures, Files, Hold, Loaded, Origin, Released, Sample, Server, Target,
+    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target,
 };
 use super::super::{Failure, Outcome, failed, misconfigured, say};
-use super::compare::Compared;
+use super::compare::Comparison;
 use super::remote_keys::Source;
 use super::signals::Signals;
 use super::{Progress, Remote, compare, follow, tls};
@@ -27,7 +27,7 @@ const INTERRUPTED: &str = "interrupted: the import is incomplete. Run it again w
 /// Results of an import that the stats of its target do not cover.
 #[derive(Default)]
 struct Findings {
-    compared: Option<Compared>,
+    compared: Option<Comparison>,
     /// How many commands of an AOF were replayed.
     commands: u64,
     /// Keys lost since they were stored, according to the key count and to the nodes' eviction counters.
@@ -48,13 +48,13 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if master_name.is_some() && url.is_none() {
         return Err(misconfigured("--master-name needs a Sentinel: redis://HOST:PORT"));
     }
-    let target = Target::connect(remote.server(), replace, complain).await;
+    let target = Target::connect(remote.server(), replace, report_warning).await;
     let mut target = target.map_err(|error| remote.explain(error))?;
     if matches.get_flag("finish") {
         return finish(remote, &progress).await;
     }
     if matches.get_flag("fast") {
-        target.hurry();
+        target.use_large_batches();
     }
     let before = keys(&mut target).await;
     let evictions = Evictions::watch(&mut target).await;
@@ -79,10 +79,10 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if found.commands == 0 {
         let counts = before.zip(keys(&mut target).await);
         let by_ms = clock::unix_ms() + CLOCK_SKEW_MS;
-        found.missing = counts.map(|(before, (here, _))| missing(before, here, (replace, &target.figures), by_ms));
+        found.missing = counts.map(|(before, (here, _))| missing(before, here, (replace, &target.stats), by_ms));
     }
     found.evicted = evictions.count().await;
-    report(&target.figures, &found, remote.json)
+    report(&target.stats, &found, remote.json)
 }
 
 async fn from_files(
@@ -97,7 +97,7 @@ async fn from_files(
         return Err(failed(format!("{from}: {error}{hint}")));
     }
     progress.show_often("checking the file");
-    let files = Files::check(Path::new(from), complain).await?;
+    let files = Files::check(Path::new(from), report_warning).await?;
     if files.commands > 0 {
         replay(remote, &files, target, progress).await?;
         return Ok(Findings { commands: files.commands, ..Findings::default() });
@@ -127,9 +127,9 @@ async fn replay(remote: &Remote, files: &Files, target: &mut Target, progress: &
     let stored = signals
         .interrupt(storing, "interrupted before the end of the AOF: delete what was imported, and begin again")
         .await;
-    target.figures.expired = release(stored, &hold, &mut signals, progress).await?.expired;
+    target.stats.expired = release(stored, &hold, &mut signals, progress).await?.expired;
     if let Some((here, _)) = keys(target).await {
-        target.figures.stored = here;
+        target.stats.stored = here;
     }
     Ok(())
 }
@@ -150,7 +150,7 @@ pub(super) async fn release(
     hold: &Hold,
     signals: &mut Signals,
     progress: &Progress,
-) -> Result<Released, (Failure, String)> {
+) -> Result<ReleaseSummary, (Failure, String)> {
     progress.end();
     let releasing = hold.release(|keys| progress.show_often(&format!("restoring TTLs, {keys} keys")));
     let reason = format!("interrupted while TTLs are on hold, so keys do not expire. {ADVICE}");
@@ -167,11 +167,11 @@ pub(super) async fn release(
     }
 }
 
-fn if_compared(compared: Result<Compared, (Failure, String)>) -> Option<Compared> {
-    compared.map_err(|(_, why)| complain(format!("values cannot be compared: {why}"))).ok()
+fn if_compared(compared: Result<Comparison, (Failure, String)>) -> Option<Comparison> {
+    compared.map_err(|(_, why)| report_warning(format!("values cannot be compared: {why}"))).ok()
 }
 
-pub(super) fn show_loaded(progress: &Progress, Loaded { bytes, total_bytes, keys }: Loaded) {
+pub(super) fn show_loaded(progress: &Progress, LoadProgress { bytes, total_bytes, keys }: LoadProgress) {
     progress.show_bar("storing", (bytes, total_bytes), format_args!("{keys} keys"));
 }
 
@@ -183,20 +183,21 @@ async fn keys(target: &mut Target) -> Option<(u64, u64)> {
 }
 
 /// A lower bound on the imported keys that are gone. Keys that expire by `by_ms` are not counted.
-fn missing((before, expiring): (u64, u64), here: u64, (replaces, figures): (bool, &Figures), by_ms: u64) -> u64 {
-    let expected = if replaces { before.max(figures.stored) } else { before + figures.stored };
-    expected.saturating_sub(here + expiring + figures.expiry_times.passed(by_ms))
+fn missing((before, expiring): (u64, u64), here: u64, (replaces, stats): (bool, &ImportStats), by_ms: u64) -> u64 {
+    let expected = if replaces { before.max(stats.stored) } else { before + stats.stored };
+    expected.saturating_sub(here + expiring + stats.expiry_times.passed(by_ms))
 }
 
 /// Prints a warning to standard error.
-pub(super) fn complain(text: String) {
+pub(super) fn report_warning(text: String) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-fn report(figures: &Figures, found: &Findings, json: bool) -> Outcome {
+fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
     let Findings { commands, missing, evicted, .. } = *found;
     let compared = found.compared.as_ref();
-    let Figures { stored, expired, existed, libraries_existed, libraries_failed, failed: lost, refused, .. } = *figures;
+    let ImportStats { stored, expired, existed, libraries_existed, libraries_failed, failed: lost, refused, .. } =
+        *stats;
     if json {
         say(json!({
             "imported": stored, "expired": expired, "existed": existed, "libraries_existed": libraries_existed,
@@ -212,10 +213,10 @@ fn report(figures: &Figures, found: &Findings, json: bool) -> Outcome {
         }
         compared.inspect(|found| say(format_args!("values compared: {}", found.values)));
     }
-    figures.notes().for_each(complain);
+    stats.notes().for_each(report_warning);
     // No failure: the source may be in use.
-    if let Some(differences) = compared.and_then(Compared::differences) {
-        complain(format!("{differences}. Was anything written meanwhile, or here before, or evicted?"));
+    if let Some(differences) = compared.and_then(Comparison::differences) {
+        report_warning(format!("{differences}. Was anything written meanwhile, or here before, or evicted?"));
     }
     let mut reasons = Vec::new();
     if existed > 0 {
@@ -271,7 +272,7 @@ async fn from_servers(
     for server in &servers {
         let mut source = connect(server).await?;
         for (database, _) in databases(&mut source, only).await? {
-            copy_database(&mut source, database, target, |count, stored| {
+            import_database(&mut source, database, target, |count, stored| {
                 read += count;
                 progress.show_bar("copying", (read, total), format_args!("{stored} keys"));
             })
@@ -295,12 +296,12 @@ async fn databases(source: &mut Source, only: Option<u64>) -> Result<Vec<(u64, u
     Ok(databases)
 }
 
-/// Copies one database. `told` is called with the number of keys just read and the total stored.
-async fn copy_database(
+/// Copies one database. `on_progress` is called with the number of keys just read and the total stored.
+async fn import_database(
     source: &mut Source,
     database: u64,
     target: &mut Target,
-    mut told: impl FnMut(u64, u64),
+    mut on_progress: impl FnMut(u64, u64),
 ) -> Outcome {
     source.select(database).await?;
     target.select(database).await?;
@@ -313,13 +314,13 @@ async fn copy_database(
             if !seen.insert(SipHasher13::new().hash(&item.key)) {
                 target.again.insert(item.key.clone());
             }
-            target.figures.with_metadata += u64::from(item.payload.first() == Some(&KEY_METADATA));
+            target.stats.with_metadata += u64::from(item.payload.first() == Some(&KEY_METADATA));
             let value = FileValue::Payload(rewrite::portable(&item.payload).unwrap_or(item.payload));
             target
                 .store(FileItem { key: item.key, value, deadline_ms: item.deadline_ms, ..FileItem::default() })
                 .await?;
         }
-        told(count, target.figures.stored);
+        on_progress(count, target.stats.stored);
     }
     Ok(())
 }
@@ -330,13 +331,13 @@ mod tests {
 
     #[test]
     fn keys_that_were_evicted_are_missed() {
-        let mut figures = Figures { stored: 100, ..Figures::default() };
-        (0..10).for_each(|_| figures.expiry_times.add(9000, 0));
-        (0..90).for_each(|_| figures.expiry_times.add(86_400_000, 0));
-        assert_eq!(missing((0, 0), 100, (false, &figures), 9000), 0);
-        assert_eq!(missing((0, 0), 40, (false, &figures), 9000), 50, "ten may have expired");
-        assert_eq!(missing((0, 0), 40, (false, &figures), 5000), 60, "none has expired yet");
-        assert_eq!(missing((30, 5), 70, (false, &figures), 9000), 45);
-        assert_eq!(missing((30, 5), 100, (true, &figures), 9000), 0, "the same names");
+        let mut stats = ImportStats { stored: 100, ..ImportStats::default() };
+        (0..10).for_each(|_| stats.expiry_times.add(9000, 0));
+        (0..90).for_each(|_| stats.expiry_times.add(86_400_000, 0));
+        assert_eq!(missing((0, 0), 100, (false, &stats), 9000), 0);
+        assert_eq!(missing((0, 0), 40, (false, &stats), 9000), 50, "ten may have expired");
+        assert_eq!(missing((0, 0), 40, (false, &stats), 5000), 60, "none has expired yet");
+        assert_eq!(missing((30, 5), 70, (false, &stats), 9000), 45);
+        assert_eq!(missing((30, 5), 100, (true, &stats), 9000), 0, "the same names");
     }
 }

@@ -18,7 +18,7 @@ use super::{Failure, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
 use larder_client::{Address, Connection, Error, Options, Tls, Url};
 use larder_commands::cluster::larder::{NodeStatus, Status};
-use larder_engine::node::plan::{Plan, copies, size, when};
+use larder_engine::node::plan::{Plan, replicas, size, when};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
@@ -30,12 +30,12 @@ const WATCH_PERIOD: Duration = Duration::from_secs(1);
 /// Consecutive failed polls before the command gives up.
 const FAILURES_MAX: u32 = 20;
 /// Retries of `status`, and the pause between them, if all nodes answer but the cluster looks unhealthy.
-const HANDOVER_LOOKS: u32 = 4;
+const HANDOVER_RETRIES: u32 = 4;
 const HANDOVER_PAUSE: Duration = Duration::from_millis(50);
 /// How long `remove` waits for partitions to be served again.
 const SERVED_WAIT: Duration = Duration::from_secs(5);
 /// Consecutive polls that show the node `up` before the drain counts as cancelled.
-const KEPT_MIN: u32 = 4;
+const CANCELLED_POLLS_MIN: u32 = 4;
 
 const UNLOCK: &str = "If no password is known: larder unlock";
 
@@ -177,7 +177,7 @@ impl Remote {
 
 async fn status(remote: &mut Remote) -> Outcome {
     let mut status = remote.status().await?;
-    for _ in 0..HANDOVER_LOOKS {
+    for _ in 0..HANDOVER_RETRIES {
         // While a leadership is handed over, a partition has no leader for some milliseconds. That is no reason for an
         // alarm.
         let is_leaderless = status.partitions.iter().any(|partition| !partition.served);
@@ -194,7 +194,7 @@ async fn status(remote: &mut Remote) -> Outcome {
     let unserved = status.partitions.iter().any(|partition| !partition.served);
     let unreachable = status.nodes.iter().any(|node| !node.connected && node.state != "left");
     if unserved || unreachable || !status.ready || status.trouble.is_some() || !status.troubles().is_empty() {
-        return Err((Failure::Unwell, String::new()));
+        return Err((Failure::Unhealthy, String::new()));
     }
     Ok(())
 }
@@ -258,7 +258,7 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
 
 /// Waits until the keys are merged. With more nodes than replicas, the partitions are co-located first.
 async fn until_together(remote: &mut Remote) -> Outcome {
-    let (progress, mut called_off) = (Progress::new(remote.json), 0);
+    let (progress, mut idle_polls) = (Progress::new(remote.json), 0);
     loop {
         let status = remote.status().await?;
         if status.together {
@@ -266,14 +266,14 @@ async fn until_together(remote: &mut Remote) -> Outcome {
             return Ok(());
         }
         // The merge may be reported a moment after the last move.
-        called_off = if status.gathering { 0 } else { called_off + 1 };
-        if called_off > FAILURES_MAX {
+        idle_polls = if status.gathering { 0 } else { idle_polls + 1 };
+        if idle_polls > FAILURES_MAX {
             return Err(failed("keys stay spread: another request has cancelled the merge"));
         }
         progress.show(&match status.moving {
-            Some(moving) if moving.copies > 0 => format!(
+            Some(moving) if moving.replicas > 0 => format!(
                 "moving all keys to the same nodes: {} replicas to come, {}, {}",
-                moving.copies,
+                moving.replicas,
                 size(moving.bytes_left),
                 when(moving.seconds_left)
             ),
@@ -326,7 +326,7 @@ async fn plan(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         true => say(serde_json::to_string_pretty(&plan).map_err(failed)?),
         false => say(plan.to_string().trim_end()),
     }
-    if plan.has_room { Ok(()) } else { Err((Failure::Unwell, String::new())) }
+    if plan.has_room { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
 }
 
 async fn drain(remote: &mut Remote, name: &str) -> Outcome {
@@ -348,7 +348,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
                 // The node that is asked may learn of the drain a little later.
                 let is_kept = status.nodes.iter().any(|other| other.id == node.id && other.state == "up");
                 kept = if is_kept { kept + 1 } else { 0 };
-                if kept >= KEPT_MIN {
+                if kept >= CANCELLED_POLLS_MIN {
                     progress.end();
                     return Err(failed(format!("{} stays: its drain was cancelled", short(&node))));
                 }
@@ -363,7 +363,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
                 let rest = status.moving.filter(|moving| moving.bytes_left > 0).map_or_else(String::new, |moving| {
                     format!(", {} to move {}", size(moving.bytes_left), when(moving.seconds_left))
                 });
-                progress.show(&format!("{} left, {} led{rest}", copies(now.copies), now.leads));
+                progress.show(&format!("{} left, {} led{rest}", replicas(now.replicas), now.leads));
             }
             Err((failure, reason)) => {
                 failures += 1;

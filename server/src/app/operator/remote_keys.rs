@@ -9,7 +9,7 @@ use larder_client::{Address, Connection, Error, Value};
 const KEYS: &[u8] = b"250";
 
 /// A key with its DUMP payload.
-pub(in crate::app) struct Dumped {
+pub(in crate::app) struct DumpedKey {
     pub key: Vec<u8>,
     /// When it expires, in Unix time.
     pub deadline_ms: Option<u64>,
@@ -88,7 +88,7 @@ impl Source {
 
     /// The next items, and whether more may follow. Keys that go meanwhile are left out; one that is moved may come
     /// twice.
-    pub async fn next(&mut self) -> Result<(Vec<Dumped>, bool), (Failure, String)> {
+    pub async fn next(&mut self) -> Result<(Vec<DumpedKey>, bool), (Failure, String)> {
         let cursor = std::mem::take(&mut self.cursor);
         let reply = self.call(&[b"SCAN", &cursor, b"COUNT", KEYS]).await?;
         let (next, keys) = match reply.as_slice() {
@@ -111,7 +111,7 @@ impl Source {
             // -2: the key is gone; 0: it is about to expire; -1: it has no TTL.
             if let Some(payload) = payload.as_bytes().filter(|_| !matches!(expires, -2 | 0)) {
                 let deadline_ms = u64::try_from(expires).ok().map(|ms| since_ms + ms);
-                items.push(Dumped { key: key.to_vec(), deadline_ms, payload: payload.to_vec() });
+                items.push(DumpedKey { key: key.to_vec(), deadline_ms, payload: payload.to_vec() });
             }
         }
         Ok((items, self.cursor != b"0"))

@@ -1,6 +1,6 @@
 //! Distinguishes evicted keys from expired ones, since both lower the key count.
 
-use super::residence::other_nodes;
+use super::handoff::other_nodes;
 use super::{Server, Target, info};
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ impl Evictions {
         for (node, count) in nodes.into_iter().zip(counts) {
             match count {
                 Some(count) => watched.push((node, count)),
-                None => (target.complain)(format!("{} does not report whether it evicts keys", node.address)),
+                None => (target.report_warning)(format!("{} does not report whether it evicts keys", node.address)),
             }
         }
         Self(watched)

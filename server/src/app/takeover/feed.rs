@@ -18,7 +18,7 @@ const BATCH: usize = 1024;
 const VALUE_BYTES_MAX: u32 = 2 << 30;
 
 /// The writes of a server, in order. A lost connection is reopened and resumes at its offset.
-pub(super) struct Feed {
+pub(super) struct WriteStream {
     spool: Arc<Spool>,
     receiver: JoinHandle<()>,
     /// Writes that were not taken yet; the last one may be incomplete.
@@ -35,7 +35,7 @@ pub(super) struct Writes {
     pub bytes: u64,
 }
 
-impl Feed {
+impl WriteStream {
     /// Starts receiving the stream that follows the snapshot. A large backlog spills to files in `directory`.
     pub fn begin(link: Link, directory: &Path, stream: Arc<Stream>) -> Self {
         let spool = Arc::new(Spool::new(directory));
@@ -65,7 +65,7 @@ impl Feed {
     }
 }
 
-impl Drop for Feed {
+impl Drop for WriteStream {
     fn drop(&mut self) {
         self.receiver.abort();
     }

@@ -3,8 +3,8 @@
 
 use super::super::{Failure, Outcome, failed};
 use super::aof::{AofError, AofReader};
-use super::follower::Stopped;
-use super::{Loaded, Target, manifest};
+use super::follower::StopReason;
+use super::{LoadProgress, Target, manifest};
 use crate::app::backup::{Manifest, is_checkpoint};
 use bytes::Bytes;
 use larder_rdb::file::{FileError, FileReader, Record};
@@ -51,7 +51,7 @@ impl Files {
     ///
     /// # Errors
     /// If one is missing, truncated or damaged.
-    pub async fn check(path: &Path, complain: fn(String)) -> Result<Self, (Failure, String)> {
+    pub async fn check(path: &Path, report_warning: fn(String)) -> Result<Self, (Failure, String)> {
         let name = path.display().to_string();
         let listed = match path.is_dir() {
             true => Some(manifest::find(path).and_then(|manifest| manifest::files(&manifest))),
@@ -60,7 +60,7 @@ impl Files {
         let listed = listed.transpose().map_err(|error| unreadable(&name, error))?;
         let is_alone = listed.is_none();
         if is_alone && let Some(directory) = directory_that_lists(path) {
-            complain(format!(
+            report_warning(format!(
                 "{name} is only a part of an AOF. `larder import {}` takes all of it",
                 directory.display()
             ));
@@ -70,7 +70,9 @@ impl Files {
                 return Err(explained(&name, "it is a checkpoint of Larder, which `larder restore` loads"));
             }
             if File::open(path).is_ok_and(|file| Manifest::read(file).is_ok_and(|found| found.is_some())) {
-                complain(format!("{name} is a backup of Larder. Only `larder restore` loads its users and settings"));
+                report_warning(format!(
+                    "{name} is a backup of Larder. Only `larder restore` loads its users and settings"
+                ));
             }
         }
         // All are opened first, since a rewrite deletes them.
@@ -91,19 +93,20 @@ impl Files {
         Ok(Self { parts, commands })
     }
 
-    /// Stores the items and replays the commands. `told` is called with the progress.
+    /// Stores the items and replays the commands. `on_progress` is called with the progress.
     ///
     /// # Errors
     /// If the cluster does not take them.
-    pub async fn store(&self, target: &mut Target, told: impl Fn(Loaded)) -> Outcome {
+    pub async fn store(&self, target: &mut Target, on_progress: impl Fn(LoadProgress)) -> Outcome {
         let (mut before, total_bytes) = (0, self.parts.iter().map(|part| part.end).sum());
         for part in &self.parts {
-            let told = |bytes: u64, keys: u64| told(Loaded { bytes: before + bytes, total_bytes, keys });
+            let on_progress =
+                |bytes: u64, keys: u64| on_progress(LoadProgress { bytes: before + bytes, total_bytes, keys });
             if part.rdb_end > 0 {
-                target.store_rdb(&part.name, &part.file, told).await?;
+                target.store_rdb(&part.name, &part.file, on_progress).await?;
             }
             if part.rdb_end < part.end {
-                part.replay(target, told).await?;
+                part.replay(target, on_progress).await?;
             }
             before += part.end;
         }
@@ -152,10 +155,10 @@ impl Part {
         Ok(AofReader::new(BufReader::with_capacity(1 << 20, &self.file), self.rdb_end, self.end))
     }
 
-    async fn replay(&self, target: &mut Target, told: impl Fn(u64, u64)) -> Outcome {
+    async fn replay(&self, target: &mut Target, on_progress: impl Fn(u64, u64)) -> Outcome {
         // The commands of each file begin in database 0.
         target.select(0).await?;
-        target.settle_in().await;
+        target.register_for_handoff().await;
         let mut reader = self.commands().map_err(|error| explained(&self.name, error))?;
         loop {
             let (mut batch, start) = (Vec::<Vec<Bytes>>::new(), reader.position);
@@ -167,13 +170,13 @@ impl Part {
                 return Ok(());
             }
             match target.repeat(&batch).await {
-                Ok(refused) => target.figures.refused += refused.len() as u64,
-                Err(Stopped::Failed(failure)) => return Err(failure),
-                Err(Stopped::Gap(reason)) => {
+                Ok(refused) => target.stats.refused += refused.len() as u64,
+                Err(StopReason::Failed(failure)) => return Err(failure),
+                Err(StopReason::Gap(reason)) => {
                     return Err(explained(&self.name, format!("{reason}. Delete what was imported, and begin again")));
                 }
             }
-            told(reader.position, target.figures.stored);
+            on_progress(reader.position, target.stats.stored);
         }
     }
 }
@@ -200,14 +203,14 @@ async fn check_rdb(name: &str, file: &File) -> Result<u64, (Failure, String)> {
 }
 
 impl Target {
-    /// Checks an RDB file, which came from `name`, and stores what is in it. `told` is called with the progress.
-    pub async fn load(&mut self, name: &str, file: File, told: impl Fn(Loaded)) -> Outcome {
+    /// Checks an RDB file, which came from `name`, and stores what is in it. `on_progress` is called with the progress.
+    pub async fn load(&mut self, name: &str, file: File, on_progress: impl Fn(LoadProgress)) -> Outcome {
         let total_bytes = check_rdb(name, &file).await?;
-        self.store_rdb(name, &file, |bytes, keys| told(Loaded { bytes, total_bytes, keys })).await
+        self.store_rdb(name, &file, |bytes, keys| on_progress(LoadProgress { bytes, total_bytes, keys })).await
     }
 
-    /// Stores the records of an RDB file. `told` is called with the file position and the number of keys.
-    async fn store_rdb(&mut self, name: &str, file: &File, told: impl Fn(u64, u64)) -> Outcome {
+    /// Stores the records of an RDB file. `on_progress` is called with the file position and the number of keys.
+    async fn store_rdb(&mut self, name: &str, file: &File, on_progress: impl Fn(u64, u64)) -> Outcome {
         rewind(name, file)?;
         let mut reader = FileReader::new(file).map_err(|error| explained(name, error))?;
         while let Some(record) = reader.next() {
@@ -218,15 +221,15 @@ impl Target {
                 Err(error) => {
                     // Store the records that preceded the corruption.
                     self.send().await?;
-                    let stored = self.figures.stored;
+                    let stored = self.stats.stored;
                     return Err(failed(format!("{name}: {error}. Keys imported before that: {stored}")));
                 }
             }
             if self.is_all_sent() {
-                told(reader.bytes_read(), self.figures.stored);
+                on_progress(reader.bytes_read(), self.stats.stored);
             }
         }
-        self.figures.with_metadata += reader.keys_with_metadata();
+        self.stats.with_metadata += reader.keys_with_metadata();
         self.stream_database = reader.stream_database();
         self.send().await
     }

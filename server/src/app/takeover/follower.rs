@@ -1,11 +1,11 @@
 //! Replicates a running server, or all primaries of a Redis Cluster: a full sync, then the stream of writes.
 
 use super::super::{Failure, Outcome, failed};
-use super::feed::Feed;
+use super::feed::WriteStream;
 use super::link::LinkError;
 use super::origin::{Origin, Primaries, Primary, RESHARDED};
 use super::status::{Phase, Status, Stream};
-use super::{Hold, Loaded, Server, Target};
+use super::{Hold, LoadProgress, Server, Target};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use larder_rdb::file::{FileError, FileReader, Record};
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const SLOTS_PERIOD: Duration = Duration::from_secs(2);
 
 /// Replicates a source server into a cluster. The owner must release `hold` afterwards, however replication has ended.
-pub struct Follower {
+pub struct SourceFollower {
     pub origin: Origin,
     /// A node of the cluster.
     pub target: Server,
@@ -34,18 +34,18 @@ pub struct Follower {
     /// Whether the cluster may be flushed for another full sync if the server cannot resume its stream.
     pub may_begin_again: bool,
     /// Callback for warnings.
-    pub complain: fn(String),
+    pub report_warning: fn(String),
     pub status: Arc<Status>,
 }
 
 /// Why replication stopped.
-pub(super) enum Stopped {
+pub(super) enum StopReason {
     /// Writes are missing, so a full sync is needed.
     Gap(String),
     Failed((Failure, String)),
 }
 
-impl From<(Failure, String)> for Stopped {
+impl From<(Failure, String)> for StopReason {
     fn from(failure: (Failure, String)) -> Self {
         Self::Failed(failure)
     }
@@ -54,33 +54,33 @@ impl From<(Failure, String)> for Stopped {
 /// A primary's RDB snapshot, and the stream of writes that follows it.
 struct Snapshot {
     file: File,
-    feed: Feed,
+    feed: WriteStream,
     stream: Arc<Stream>,
 }
 
-impl Follower {
+impl SourceFollower {
     /// Empties the cluster, fills it, and applies writes for ever.
     ///
     /// # Errors
     /// If the server sends nothing, or the cluster takes nothing.
     pub async fn run(&self) -> Result<Infallible, (Failure, String)> {
         loop {
-            match self.copy_and_repeat().await {
+            match self.sync_and_replicate().await {
                 Ok(never) => match never {},
-                Err(Stopped::Failed(failure)) => return Err(failure),
-                Err(Stopped::Gap(reason)) if self.may_begin_again => {
-                    (self.complain)(format!("{reason}. Starting a new full sync"));
+                Err(StopReason::Failed(failure)) => return Err(failure),
+                Err(StopReason::Gap(reason)) if self.may_begin_again => {
+                    (self.report_warning)(format!("{reason}. Starting a new full sync"));
                     self.status.begin_again(reason);
                     tokio::time::sleep(PAUSE).await;
                 }
-                Err(Stopped::Gap(reason)) => {
+                Err(StopReason::Gap(reason)) => {
                     return Err(failed(format!("{reason}. Begin again with --replace: it deletes what was copied")));
                 }
             }
         }
     }
 
-    async fn copy_and_repeat(&self) -> Result<Infallible, Stopped> {
+    async fn sync_and_replicate(&self) -> Result<Infallible, StopReason> {
         let primaries = self.find_primaries().await?;
         let snapshots = self.receive_all(&primaries).await?;
         // A source that restarted empty must not wipe the data here.
@@ -88,7 +88,7 @@ impl Follower {
             let name = &self.origin.server.address;
             return Err(failed(format!("{name} has no keys any more: what was copied before stays")).into());
         }
-        self.status.begin_copy(primaries.clone(), snapshots.iter().map(|one| Arc::clone(&one.stream)).collect());
+        self.status.begin_full_sync(primaries.clone(), snapshots.iter().map(|one| Arc::clone(&one.stream)).collect());
         let shards = self.store_all(snapshots).await?;
         let is_sharded = shards.len() > 1;
         let repeating = shards.into_iter().map(|(target, feed, stream)| self.repeat(target, feed, stream, is_sharded));
@@ -99,7 +99,7 @@ impl Follower {
     }
 
     async fn connect(&self) -> Result<Target, (Failure, String)> {
-        let target = Target::connect(self.target.clone(), true, self.complain).await;
+        let target = Target::connect(self.target.clone(), true, self.report_warning).await;
         let mut target = target.map_err(|error| (Failure::Unreachable, error.to_string()))?;
         target.hold = Some(Arc::clone(&self.hold));
         Ok(target)
@@ -107,9 +107,12 @@ impl Follower {
 
     /// Replaces the cluster's data with the snapshots. Each primary gets a connection of its own, since its stream
     /// selects databases and opens transactions.
-    async fn store_all(&self, snapshots: Vec<Snapshot>) -> Result<Vec<(Target, Feed, Arc<Stream>)>, (Failure, String)> {
+    async fn store_all(
+        &self,
+        snapshots: Vec<Snapshot>,
+    ) -> Result<Vec<(Target, WriteStream, Arc<Stream>)>, (Failure, String)> {
         let length = |snapshot: &Snapshot| snapshot.file.metadata().map_or(0, |metadata| metadata.len());
-        let mut done = Loaded { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
+        let mut done = LoadProgress { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
         let (mut shards, mut uncopied) = (Vec::new(), 0);
         for snapshot in snapshots {
             let mut target = self.connect().await?;
@@ -119,31 +122,31 @@ impl Follower {
                 target.empty().await?;
             }
             let (bytes, name) = (length(&snapshot), snapshot.stream.primary.server().address.to_string());
-            let told = |loaded| self.status.set_phase(Phase::Storing(done.and(loaded)));
-            target.load(&name, snapshot.file, told).await?;
+            let on_progress = |loaded| self.status.set_phase(Phase::Storing(done.and(loaded)));
+            target.load(&name, snapshot.file, on_progress).await?;
             target.select(target.stream_database).await?;
-            target.settle_in().await;
-            target.figures.notes().for_each(self.complain);
-            done = done.and(Loaded { bytes, total_bytes: bytes, keys: target.figures.stored });
-            uncopied += target.figures.failed + target.figures.libraries_failed;
+            target.register_for_handoff().await;
+            target.stats.notes().for_each(self.report_warning);
+            done = done.and(LoadProgress { bytes, total_bytes: bytes, keys: target.stats.stored });
+            uncopied += target.stats.failed + target.stats.libraries_failed;
             shards.push((target, snapshot.feed, snapshot.stream));
         }
-        self.status.end_copy(uncopied);
+        self.status.end_full_sync(uncopied);
         Ok(shards)
     }
 
     async fn repeat(
         &self,
         mut target: Target,
-        mut feed: Feed,
+        mut feed: WriteStream,
         stream: Arc<Stream>,
         is_sharded: bool,
-    ) -> Result<Infallible, Stopped> {
-        target.shares_functions = is_sharded;
+    ) -> Result<Infallible, StopReason> {
+        target.is_one_of_many_shards = is_sharded;
         loop {
-            let writes = feed.next().await.map_err(Stopped::Gap)?;
+            let writes = feed.next().await.map_err(StopReason::Gap)?;
             if is_sharded && let Some(reason) = writes.commands.iter().find_map(|write| beyond_shard(write)) {
-                return Err(Stopped::Gap(reason.to_owned()));
+                return Err(StopReason::Gap(reason.to_owned()));
             }
             self.status.note_refused(target.repeat(&writes.commands).await?);
             stream.repeated.fetch_add(writes.bytes, Ordering::Relaxed);
@@ -179,7 +182,7 @@ impl Follower {
     async fn receive(
         &self,
         primary: &Arc<Primary>,
-        told: impl Fn(u64, Option<u64>),
+        on_progress: impl Fn(u64, Option<u64>),
     ) -> Result<Snapshot, (Failure, String)> {
         let source = primary.server();
         loop {
@@ -188,7 +191,7 @@ impl Follower {
             let received = async {
                 let mut link = source.link(None).await?;
                 self.status.set_trouble(None);
-                link.items(&file, &told).await?;
+                link.items(&file, &on_progress).await?;
                 file.rewind()?;
                 Ok::<_, LinkError>(link)
             };
@@ -197,7 +200,7 @@ impl Follower {
                     let stream = Arc::new(Stream::new(Arc::clone(primary), link.place.offset));
                     return Ok(Snapshot {
                         file,
-                        feed: Feed::begin(link, &self.directory, Arc::clone(&stream)),
+                        feed: WriteStream::begin(link, &self.directory, Arc::clone(&stream)),
                         stream,
                     });
                 }
@@ -218,11 +221,11 @@ fn beyond_shard(write: &[Bytes]) -> Option<&'static str> {
     }
 }
 
-async fn until_resharded(primaries: &Primaries) -> Stopped {
+async fn until_resharded(primaries: &Primaries) -> StopReason {
     loop {
         tokio::time::sleep(SLOTS_PERIOD).await;
         if primaries.have_resharded().await == Some(true) {
-            return Stopped::Gap(RESHARDED.to_owned());
+            return StopReason::Gap(RESHARDED.to_owned());
         }
     }
 }

@@ -6,9 +6,9 @@
 
 use super::super::{Failure, failed};
 use super::Server;
-use super::release::{self, Released};
-use super::residence::other_nodes;
-use super::target::may_pass;
+use super::handoff::other_nodes;
+use super::release::{self, ReleaseSummary};
+use super::target::is_transient;
 use larder_client::{Connection, Error};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,12 +62,12 @@ impl Hold {
         std::iter::once(self.target.clone()).chain(self.others.lock().iter().cloned()).collect()
     }
 
-    /// Gives all keys their true expiry times. `told` is called with the number of keys visited.
+    /// Gives all keys their true expiry times. `on_progress` is called with the number of keys visited.
     ///
     /// # Errors
     /// If the cluster refuses, or is unavailable for a minute.
-    pub async fn release(&self, told: impl Fn(u64)) -> Result<Released, (Failure, String)> {
-        let mut released = Released::default();
+    pub async fn release(&self, on_progress: impl Fn(u64)) -> Result<ReleaseSummary, (Failure, String)> {
+        let mut released = ReleaseSummary::default();
         if !self.has_keys.load(Ordering::Relaxed) {
             return Ok(released);
         }
@@ -77,12 +77,13 @@ impl Hold {
         let (with_fields, mut moved) = (self.has_fields.load(Ordering::Relaxed), Instant::now());
         loop {
             let before = released.keys;
-            let attempt = async { release::run(connect(&nodes).await?, with_fields, &mut released, &told).await };
+            let attempt =
+                async { release::run(connect(&nodes).await?, with_fields, &mut released, &on_progress).await };
             let Err(error) = attempt.await else { return Ok(released) };
             if released.keys > before {
                 moved = Instant::now();
             }
-            let is_refused = matches!(&error, Error::Reply(reason) if !may_pass(reason));
+            let is_refused = matches!(&error, Error::Reply(reason) if !is_transient(reason));
             if is_refused || moved.elapsed() > RETRY_TIMEOUT {
                 return Err(failed(format!("TTLs are still on hold, so keys do not expire: {error}. {ADVICE}")));
             }
@@ -117,7 +118,7 @@ impl Subscription {
                 match &mut subscribed {
                     Ok(connection) => while connection.receive_push().await.is_ok() {},
                     // The user may not subscribe. The nodes warn then, and nothing else is lost.
-                    Err(Error::Reply(reason)) if !may_pass(reason) => return,
+                    Err(Error::Reply(reason)) if !is_transient(reason) => return,
                     Err(_) => {}
                 }
                 tokio::time::sleep(PAUSE).await;

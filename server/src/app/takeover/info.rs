@@ -26,10 +26,10 @@ pub fn field<T: FromStr>(section: &str, name: &str) -> Option<T> {
 /// The databases that have keys.
 pub async fn databases(connection: &mut Connection) -> Result<Vec<Database>, Error> {
     let line = |line: &str| {
-        let (name, figures) = line.trim().strip_prefix("db")?.split_once(":keys=")?;
-        let mut figures = figures.split(',');
-        let keys = figures.next()?.parse().ok()?;
-        let expiring = figures.find_map(|figure| figure.strip_prefix("expires=")?.parse().ok());
+        let (name, stats) = line.trim().strip_prefix("db")?.split_once(":keys=")?;
+        let mut stats = stats.split(',');
+        let keys = stats.next()?.parse().ok()?;
+        let expiring = stats.find_map(|stat| stat.strip_prefix("expires=")?.parse().ok());
         Some(Database { number: name.parse().ok()?, keys, expiring: expiring.unwrap_or(0) })
     };
     Ok(section(connection, "keyspace").await?.lines().filter_map(line).collect())

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Idle timeout. A live server sends a PING every ten seconds, and newlines while it prepares a snapshot.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval of REPLCONF ACK, which reports the applied offset.
 const ACK_PERIOD: Duration = Duration::from_millis(100);
 /// Length of the mark at the end of a file whose length the server did not know.
@@ -29,7 +29,7 @@ const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// A position in a server's replication stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ReplicationOffset {
     /// The replication id that the offset belongs to.
     pub history: String,
     pub offset: u64,
@@ -48,7 +48,7 @@ pub(super) enum LinkError {
     Denied(String),
     /// The snapshot cannot be written to a temporary file.
     #[error("the items cannot be kept in the directory for temporary files: {0}")]
-    Unkept(io::Error),
+    TempFile(io::Error),
     #[error(transparent)]
     Lost(#[from] io::Error),
 }
@@ -71,7 +71,7 @@ impl LinkError {
             Self::Refused(reason) | Self::Denied(reason) if reason.starts_with("NOAUTH") => failed(format!(
                 "{name} wants a password: give redis://:PASSWORD@HOST:PORT, or masterauth for REPLICAOF"
             )),
-            Self::Unkept(_) => failed(self),
+            Self::TempFile(_) => failed(self),
             Self::Refused(reason) => {
                 let reason = reason.trim_end_matches('.');
                 failed(format!("{name} refuses PSYNC: {reason}. `larder import` needs none without --follow"))
@@ -92,7 +92,7 @@ impl LinkError {
 pub(super) struct Link {
     bytes: BytesLink,
     /// The position received so far.
-    pub place: Place,
+    pub place: ReplicationOffset,
     /// Whether a full sync comes first, since the server cannot resume at the requested position.
     pub is_whole: bool,
 }
@@ -111,7 +111,7 @@ fn silent() -> io::Error {
 }
 
 async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(SILENCE_MAX, work).await.unwrap_or_else(|_| Err(silent()))
+    tokio::time::timeout(IDLE_TIMEOUT, work).await.unwrap_or_else(|_| Err(silent()))
 }
 
 async fn read(bytes: &mut BytesLink) -> io::Result<BytesMut> {
@@ -148,7 +148,7 @@ async fn ask(connection: &mut Connection, words: &[&[u8]]) -> Result<Option<Valu
 
 impl Link {
     /// Sends PSYNC: resumes at `place`, or requests a full sync.
-    pub async fn open(mut connection: Connection, place: Option<&Place>) -> Result<Self, LinkError> {
+    pub async fn open(mut connection: Connection, place: Option<&ReplicationOffset>) -> Result<Self, LinkError> {
         // Servers from before 4.0 know none of these, and need none.
         ask(&mut connection, &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).await?;
         let info = ask(&mut connection, &[b"INFO", b"server"]).await?;
@@ -166,12 +166,12 @@ impl Link {
             ("+FULLRESYNC", Some(history), _) => {
                 let offset = words.next().and_then(|offset| offset.parse().ok());
                 let offset = offset.ok_or_else(|| foreign(answer.as_bytes()))?;
-                (Place { history: history.into(), offset }, true)
+                (ReplicationOffset { history: history.into(), offset }, true)
             }
             // After a failover the same writes may belong to a new replication id.
             ("+CONTINUE", history, Some(place)) => {
                 let history = history.unwrap_or(&place.history).into();
-                (Place { history, ..*place }, false)
+                (ReplicationOffset { history, ..*place }, false)
             }
             ("-NOMASTERLINK" | "-LOADING" | "-MASTERDOWN", ..) => return Err(LinkError::NotNow(answer[1..].into())),
             (first, ..) if first.starts_with('-') => return Err(LinkError::Refused(answer[1..].into())),
@@ -180,8 +180,8 @@ impl Link {
         Ok(Self { bytes, place, is_whole })
     }
 
-    /// Receives the RDB snapshot. `told` is called with the bytes received and, if known, the total.
-    pub async fn items(&mut self, mut file: &File, told: impl Fn(u64, Option<u64>)) -> Result<(), LinkError> {
+    /// Receives the RDB snapshot. `on_progress` is called with the bytes received and, if known, the total.
+    pub async fn items(&mut self, mut file: &File, on_progress: impl Fn(u64, Option<u64>)) -> Result<(), LinkError> {
         let head = line(&mut self.bytes).await?;
         let length = match head.strip_prefix('$') {
             Some(length) => length,
@@ -193,13 +193,13 @@ impl Link {
             let (mut total, mut last) = (0, Vec::new());
             while last != mark.as_bytes() {
                 let piece = read(&mut self.bytes).await?;
-                file.write_all(&piece).map_err(LinkError::Unkept)?;
+                file.write_all(&piece).map_err(LinkError::TempFile)?;
                 total += piece.len() as u64;
                 last.extend_from_slice(&piece[piece.len().saturating_sub(MARK_BYTES)..]);
                 last.drain(..last.len().saturating_sub(MARK_BYTES));
-                told(total, None);
+                on_progress(total, None);
             }
-            file.set_len(total - MARK_BYTES as u64).map_err(LinkError::Unkept)?;
+            file.set_len(total - MARK_BYTES as u64).map_err(LinkError::TempFile)?;
             return Ok(());
         }
         let total: u64 = length.parse().map_err(|_| foreign(head.as_bytes()))?;
@@ -209,9 +209,9 @@ impl Link {
             if piece.len() as u64 > missing {
                 self.bytes.unread(piece.split_off(missing as usize));
             }
-            file.write_all(&piece).map_err(LinkError::Unkept)?;
+            file.write_all(&piece).map_err(LinkError::TempFile)?;
             missing -= piece.len() as u64;
-            told(total - missing, Some(total));
+            on_progress(total - missing, Some(total));
         }
         Ok(())
     }
@@ -219,7 +219,7 @@ impl Link {
     /// Receives writes until the connection is lost, and acknowledges the offset in `repeated`. Keeps `received` up to
     /// date.
     pub async fn receive(&mut self, spool: &Spool, received: &AtomicU64, repeated: &AtomicU64) -> io::Error {
-        let (mut acks, mut heard) = (tokio::time::interval(ACK_PERIOD), Instant::now());
+        let (mut acks, mut last_received) = (tokio::time::interval(ACK_PERIOD), Instant::now());
         loop {
             let step = tokio::select! {
                 piece = self.bytes.read() => piece.and_then(|piece| {
@@ -230,13 +230,13 @@ impl Link {
                     spool.push(piece)?;
                     self.place.offset += length;
                     received.store(self.place.offset, Ordering::Relaxed);
-                    heard = Instant::now();
+                    last_received = Instant::now();
                     Ok(())
                 }),
                 _ = acks.tick() => {
                     let offset = repeated.load(Ordering::Relaxed).to_string();
-                    let told = in_time(self.bytes.write(&command(&["REPLCONF", "ACK", &offset]))).await;
-                    if heard.elapsed() > SILENCE_MAX { Err(silent()) } else { told }
+                    let on_progress = in_time(self.bytes.write(&command(&["REPLCONF", "ACK", &offset]))).await;
+                    if last_received.elapsed() > IDLE_TIMEOUT { Err(silent()) } else { on_progress }
                 }
             };
             if let Err(error) = step {

@@ -15,13 +15,13 @@ mod expiry;
 mod feed;
 mod files;
 mod follower;
+mod handoff;
 mod hold;
 pub mod info;
 mod link;
 mod manifest;
 mod origin;
 mod release;
-mod residence;
 mod sample;
 mod spool;
 mod status;
@@ -30,16 +30,16 @@ mod writes;
 
 pub use evictions::Evictions;
 pub use files::Files;
-pub use follower::Follower;
+pub use follower::SourceFollower;
 pub use hold::{ADVICE, HOLDING, Hold, RELEASING};
 pub use origin::Origin;
-pub use release::Released;
-pub use sample::{Sample, Sampled};
+pub use release::ReleaseSummary;
+pub use sample::{Sample, SampledKey};
 pub use status::{Phase, Status};
-pub use target::{Figures, Loaded, Target};
+pub use target::{ImportStats, LoadProgress, Target};
 
 use larder_client::{Address, Connection, Error, Options, ProtocolVersion, Tls};
-use link::{Link, LinkError, Place};
+use link::{Link, LinkError, ReplicationOffset};
 
 /// A server's address and credentials.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ impl Server {
     }
 
     /// Opens a replication link that resumes at `place`, or starts with a full sync.
-    async fn link(&self, place: Option<&Place>) -> Result<Link, LinkError> {
+    async fn link(&self, place: Option<&ReplicationOffset>) -> Result<Link, LinkError> {
         Link::open(self.connect_plainly().await?, place).await
     }
 

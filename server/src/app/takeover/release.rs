@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of a release.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Released {
+pub struct ReleaseSummary {
     /// Keys and hash fields that got their expiry time.
     pub keys: u64,
     /// Keys whose time had passed, so that they are gone.
@@ -28,14 +28,14 @@ pub struct Released {
 }
 
 /// A held time.
-struct Held {
+struct HeldExpiry {
     key: Bytes,
     field: Option<Bytes>,
     held_ms: u64,
     true_ms: u64,
 }
 
-impl Held {
+impl HeldExpiry {
     fn of(key: &Bytes, field: Option<&Bytes>, time: &Value) -> Option<Self> {
         let held_ms = u64::try_from(time.as_i64()?).ok()?;
         Some(Self { true_ms: released(held_ms)?, held_ms, key: key.clone(), field: field.cloned() })
@@ -60,12 +60,12 @@ impl Held {
     }
 }
 
-/// Visits all databases, and adds to `done`. `told` is called with the number of keys visited.
+/// Visits all databases, and adds to `done`. `on_progress` is called with the number of keys visited.
 pub(super) async fn run(
     mut connection: Connection,
     with_fields: bool,
-    done: &mut Released,
-    told: &impl Fn(u64),
+    done: &mut ReleaseSummary,
+    on_progress: &impl Fn(u64),
 ) -> Result<(), Error> {
     let mut visited = 0;
     for database in databases(&mut connection).await? {
@@ -76,7 +76,7 @@ pub(super) async fn run(
             let commands: Vec<[&[u8]; 2]> = keys.iter().map(|key| [&b"PEXPIRETIME"[..], &key[..]]).collect();
             let mut held = Vec::new();
             for (key, time) in keys.iter().zip(connection.pipeline(&commands).await) {
-                held.extend(Held::of(key, None, &time?));
+                held.extend(HeldExpiry::of(key, None, &time?));
             }
             set(&mut connection, &held, done).await?;
             if with_fields {
@@ -86,7 +86,7 @@ pub(super) async fn run(
                 return Ok(());
             }
             visited += keys.len() as u64;
-            told(visited);
+            on_progress(visited);
             cursor = next;
             if cursor == "0" {
                 break;
@@ -133,7 +133,7 @@ fn of_hash(reply: Result<Value, Error>) -> Result<Option<Value>, Error> {
 }
 
 /// Scans the hashes among `keys` side by side.
-async fn release_fields(connection: &mut Connection, keys: &[Bytes], done: &mut Released) -> Result<(), Error> {
+async fn release_fields(connection: &mut Connection, keys: &[Bytes], done: &mut ReleaseSummary) -> Result<(), Error> {
     let types: Vec<[&[u8]; 2]> = keys.iter().map(|key| [&b"TYPE"[..], &key[..]]).collect();
     let mut open = Vec::new();
     for (key, kind) in keys.iter().zip(connection.pipeline(&types).await) {
@@ -162,14 +162,14 @@ async fn release_fields(connection: &mut Connection, keys: &[Bytes], done: &mut 
         for (question, reply) in questions.iter().zip(connection.pipeline(&questions).await) {
             let reply = of_hash(reply)?;
             let times = question[4..].iter().zip(reply.as_ref().and_then(Value::as_slice).unwrap_or_default());
-            held.extend(times.filter_map(|(field, time)| Held::of(&question[1], Some(field), time)));
+            held.extend(times.filter_map(|(field, time)| HeldExpiry::of(&question[1], Some(field), time)));
         }
         set(connection, &held, done).await?;
     }
     Ok(())
 }
 
-async fn set(connection: &mut Connection, held: &[Held], done: &mut Released) -> Result<(), Error> {
+async fn set(connection: &mut Connection, held: &[HeldExpiry], done: &mut ReleaseSummary) -> Result<(), Error> {
     if held.is_empty() || done.is_deferred {
         return Ok(());
     }

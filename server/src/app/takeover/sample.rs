@@ -8,7 +8,7 @@ const BYTES_MAX: usize = 64 << 20;
 
 /// An item as the file has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sampled {
+pub struct SampledKey {
     pub key: Vec<u8>,
     pub deadline_ms: Option<u64>,
     pub payload: Vec<u8>,
@@ -24,7 +24,7 @@ pub struct Sample {
 #[derive(Default)]
 struct Database {
     /// Each with the number of items that came before it.
-    items: Vec<(u64, Sampled)>,
+    items: Vec<(u64, SampledKey)>,
     seen: u64,
     /// One item in 2^`thinned` is kept.
     thinned: u32,
@@ -38,7 +38,7 @@ impl Sample {
         if number.trailing_zeros() < *thinned || self.bytes + key.len() + payload.len() > BYTES_MAX {
             return;
         }
-        items.push((number, Sampled { key: key.into(), deadline_ms, payload: payload.into() }));
+        items.push((number, SampledKey { key: key.into(), deadline_ms, payload: payload.into() }));
         self.bytes += key.len() + payload.len();
         if items.len() > 2 * ITEMS_MAX {
             *thinned += 1;
@@ -48,7 +48,7 @@ impl Sample {
     }
 
     /// The items of each database.
-    pub fn into_databases(self) -> impl Iterator<Item = (u64, Vec<Sampled>)> {
+    pub fn into_databases(self) -> impl Iterator<Item = (u64, Vec<SampledKey>)> {
         self.databases.into_iter().map(|(number, Database { items, .. })| {
             let count = items.len().max(ITEMS_MAX);
             let is_chosen = |at: usize| at * ITEMS_MAX / count != (at + 1) * ITEMS_MAX / count;
@@ -71,9 +71,9 @@ mod tests {
             (0..count).for_each(|number| sample.offer(database, &number.to_be_bytes(), None, b"value"));
         }
         sample.offer(5, b"long", None, &vec![0; BYTES_MAX]);
-        let databases: BTreeMap<u64, Vec<Sampled>> = sample.into_databases().collect();
+        let databases: BTreeMap<u64, Vec<SampledKey>> = sample.into_databases().collect();
         assert_eq!([0, 3, 4, 5].map(|number| databases[&number].len()), [500, 7, 500, 0]);
-        let number = |item: &Sampled| u32::from_be_bytes(item.key[..].try_into().unwrap());
+        let number = |item: &SampledKey| u32::from_be_bytes(item.key[..].try_into().unwrap());
         let numbers: Vec<u32> = databases[&0].iter().map(number).collect();
         assert!(numbers[0] < 400 && numbers[499] > 99_600 && numbers.windows(2).all(|two| two[1] - two[0] < 400));
     }

@@ -1,6 +1,6 @@
 //! Replication progress of an import.
 
-use super::Loaded;
+use super::LoadProgress;
 use super::origin::{Primaries, Primary};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub enum Phase {
     Waiting,
     /// Snapshot bytes received, and the total if known.
     Receiving(u64, Option<u64>),
-    Storing(Loaded),
+    Storing(LoadProgress),
     Following,
 }
 
@@ -88,14 +88,14 @@ impl Status {
     }
 
     /// Records that the snapshots of these primaries have arrived.
-    pub(super) fn begin_copy(&self, primaries: Primaries, streams: Vec<Arc<Stream>>) {
+    pub(super) fn begin_full_sync(&self, primaries: Primaries, streams: Vec<Arc<Stream>>) {
         let mut state = self.0.lock();
         (state.primaries, state.streams, state.trouble) = (Some(primaries), streams, None);
         (state.refused, state.uncopied) = (0, 0);
     }
 
     /// Records that the snapshots are stored, except for `uncopied` keys and libraries.
-    pub(super) fn end_copy(&self, uncopied: u64) {
+    pub(super) fn end_full_sync(&self, uncopied: u64) {
         let mut state = self.0.lock();
         (state.phase, state.uncopied, state.has_items) = (Phase::Following, uncopied, true);
     }

@@ -3,8 +3,8 @@
 use super::super::{Failure, Outcome, failed};
 use super::evictions::ExpiryTimes;
 use super::expiry::{held, hold_write};
-use super::follower::Stopped;
-use super::residence::Residence;
+use super::follower::StopReason;
+use super::handoff::Handoff;
 use super::sample::Sample;
 use super::writes::{is_about_producers, is_duplicate, translated};
 use super::{Hold, Server};
@@ -30,7 +30,7 @@ const NAMED_MAX: u64 = 10;
 
 /// Import stats.
 #[derive(Default)]
-pub struct Figures {
+pub struct ImportStats {
     pub stored: u64,
     /// The expiry times of the stored items that have a TTL.
     pub expiry_times: ExpiryTimes,
@@ -47,7 +47,7 @@ pub struct Figures {
     pub refused: u64,
 }
 
-impl Figures {
+impl ImportStats {
     /// Warnings for the operator that do not involve missing keys.
     pub fn notes(&self) -> impl Iterator<Item = String> + use<> {
         let count = self.with_metadata;
@@ -59,13 +59,13 @@ impl Figures {
 
 /// Progress of loading a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadProgress {
     pub bytes: u64,
     pub total_bytes: u64,
     pub keys: u64,
 }
 
-impl Loaded {
+impl LoadProgress {
     /// This, and the progress in the next file.
     pub(super) fn and(self, next: Self) -> Self {
         Self { bytes: self.bytes + next.bytes, keys: self.keys + next.keys, ..self }
@@ -81,12 +81,12 @@ pub struct Target {
     pub(super) server: Server,
     pub connection: Connection,
     pub(super) database: u64,
-    pub(super) residence: Residence,
+    pub(super) handoff: Handoff,
     pub replace: bool,
     /// If there is one, expiry times are stored as held ones.
     pub hold: Option<Arc<Hold>>,
     /// Whether other connections apply the same changes of functions.
-    pub(super) shares_functions: bool,
+    pub(super) is_one_of_many_shards: bool,
     /// The database in which the replication stream behind the last RDB file begins.
     pub(super) stream_database: u64,
     /// How many keys and writes were named as refused.
@@ -98,17 +98,17 @@ pub struct Target {
     pub again: HashSet<Vec<u8>>,
     /// Keys whose RESTORE had an unknown outcome.
     unsure: HashSet<Vec<u8>>,
-    pub figures: Figures,
+    pub stats: ImportStats,
     /// A sample of the stored items, if the caller wants to verify them.
     pub sample: Option<Sample>,
     /// The target's command names in upper case, fetched on first use. Empty if it does not list them.
     commands: Option<HashSet<Vec<u8>>>,
     /// Callback for items that cannot be stored.
-    pub(super) complain: fn(String),
+    pub(super) report_warning: fn(String),
 }
 
 /// Whether an error is transient, so that a retry may succeed.
-pub(super) fn may_pass(reason: &str) -> bool {
+pub(super) fn is_transient(reason: &str) -> bool {
     ["UNCERTAIN", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY ", "MISCONF"].iter().any(|word| reason.starts_with(word))
 }
 
@@ -117,16 +117,16 @@ impl Target {
     ///
     /// # Errors
     /// If the node cannot be reached, or refuses the password.
-    pub async fn connect(server: Server, replace: bool, complain: fn(String)) -> Result<Self, Error> {
+    pub async fn connect(server: Server, replace: bool, report_warning: fn(String)) -> Result<Self, Error> {
         let connection = server.connect().await?;
         Ok(Self {
             server,
             connection,
             database: 0,
-            residence: Residence::default(),
+            handoff: Handoff::default(),
             replace,
             hold: None,
-            shares_functions: false,
+            is_one_of_many_shards: false,
             stream_database: 0,
             named: 0,
             batch_items: BATCH_ITEMS,
@@ -134,15 +134,15 @@ impl Target {
             bytes: 0,
             again: HashSet::new(),
             unsure: HashSet::new(),
-            figures: Figures::default(),
+            stats: ImportStats::default(),
             sample: None,
             commands: None,
-            complain,
+            report_warning,
         })
     }
 
     /// Switches to large batches, at the cost of other clients' latency.
-    pub fn hurry(&mut self) {
+    pub fn use_large_batches(&mut self) {
         self.batch_items = FAST_BATCH_ITEMS;
     }
 
@@ -175,14 +175,14 @@ impl Target {
             if self.replace { &[b"FUNCTION", b"LOAD", b"REPLACE", code] } else { &[b"FUNCTION", b"LOAD", code] };
         match self.connection.call(command).await {
             Err(Error::Reply(reason)) if reason.contains("already exists") => {
-                (self.complain)(format!("a function library stays as it is: {reason}"));
-                self.figures.libraries_existed += 1;
+                (self.report_warning)(format!("a function library stays as it is: {reason}"));
+                self.stats.libraries_existed += 1;
                 Ok(())
             }
-            Err(Error::Reply(reason)) if !may_pass(&reason) => {
+            Err(Error::Reply(reason)) if !is_transient(&reason) => {
                 let name = code.split(|byte| *byte == b'\n').next().unwrap_or_default().escape_ascii();
-                (self.complain)(format!("a function library does not load here ({name}): {reason}"));
-                self.figures.libraries_failed += 1;
+                (self.report_warning)(format!("a function library does not load here ({name}): {reason}"));
+                self.stats.libraries_failed += 1;
                 Ok(())
             }
             loaded => loaded.map(drop).map_err(|error| failed(format!("a function library: {error}"))),
@@ -207,7 +207,7 @@ impl Target {
             }
         }
         if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= clock::unix_ms()) {
-            self.figures.expired += 1;
+            self.stats.expired += 1;
             return Ok(());
         }
         self.bytes += item.key.len() + payload.len();
@@ -243,7 +243,7 @@ impl Target {
             let mut left = Vec::new();
             for (command, reply) in batch.into_iter().zip(replies) {
                 match reply {
-                    Err(Error::Reply(reason)) if !may_pass(&reason) => self.note(&command, Err(reason))?,
+                    Err(Error::Reply(reason)) if !is_transient(&reason) => self.note(&command, Err(reason))?,
                     Err(error) => {
                         self.unsure.insert(command[1].clone());
                         left.push(command);
@@ -273,10 +273,10 @@ impl Target {
             Ok(()) => self.count(command),
             Err(reason) if reason.starts_with("BUSYKEY") && was_unsure => self.count(command),
             Err(reason) if reason.starts_with("BUSYKEY") => {
-                self.figures.existed += u64::from(!self.again.remove(key));
+                self.stats.existed += u64::from(!self.again.remove(key));
             }
             Err(reason) if reason.starts_with("OOM") => {
-                let stored = self.figures.stored;
+                let stored = self.stats.stored;
                 return Err(failed(format!("the memory is full. Keys imported before: {stored}. {reason}")));
             }
             Err(reason) => self.refuse(key, &reason),
@@ -287,9 +287,9 @@ impl Target {
     /// Counts an item that this RESTORE has stored.
     fn count(&mut self, command: &[Vec<u8>]) {
         let deadline_ms = std::str::from_utf8(&command[2]).ok().and_then(|text| text.parse().ok()).filter(|ms| *ms > 0);
-        self.figures.stored += 1;
+        self.stats.stored += 1;
         if let Some(deadline_ms) = deadline_ms {
-            self.figures.expiry_times.add(deadline_ms, clock::unix_ms());
+            self.stats.expiry_times.add(deadline_ms, clock::unix_ms());
         }
         if let Some(sample) = &mut self.sample {
             sample.offer(self.database, &command[1], deadline_ms, &command[3]);
@@ -297,23 +297,23 @@ impl Target {
     }
 
     fn refuse(&mut self, key: &[u8], reason: &str) {
-        self.figures.failed += 1;
+        self.stats.failed += 1;
         self.name(format!("{}: {reason}", key.escape_ascii()));
     }
 
     fn name(&mut self, refused: String) {
         self.named += 1;
         if self.named <= NAMED_MAX {
-            (self.complain)(refused);
+            (self.report_warning)(refused);
         }
     }
 
     /// Fetches the cluster's command names, if the user has the permission.
-    async fn hear_commands(&mut self) -> Result<(), Stopped> {
+    async fn fetch_command_names(&mut self) -> Result<(), StopReason> {
         if self.commands.is_none() {
             let list = match self.connection.call(&[b"COMMAND", b"LIST"]).await {
                 Err(Error::Reply(_)) => Value::Null,
-                list => list.map_err(|error| Stopped::Gap(format!("writes may be missing here: {error}")))?,
+                list => list.map_err(|error| StopReason::Gap(format!("writes may be missing here: {error}")))?,
             };
             let names = list.as_slice().unwrap_or_default().iter().filter_map(Value::as_bytes);
             self.commands = Some(names.map(|name| name.to_ascii_uppercase()).collect());
@@ -322,9 +322,9 @@ impl Target {
     }
 
     /// Applies a source's writes in order. Returns descriptions of those that were refused permanently.
-    pub(super) async fn repeat(&mut self, writes: &[Vec<Bytes>]) -> Result<Vec<String>, Stopped> {
-        self.move_on().await?;
-        self.hear_commands().await?;
+    pub(super) async fn repeat(&mut self, writes: &[Vec<Bytes>]) -> Result<Vec<String>, StopReason> {
+        self.switch_node_if_needed().await?;
+        self.fetch_command_names().await?;
         let commands = self.commands.as_ref().filter(|commands| !commands.is_empty());
         // One unknown command would void a whole transaction.
         let writes = writes.iter().flat_map(|write| translated(write));
@@ -343,7 +343,7 @@ impl Target {
             }
         }
         let replies = self.connection.pipeline(&writes).await;
-        writes.iter().for_each(|write| self.residence.note(write, &mut self.database));
+        writes.iter().for_each(|write| self.handoff.note(write, &mut self.database));
         for (write, reply) in writes.iter().zip(replies) {
             let errors = match reply {
                 // The replies inside EXEC.
@@ -356,11 +356,11 @@ impl Target {
                     Error::Reply(reason) if reason.starts_with("OOM") => {
                         return Err(failed(format!("the memory is full: {reason}")).into());
                     }
-                    Error::Reply(reason) if self.shares_functions && is_duplicate(write, &reason) => {}
-                    Error::Reply(reason) if !may_pass(&reason) => {
+                    Error::Reply(reason) if self.is_one_of_many_shards && is_duplicate(write, &reason) => {}
+                    Error::Reply(reason) if !is_transient(&reason) => {
                         refused.push(self.refuse_write(write, &reason));
                     }
-                    error => return Err(Stopped::Gap(format!("writes may be missing here: {error}"))),
+                    error => return Err(StopReason::Gap(format!("writes may be missing here: {error}"))),
                 }
             }
         }

@@ -11,17 +11,17 @@ pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
     let Some(space) = given.iter().position(|byte| *byte == b' ') else { return false };
     let (scheme, given) = (&given[..space], given[space..].trim_ascii());
     if scheme.eq_ignore_ascii_case(b"Bearer") {
-        return same(given, token.as_bytes());
+        return constant_time_eq(given, token.as_bytes());
     }
     scheme.eq_ignore_ascii_case(b"Basic")
         && base64(given).is_some_and(|pair| {
             let password = pair.iter().position(|byte| *byte == b':').map_or(&[][..], |at| &pair[at + 1..]);
-            same(password, token.as_bytes())
+            constant_time_eq(password, token.as_bytes())
         })
 }
 
 /// Compares in constant time.
-fn same(given: &[u8], token: &[u8]) -> bool {
+fn constant_time_eq(given: &[u8], token: &[u8]) -> bool {
     let differences = (0..token.len()).fold(0, |all, at| all | (given.get(at).copied().unwrap_or(0) ^ token[at]));
     differences == 0 && given.len() == token.len()
 }

@@ -51,7 +51,7 @@ const LIFETIME: Duration = Duration::from_secs(60);
 /// Answers requests on `listener` until the future is dropped.
 pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
     static FAILED: WarningLimiter = WarningLimiter::new();
-    let places = Places::default();
+    let places = ConnectionLimiter::default();
     loop {
         let (stream, place) = match listener.accept().await {
             Ok((stream, address)) => match places.take(address.ip()) {
@@ -78,7 +78,7 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
             });
             match https {
                 None => answer(stream, service).await,
-                Some(config) => match tokio::time::timeout(HEADER_TIMEOUT, secured(stream, config)).await {
+                Some(config) => match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, config)).await {
                     Ok(Ok(Either::Left(stream))) => answer(stream, service).await,
                     Ok(Ok(Either::Right(stream))) => answer(stream, service).await,
                     Ok(Err(error)) => tracing::debug!(%error, "HTTPS connection ended"),
@@ -91,7 +91,7 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
 }
 
 /// Accepts a TLS handshake if the client starts one.
-async fn secured(
+async fn accept_tls(
     stream: TcpStream,
     config: Arc<ServerConfig>,
 ) -> io::Result<Either<TcpStream, Box<TlsStream<TcpStream>>>> {
@@ -124,24 +124,24 @@ where
 
 /// The number of open connections of each client address.
 #[derive(Default, Clone)]
-struct Places(Arc<Mutex<HashMap<IpAddr, usize>>>);
+struct ConnectionLimiter(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
 /// The permit for one connection, released on drop.
-struct Place(Places, IpAddr);
+struct ConnectionPermit(ConnectionLimiter, IpAddr);
 
-impl Places {
-    fn take(&self, address: IpAddr) -> Option<Place> {
+impl ConnectionLimiter {
+    fn take(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let mut taken = self.0.lock();
         let of_address = taken.get(&address).copied().unwrap_or(0);
         if of_address == CONNECTIONS_OF_ADDRESS_MAX || taken.values().sum::<usize>() == CONNECTIONS_MAX {
             return None;
         }
         taken.insert(address, of_address + 1);
-        Some(Place(self.clone(), address))
+        Some(ConnectionPermit(self.clone(), address))
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut taken = self.0.0.lock();
         if let Some(count) = taken.get_mut(&self.1) {
@@ -213,7 +213,7 @@ mod tests {
         String::from_utf8_lossy(&answer).into_owned()
     }
     #[tokio::test]
-    async fn garbage_and_what_never_ends_do_no_harm() {
+    async fn malformed_and_endless_requests_do_no_harm() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tokio::spawn(serve_http(listener, Arc::new(Guarded)));
@@ -245,8 +245,8 @@ mod tests {
     }
 
     #[test]
-    fn places_are_counted_by_address() {
-        let places = Places::default();
+    fn connections_are_limited_by_address() {
+        let places = ConnectionLimiter::default();
         let address = |last| IpAddr::from([10, 0, 0, last]);
         let mut held: Vec<_> =
             (0..CONNECTIONS_OF_ADDRESS_MAX).map(|_| places.take(address(1)).expect("a place")).collect();
@@ -327,7 +327,7 @@ mod tests {
 
     /// A slowly sent request does not hold a permit for long.
     #[tokio::test]
-    async fn half_a_request_ends_with_its_time() {
+    async fn an_incomplete_request_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tokio::spawn(serve_http(listener, Arc::new(Unready)));

@@ -20,7 +20,7 @@ pub(super) fn prefix_of<'a>(key: &'a [u8], end: &[u8]) -> Option<&'a [u8]> {
 }
 
 /// Stats that can be summed, and ranked by a weight.
-pub(super) trait Figures: Copy + Default + AddAssign {
+pub(super) trait Summable: Copy + Default + AddAssign {
     fn weight(&self) -> u64;
 }
 
@@ -34,17 +34,17 @@ pub(super) struct ByPrefix<F> {
     pub rest: F,
 }
 
-impl<F: Figures> ByPrefix<F> {
-    pub fn add(&mut self, prefix: Option<&[u8]>, figures: F) {
+impl<F: Summable> ByPrefix<F> {
+    pub fn add(&mut self, prefix: Option<&[u8]>, stats: F) {
         let Some(prefix) = prefix else {
-            self.without += figures;
+            self.without += stats;
             return;
         };
         if let Some(sum) = self.named.get_mut(prefix) {
-            *sum += figures;
+            *sum += stats;
             return;
         }
-        self.named.insert(prefix.into(), figures);
+        self.named.insert(prefix.into(), stats);
         if self.named.len() > PREFIXES_MAX {
             self.keep(PREFIXES_MAX / 2);
         }
@@ -52,14 +52,14 @@ impl<F: Figures> ByPrefix<F> {
 
     /// Keeps at most the `count` heaviest prefixes, and folds the others into `rest`.
     pub fn keep(&mut self, count: usize) {
-        let mut weights: Vec<u64> = self.named.values().map(Figures::weight).collect();
+        let mut weights: Vec<u64> = self.named.values().map(Summable::weight).collect();
         if weights.len() <= count {
             return;
         }
         let lesser = weights.len() - count - 1;
         let least = *weights.select_nth_unstable(lesser).1;
-        for (_, figures) in self.named.extract_if(|_, figures| figures.weight() <= least) {
-            self.rest += figures;
+        for (_, stats) in self.named.extract_if(|_, stats| stats.weight() <= least) {
+            self.rest += stats;
         }
     }
 }
@@ -68,7 +68,7 @@ impl<F: Figures> ByPrefix<F> {
 mod tests {
     use super::*;
 
-    impl Figures for u64 {
+    impl Summable for u64 {
         fn weight(&self) -> u64 {
             *self
         }

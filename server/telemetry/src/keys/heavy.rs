@@ -14,17 +14,17 @@ use std::collections::HashMap;
 /// The number of keys that survive an eviction, which happens at twice this number.
 pub(super) const KEPT: usize = 512;
 /// The decay time constant: after this time, a use counts 1/e.
-const FADES_NS: f64 = 60e9;
+const DECAY_NS: f64 = 60e9;
 /// The counts are rescaled after this many time constants, because the weights would overflow within hours.
 const GROWTH_MAX: f64 = 100.0;
 /// The minimum number of samples for reporting a key, unless every command was sampled.
 const SAMPLES_MIN: u32 = 3;
 /// The minimum fraction of all uses for a key to be hot.
-const SHARE_MIN: f64 = 0.001;
+const FRACTION_MIN: f64 = 0.001;
 /// The minimum rate for a key to be hot. A single use drops below it after about a minute.
 const PER_SECOND_MIN: f64 = 0.005;
 
-struct Use {
+struct KeyCounter {
     name: KeyName,
     /// An upper bound of the key's uses.
     uses: f64,
@@ -37,7 +37,7 @@ struct Use {
 
 #[derive(Default)]
 pub(super) struct HeavyHitters {
-    uses: HashMap<u64, Use>,
+    uses: HashMap<u64, KeyCounter>,
     /// The highest count of an evicted key.
     forgotten: f64,
     /// The uses of all keys.
@@ -61,7 +61,7 @@ impl HeavyHitters {
             (self.unit_ns, growth) = (now_ns, 0.0);
         }
         let forgotten = self.forgotten;
-        let one = self.uses.entry(hash).or_insert_with(|| Use {
+        let one = self.uses.entry(hash).or_insert_with(|| KeyCounter {
             name: name(),
             uses: forgotten,
             credit: forgotten,
@@ -79,7 +79,7 @@ impl HeavyHitters {
     }
 
     fn age(&self, now_ns: u64) -> f64 {
-        now_ns.saturating_sub(self.unit_ns) as f64 / FADES_NS
+        now_ns.saturating_sub(self.unit_ns) as f64 / DECAY_NS
     }
 
     fn forget(&mut self) {
@@ -93,13 +93,13 @@ impl HeavyHitters {
     pub fn top(&self, count: usize, now_ns: u64) -> Vec<HotKey> {
         let Some(began_ns) = self.began_ns else { return Vec::new() };
         // The count that a key would have if it had been used once per second since the start.
-        let lasted = now_ns.saturating_sub(began_ns) as f64 / FADES_NS;
-        let second = (FADES_NS / 1e9 * (1.0 - (-lasted).exp())).max(1.0) * self.age(now_ns).exp();
-        let tells = |one: &&Use| {
-            (one.is_counted || one.samples >= SAMPLES_MIN) && one.uses - one.credit >= SHARE_MIN * self.all
+        let lasted = now_ns.saturating_sub(began_ns) as f64 / DECAY_NS;
+        let second = (DECAY_NS / 1e9 * (1.0 - (-lasted).exp())).max(1.0) * self.age(now_ns).exp();
+        let is_significant = |one: &&KeyCounter| {
+            (one.is_counted || one.samples >= SAMPLES_MIN) && one.uses - one.credit >= FRACTION_MIN * self.all
         };
-        let shown = |one: &Use| HotKey { name: one.name.clone(), per_second: (one.uses - one.credit) / second };
-        let mut keys: Vec<HotKey> = self.uses.values().filter(tells).map(shown).collect();
+        let shown = |one: &KeyCounter| HotKey { name: one.name.clone(), per_second: (one.uses - one.credit) / second };
+        let mut keys: Vec<HotKey> = self.uses.values().filter(is_significant).map(shown).collect();
         keys.retain(|key| key.per_second >= PER_SECOND_MIN);
         keys.sort_by(|one, other| other.per_second.total_cmp(&one.per_second).then_with(|| one.name.cmp(&other.name)));
         keys.truncate(count);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_sample_of_many_says_nothing() {
+    fn a_single_weighted_sample_is_not_reported() {
         let mut hitters = HeavyHitters::default();
         assert!(hitters.top(10, 0).is_empty());
         add(&mut hitters, 1, 500, 0);

@@ -73,7 +73,7 @@ impl BigSlot {
 
 /// The stats of the keys with one prefix.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrefixFigures {
+pub struct PrefixStats {
     /// Keys and their memory when they were last counted.
     pub keys: u64,
     pub bytes: u64,
@@ -83,7 +83,7 @@ pub struct PrefixFigures {
     pub evicted: u64,
 }
 
-impl AddAssign for PrefixFigures {
+impl AddAssign for PrefixStats {
     fn add_assign(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes += other.bytes;
@@ -104,11 +104,11 @@ pub struct KeyReport {
     #[serde(default)]
     pub slots: Vec<BigSlot>,
     /// Stats by prefix, in descending order of memory usage.
-    pub prefixes: Vec<(Vec<u8>, PrefixFigures)>,
+    pub prefixes: Vec<(Vec<u8>, PrefixStats)>,
     /// The total of keys without a prefix.
-    pub without: PrefixFigures,
+    pub without: PrefixStats,
     /// The total of all other prefixes.
-    pub rest: PrefixFigures,
+    pub rest: PrefixStats,
     /// The age of the oldest size scan; `None` if there is none yet.
     pub sizes_age_seconds: Option<u64>,
     /// The partitions that the size scans cover, in order.
@@ -148,7 +148,7 @@ impl KeyReport {
         self.slots.sort_by_key(BigSlot::rank);
         let mut known = HashSet::new();
         self.slots.retain(|one| known.len() < SLOTS_KNOWN && known.insert(one.slot));
-        let weight = |figures: &PrefixFigures| (figures.bytes, figures.hits + figures.misses, figures.evicted);
+        let weight = |stats: &PrefixStats| (stats.bytes, stats.hits + stats.misses, stats.evicted);
         self.prefixes.sort_by(|one, other| weight(&other.1).cmp(&weight(&one.1)).then_with(|| one.0.cmp(&other.0)));
     }
 
@@ -158,7 +158,7 @@ impl KeyReport {
         self.hot.truncate(keys);
         self.big.truncate(keys);
         let beyond = self.prefixes.split_off(prefixes.min(self.prefixes.len()));
-        beyond.into_iter().for_each(|(_, figures)| self.rest += figures);
+        beyond.into_iter().for_each(|(_, stats)| self.rest += stats);
     }
 }
 
@@ -181,18 +181,18 @@ mod tests {
     fn reports_of_several_nodes_make_one() {
         let name = |key: &str| KeyName::new(0, key.as_bytes());
         let big = |key: &str, bytes| BigKey { name: name(key), kind: "list".into(), elements: 3, bytes };
-        let figures = |keys| PrefixFigures { keys, bytes: 10 * keys, hits: 1, ..PrefixFigures::default() };
+        let stats = |keys| PrefixStats { keys, bytes: 10 * keys, hits: 1, ..PrefixStats::default() };
         let mut one = KeyReport {
             hot: vec![HotKey { name: name("a"), per_second: 2.0 }],
             big: vec![big("x", 50), big("y", 40)],
-            prefixes: vec![(b"user".to_vec(), figures(3)), (b"old".to_vec(), figures(1))],
+            prefixes: vec![(b"user".to_vec(), stats(3)), (b"old".to_vec(), stats(1))],
             sizes_age_seconds: Some(3),
             ..KeyReport::default()
         };
         one.add(KeyReport {
             hot: vec![HotKey { name: name("b"), per_second: 3.0 }, HotKey { name: name("a"), per_second: 2.0 }],
             big: vec![big("y", 60)],
-            prefixes: vec![(b"user".to_vec(), figures(4)), (b"new".to_vec(), figures(2))],
+            prefixes: vec![(b"user".to_vec(), stats(4)), (b"new".to_vec(), stats(2))],
             ..KeyReport::default()
         });
         let hot: Vec<_> = one.hot.iter().map(|key| (&key.name.key[..], key.per_second)).collect();
@@ -200,8 +200,8 @@ mod tests {
         assert_eq!(one.big, [big("y", 60), big("x", 50)]);
         one.shorten(1, 1);
         assert_eq!((one.hot.len(), one.big.len(), one.sizes_age_seconds), (1, 1, Some(3)));
-        assert_eq!(one.prefixes[0], (b"user".to_vec(), PrefixFigures { keys: 7, bytes: 70, hits: 2, ..figures(0) }));
-        assert_eq!(one.rest, PrefixFigures { keys: 3, bytes: 30, hits: 2, ..figures(0) });
+        assert_eq!(one.prefixes[0], (b"user".to_vec(), PrefixStats { keys: 7, bytes: 70, hits: 2, ..stats(0) }));
+        assert_eq!(one.rest, PrefixStats { keys: 3, bytes: 30, hits: 2, ..stats(0) });
     }
 
     #[test]

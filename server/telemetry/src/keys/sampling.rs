@@ -13,7 +13,7 @@ const GAP_MAX: u32 = 4096;
 
 /// The sampler of one partition, protected by the partition's lock.
 #[derive(Debug)]
-pub struct Sampling {
+pub struct CommandSampler {
     /// The number of commands up to and including the next sample.
     left: u32,
     /// The length of the current gap: the initial value of `left`.
@@ -27,24 +27,24 @@ pub struct Sampling {
     chosen: u32,
 }
 
-impl Default for Sampling {
+impl Default for CommandSampler {
     fn default() -> Self {
         Self { left: 1, drawn: 1, gap: 1, until: 0, seen: 0, chosen: 0 }
     }
 }
 
-impl Sampling {
-    /// Counts a command and returns whether it is sampled. If so, the caller must call [`Sampling::choose`] next.
+impl CommandSampler {
+    /// Counts a command and returns whether it is sampled. If so, the caller must call [`CommandSampler::choose`] next.
     #[inline]
     pub fn count(&mut self, tick: Tick) -> bool {
         self.left = self.left.saturating_sub(1);
         self.left == 0 || tick > self.until
     }
 
-    /// Returns the sample's weight, the number of commands that it represents, and draws the next gap from `dice`. Aims
+    /// Returns the sample's weight, the number of commands that it represents, and draws the next gap from `random`. Aims
     /// for at most about `a_second` samples per second.
     #[cold]
-    pub fn choose(&mut self, tick: Tick, dice: u64, a_second: u32) -> u32 {
+    pub fn choose(&mut self, tick: Tick, random: u64, a_second: u32) -> u32 {
         let weight = (self.drawn - self.left).max(1);
         self.seen += u64::from(weight);
         self.chosen += 1;
@@ -57,7 +57,7 @@ impl Sampling {
             self.gap = (2 * self.gap).min(GAP_MAX);
             self.chosen /= 2;
         }
-        self.drawn = 1 + ((dice >> 32) % u64::from(2 * self.gap - 1)) as u32;
+        self.drawn = 1 + ((random >> 32) % u64::from(2 * self.gap - 1)) as u32;
         self.left = self.drawn;
         weight
     }
@@ -68,21 +68,21 @@ mod tests {
     use super::*;
 
     /// Runs `rate` commands per second for `seconds`. Returns the number of samples and their total weight.
-    fn run(sampling: &mut Sampling, from: Tick, rate: u64, seconds: u64) -> (u64, u64) {
-        let (mut chosen, mut stands, mut dice) = (0, 0, 1u64);
+    fn run(sampling: &mut CommandSampler, from: Tick, rate: u64, seconds: u64) -> (u64, u64) {
+        let (mut chosen, mut stands, mut random) = (0, 0, 1u64);
         for at in 0..rate * seconds {
             let tick = from + at * SECOND / rate;
             if sampling.count(tick) {
-                dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                (chosen, stands) = (chosen + 1, stands + u64::from(sampling.choose(tick, dice, 100)));
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                (chosen, stands) = (chosen + 1, stands + u64::from(sampling.choose(tick, random, 100)));
             }
         }
         (chosen, stands)
     }
 
     #[test]
-    fn all_of_few_are_chosen_and_some_of_many_that_stand_for_all() {
-        let mut sampling = Sampling::default();
+    fn sample_weights_add_up_at_any_rate() {
+        let mut sampling = CommandSampler::default();
         assert_eq!(run(&mut sampling, SECOND, 50, 10), (500, 500));
         let (chosen, stands) = run(&mut sampling, 20 * SECOND, 1_000_000, 5);
         assert!((300..2500).contains(&chosen), "{chosen}");
@@ -93,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rhythm_is_seen_as_it_is() {
-        let (mut sampling, mut first, mut all, mut dice) = (Sampling::default(), 0u64, 0u64, 7u64);
+    fn periodic_patterns_are_sampled_without_bias() {
+        let (mut sampling, mut first, mut all, mut random) = (CommandSampler::default(), 0u64, 0u64, 7u64);
         for at in 0..4_000_000u64 {
             let tick = SECOND + at;
             if sampling.count(tick) {
-                dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                let weight = u64::from(sampling.choose(tick, dice, 1000));
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                let weight = u64::from(sampling.choose(tick, random, 1000));
                 all += weight;
                 first += if at % 8 == 0 { weight } else { 0 };
             }

@@ -1,7 +1,7 @@
 //! The size scan of a partition: its big keys, big slots, and memory usage by prefix.
 
 use super::KeyName;
-use super::by_prefix::{ByPrefix, Figures, prefix_of};
+use super::by_prefix::{ByPrefix, Summable, prefix_of};
 use super::report::{BigKey, BigSlot, SLOTS_KNOWN};
 use larder_protocol::slot_of;
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ impl AddAssign for Size {
     }
 }
 
-impl Figures for Size {
+impl Summable for Size {
     fn weight(&self) -> u64 {
         self.bytes
     }
@@ -32,7 +32,7 @@ impl Figures for Size {
 
 /// An item visited by the scan.
 #[derive(Debug, Clone, Copy)]
-pub struct Item<'a> {
+pub struct ScannedItem<'a> {
     pub database: u16,
     pub key: &'a [u8],
     /// The type of its value, as TYPE reports it.
@@ -45,7 +45,7 @@ pub struct Item<'a> {
 
 /// The result of a size scan.
 #[derive(Debug, Clone)]
-pub struct Sizes {
+pub struct SizeScan {
     /// The delimiter that ends a prefix.
     end: Vec<u8>,
     pub(super) by_prefix: ByPrefix<Size>,
@@ -57,7 +57,7 @@ pub struct Sizes {
     pub(super) slots: Vec<BigSlot>,
 }
 
-impl Sizes {
+impl SizeScan {
     pub(super) fn new(end: Vec<u8>) -> Self {
         Self {
             end,
@@ -70,7 +70,7 @@ impl Sizes {
     }
 
     /// Adds an item.
-    pub fn add(&mut self, item: &Item<'_>) {
+    pub fn add(&mut self, item: &ScannedItem<'_>) {
         let size = Size { keys: 1, bytes: item.bytes };
         self.by_prefix.add(prefix_of(item.key, &self.end), size);
         *self.by_slot.entry(slot_of(item.key)).or_default() += size;
@@ -84,7 +84,7 @@ impl Sizes {
     }
 
     /// Finishes the scan. Must be called after all items were added.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn finish(&mut self) {
         self.keep_biggest();
         let slots = std::mem::take(&mut self.by_slot).into_iter();
         let mut slots: Vec<BigSlot> = slots.map(|(slot, Size { keys, bytes })| BigSlot { slot, keys, bytes }).collect();
@@ -107,13 +107,13 @@ mod tests {
 
     #[test]
     fn the_big_ones_are_found_in_any_order() {
-        let mut sizes = Sizes::new(b":".to_vec());
+        let mut sizes = SizeScan::new(b":".to_vec());
         for number in 0..10_000u64 {
             let bytes = number * 7919 % 10_007;
             let key = format!("{}:{bytes}", ["a", "b"][number as usize % 2]);
-            sizes.add(&Item { database: 0, key: key.as_bytes(), kind: "string", elements: 1, bytes });
+            sizes.add(&ScannedItem { database: 0, key: key.as_bytes(), kind: "string", elements: 1, bytes });
         }
-        sizes.settle();
+        sizes.finish();
         let all: Vec<u64> = (0..10_000u64).map(|number| number * 7919 % 10_007).collect();
         let mut sorted = all.clone();
         sorted.sort_unstable();
@@ -125,12 +125,18 @@ mod tests {
 
     #[test]
     fn keys_with_one_tag_make_their_slot_big() {
-        let mut sizes = Sizes::new(Vec::new());
+        let mut sizes = SizeScan::new(Vec::new());
         for number in 0..3000 {
             let key = if number % 3 == 0 { format!("{{cart}}{number}") } else { number.to_string() };
-            sizes.add(&Item { database: number % 2, key: key.as_bytes(), kind: "string", elements: 1, bytes: 10 });
+            sizes.add(&ScannedItem {
+                database: number % 2,
+                key: key.as_bytes(),
+                kind: "string",
+                elements: 1,
+                bytes: 10,
+            });
         }
-        sizes.settle();
+        sizes.finish();
         sizes.slots.sort_by_key(BigSlot::rank);
         let others =
             (0..3000).filter(|number| number % 3 > 0 && slot_of(number.to_string().as_bytes()) == slot_of(b"cart"));

@@ -18,7 +18,7 @@ use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 pub use larder_engine::node::SettingsStatus;
-pub use larder_engine::node::plan::{Change, Plan, PlannedNode, copies, size, time, when};
+pub use larder_engine::node::plan::{Change, Plan, PlannedNode, replicas, size, time, when};
 pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
 
 /// Rows of this container: `since` is a version of Larder.

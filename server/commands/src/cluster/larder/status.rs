@@ -1,13 +1,13 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
 use super::top::shown;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
-use larder_base::level::Level;
 use larder_base::topology::{NoSuchNode, Topology, find_node};
-use larder_engine::node::plan::{copies as counted, size, time, when};
+use larder_engine::node::plan::{replicas as counted, size, time, when};
 use larder_engine::node::{
-    ClusterStatus, DatabaseMemory, FollowState, Followed, Load, Move, Moving, Repair, Scaling, SettingsStatus,
-    state_word,
+    ClusterStatus, DatabaseMemory, FollowState, Load, Move, RebalanceProgress, Repair, ReplicationSource, Scaling,
+    SettingsStatus, state_word,
 };
 use larder_telemetry::{Example, KeyName, SeveralSlotsReport};
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ pub struct Status {
     pub moves: Vec<Move>,
     /// The overall progress of rebalancing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moving: Option<Moving>,
+    pub moving: Option<RebalanceProgress>,
     /// Whether nodes should be added or could be removed. Missing while nodes are unreachable or replicas are being
     /// moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -129,7 +129,8 @@ pub struct NodeStatus {
     /// Partitions that it leads.
     pub leads: usize,
     /// Partitions of which it holds a replica.
-    pub copies: usize,
+    #[serde(rename = "copies")]
+    pub replicas: usize,
     /// Whether it is unreachable, and partitions wait for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaited: bool,
@@ -148,7 +149,8 @@ pub struct PartitionStatus {
     /// The number of the node that leads it.
     pub leader: Option<u32>,
     /// The numbers of the nodes that hold replicas.
-    pub copies: Vec<u32>,
+    #[serde(rename = "copies")]
+    pub replicas: Vec<u32>,
     /// Whether it takes writes: its leader and most of its replicas are reached.
     pub served: bool,
     /// The memory that a replica takes; 0 if that is not known.
@@ -164,7 +166,7 @@ impl Status {
             first_slot: PartitionId(partition).first_slot(count),
             last_slot: PartitionId(partition + 1).first_slot(count) - 1,
             leader: owners.leader.map(|no| no.0),
-            copies: owners.copies.iter().map(|no| no.0).collect(),
+            replicas: owners.replicas.iter().map(|no| no.0).collect(),
             served: topology.is_served(owners) && !cluster.stalled.contains_key(&partition),
             bytes: cluster.partition_bytes.get(usize::from(partition)).copied().unwrap_or(0),
         });
@@ -180,7 +182,7 @@ impl Status {
             peer: node.peer.to_string(),
             repair: cluster.repairs.get(&node.no.0).copied(),
             leads: topology.owners.iter().filter(|owners| owners.leader == Some(node.no)).count(),
-            copies: topology.owners.iter().filter(|owners| owners.copies.contains(&node.no)).count(),
+            replicas: topology.owners.iter().filter(|owners| owners.replicas.contains(&node.no)).count(),
             awaited: !node.connected && cluster.stalled.values().any(|nodes| nodes.contains(&node.no.0)),
             load: cluster.loads.get(&node.no.0).filter(|_| node.connected).cloned(),
         });
@@ -232,10 +234,10 @@ impl Status {
     pub fn upgrade(&self) -> Option<String> {
         let members = || self.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left"));
         let old: Vec<&str> = members()
-            .filter(|node| Level::of_version(&node.version) < Level::NEWEST)
+            .filter(|node| FeatureLevel::of_version(&node.version) < FeatureLevel::NEWEST)
             .map(|node| &*node.client)
             .collect();
-        if self.level == 0 || self.level >= Level::NEWEST.0 {
+        if self.level == 0 || self.level >= FeatureLevel::NEWEST.0 {
             return None;
         }
         Some(match old.is_empty() {
@@ -247,7 +249,7 @@ impl Status {
     }
 
     /// The sources of REPLICAOF, and the nodes that follow them.
-    fn followed(&self) -> impl Iterator<Item = (&str, &Followed)> {
+    fn followed(&self) -> impl Iterator<Item = (&str, &ReplicationSource)> {
         self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.news.follows.as_ref()?)))
     }
 
@@ -256,7 +258,7 @@ impl Status {
         let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
             Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.news.trouble.as_ref()?))
         });
-        let sources = self.followed().filter_map(|(node, Followed { host, port, trouble, .. })| {
+        let sources = self.followed().filter_map(|(node, ReplicationSource { host, port, trouble, .. })| {
             Some(format!("{node} follows {host}:{port} (REPLICAOF), and lacks some of its data: {}", trouble.as_ref()?))
         });
         disks.chain(sources).collect()
@@ -264,7 +266,7 @@ impl Status {
 
     /// What an operator may want to know, although nothing is wrong.
     pub fn notes(&self) -> Vec<String> {
-        let note = |(node, followed): (&str, &Followed)| {
+        let note = |(node, followed): (&str, &ReplicationSource)| {
             let state = match (followed.state, followed.behind_bytes()) {
                 (FollowState::Connecting, _) => "not connected".to_owned(),
                 (FollowState::Copying, _) => format!("{} % of its items are copied", followed.copied_percent),
@@ -305,9 +307,9 @@ impl Status {
                 Some(Repair::Due { in_seconds }) => {
                     format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
                 }
-                Some(Repair::Begun) if node.copies > 0 => format!(
+                Some(Repair::Begun) if node.replicas > 0 => format!(
                     ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
-                    counted(node.copies)
+                    counted(node.replicas)
                 ),
                 Some(Repair::Begun) => {
                     ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
@@ -331,7 +333,7 @@ impl Status {
         }
         // Until rebalancing has ended, it is not known which nodes get no replica.
         let is_placed = self.together && self.moves.is_empty();
-        for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.copies == 0) {
+        for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.replicas == 0) {
             warnings.push(format!(
                 "node {} holds no keys: they are together, on as many nodes as there are replicas{}",
                 node.client,
@@ -351,16 +353,16 @@ impl Status {
         let members = self.nodes.iter().filter(|node| node.state == "up").count();
         if !self.together && !self.gathering && self.several_slots.as_ref().is_some_and(|several| several.commands > 0)
         {
-            let copies = self.partitions.iter().map(|partition| partition.copies.len()).max().unwrap_or(0);
+            let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
             let reason = match self.stay_spread {
                 true => Some("an operator has spread them"),
-                false if members > copies => Some("there are more nodes than replicas"),
+                false if members > replicas => Some("there are more nodes than replicas"),
                 false => None,
             };
             warnings.extend(reason.map(|reason| {
                 format!(
                     "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}{}",
-                    self.joining_advice(copies)
+                    self.joining_advice(replicas)
                 )
             }));
         }
@@ -407,7 +409,7 @@ impl fmt::Display for Status {
             writeln!(
                 f,
                 "{no:>3} {id:<10} {state:<9} {:<8} {:<22} {:<22} {:<22} {:>5} {:>6}{zone}",
-                node.version, node.client, node.cluster, node.peer, node.leads, node.copies
+                node.version, node.client, node.cluster, node.peer, node.leads, node.replicas
             )?;
         }
         let mut moves: Vec<&Move> = self.moves.iter().collect();
@@ -430,8 +432,8 @@ impl fmt::Display for Status {
         if moves.len() > MOVES_SHOWN {
             writeln!(f, "and {} more; --json has all", moves.len() - MOVES_SHOWN)?;
         }
-        if let Some(Moving { copies, bytes_left, seconds_left }) = self.moving {
-            writeln!(f, "{} to come, {}, {}", counted(copies), size(bytes_left), when(seconds_left))?;
+        if let Some(RebalanceProgress { replicas, bytes_left, seconds_left }) = self.moving {
+            writeln!(f, "{} to come, {}, {}", counted(replicas), size(bytes_left), when(seconds_left))?;
         }
         self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
         if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {
@@ -454,10 +456,10 @@ mod tests {
     use super::*;
     use crate::stub_node::topology;
     use larder_base::topology::NodeState;
-    use larder_engine::node::News;
+    use larder_engine::node::NodeReport;
 
     #[test]
-    fn who_is_meant_or_why_nobody_is() {
+    fn node_lookup_finds_a_node_or_explains_why_not() {
         let mut topology = topology(2, &[1, 2]);
         topology.nodes[1].name.0[1] = 7;
         topology.nodes[0].name.0[0] = 2;
@@ -489,11 +491,11 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_node_says_so() {
+    fn waiting_for_a_node_is_reported() {
         let mut topology = topology(2, &[1, 1]);
         topology.nodes[1].connected = false;
         let moves = vec![Move { partition: 0, from: None, to: Some(2), bytes: 2048, arrived: 512 }];
-        let moving = Some(Moving { copies: 1, bytes_left: 1536, seconds_left: None });
+        let moving = Some(RebalanceProgress { replicas: 1, bytes_left: 1536, seconds_left: None });
         let cluster = ClusterStatus { moves, moving, stalled: [(0, vec![1, 2])].into(), ..ClusterStatus::default() };
         let status = Status::new(&topology, cluster);
         assert_eq!([0, 1].map(|at| status.nodes[at].awaited), [false, true]);
@@ -508,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_start_a_node_that_is_removed() {
+    fn status_does_not_advise_starting_a_removed_node() {
         let mut topology = topology(3, &[1, 1]);
         topology.nodes[1..].iter_mut().for_each(|node| node.connected = false);
         let shown = |topology: &Topology| {
@@ -524,9 +526,13 @@ mod tests {
     fn a_server_that_another_node_follows_is_shown() {
         let shown = |state, repeated, trouble: Option<&str>| {
             let (host, trouble) = ("old".to_owned(), trouble.map(str::to_owned));
-            let followed = Followed { host, port: 7, state, copied_percent: 40, trouble, received: 2048, repeated };
-            let loads =
-                [(2, Load { news: News { follows: Some(followed), ..News::default() }, ..Load::default() })].into();
+            let followed =
+                ReplicationSource { host, port: 7, state, copied_percent: 40, trouble, received: 2048, repeated };
+            let loads = [(
+                2,
+                Load { news: NodeReport { follows: Some(followed), ..NodeReport::default() }, ..Load::default() },
+            )]
+            .into();
             let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
             let note = status.notes().concat();
             (
@@ -542,7 +548,7 @@ mod tests {
 
     #[test]
     fn the_full_disk_of_another_node_is_named() {
-        let news = News { trouble: Some("its disk is full".into()), ..News::default() };
+        let news = NodeReport { trouble: Some("its disk is full".into()), ..NodeReport::default() };
         let loads = [(2, Load { news, ..Load::default() })].into();
         let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
         // As `larder status` gets it.
@@ -551,10 +557,10 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_nothing_since_keys_are_together_is_named() {
+    fn nodes_left_empty_by_merged_keys_are_named() {
         let cluster = |together| ClusterStatus { together, ..ClusterStatus::default() };
         let mut topology = topology(2, &[1, 1]);
-        topology.owners.iter_mut().for_each(|owners| owners.copies.truncate(1));
+        topology.owners.iter_mut().for_each(|owners| owners.replicas.truncate(1));
         let shown = Status::new(&topology, cluster(true)).to_string();
         assert!(shown.contains("keys together") && shown.contains("6380 holds no keys"), "{shown}");
         assert!(!Status::new(&topology, cluster(false)).to_string().contains("together"));

@@ -13,7 +13,7 @@ use larder_engine::client::session::{PortKind, Session};
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
-use larder_telemetry::{BigSlot, KeyName, KeyReport, PrefixFigures};
+use larder_telemetry::{BigSlot, KeyName, KeyReport, PrefixStats};
 use serde::Serialize;
 use std::fmt::{self, Write};
 
@@ -84,7 +84,7 @@ fn show(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
         (3, Some(word)) if is(word, "JSON") => true,
         _ => return Err(CommandError::Syntax),
     };
-    let sees = sight(context.session, context.node.settings().get(setting!("key-prefix-delimiter")));
+    let sees = permission_filter(context.session, context.node.settings().get(setting!("key-prefix-delimiter")));
     let partitions = (context.session.port == PortKind::Client).then(|| context.node.topology().partitions());
     let replies = ask(context, Bytes::from_static(REQUEST));
     Ok(answer_with(replies, reply, move |replies, out| {
@@ -99,18 +99,18 @@ fn show(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
 }
 
 /// Returns a filter that removes from a report what the connection's user may not read.
-fn sight(session: &Session, delimiter: String) -> impl Fn(&mut KeyReport) + Send + 'static {
+fn permission_filter(session: &Session, delimiter: String) -> impl Fn(&mut KeyReport) + Send + 'static {
     let user = session.user().filter(|_| session.is_limited).cloned();
     move |report| {
         let Some(user) = &user else { return };
         let reads = |name: &KeyName| name.is_whole() && user.reads_key(name.database, &name.key);
         report.hot.retain(|key| reads(&key.name));
         report.big.retain(|key| reads(&key.name));
-        let (mut rest, mut seen) = (PrefixFigures::default(), Vec::new());
-        for (name, figures) in std::mem::take(&mut report.prefixes) {
+        let (mut rest, mut seen) = (PrefixStats::default(), Vec::new());
+        for (name, stats) in std::mem::take(&mut report.prefixes) {
             match user.reads_prefix(&[&name, delimiter.as_bytes()].concat()) {
-                true => seen.push((name, figures)),
-                false => rest += figures,
+                true => seen.push((name, stats)),
+                false => rest += stats,
             }
         }
         report.prefixes = seen;
@@ -121,8 +121,8 @@ fn sight(session: &Session, delimiter: String) -> impl Fn(&mut KeyReport) + Send
 /// The report as it is shown, with key names escaped as text.
 #[derive(Debug, Serialize)]
 struct Top {
-    hot: Vec<Hot>,
-    big: Vec<Big>,
+    hot: Vec<HotKeyRow>,
+    big: Vec<BigKeyRow>,
     slots: Vec<BigSlot>,
     prefixes: Vec<Prefix>,
     /// The age of the memory and key counts.
@@ -133,14 +133,14 @@ struct Top {
 }
 
 #[derive(Debug, Serialize)]
-struct Hot {
+struct HotKeyRow {
     key: String,
     database: u16,
     per_second: f64,
 }
 
 #[derive(Debug, Serialize)]
-struct Big {
+struct BigKeyRow {
     key: String,
     database: u16,
     #[serde(rename = "type")]
@@ -155,19 +155,19 @@ struct Prefix {
     kind: &'static str,
     prefix: String,
     #[serde(flatten)]
-    figures: PrefixFigures,
+    stats: PrefixStats,
 }
 
 impl Top {
     /// `partitions` is the number of partitions that a cluster-wide report must cover.
     fn new(mut report: KeyReport, partitions: Option<u16>) -> Self {
         report.shorten(KEYS_SHOWN, PREFIXES_SHOWN);
-        let hot = report.hot.iter().map(|key| Hot {
+        let hot = report.hot.iter().map(|key| HotKeyRow {
             key: shown(&key.name),
             database: key.name.database,
             per_second: (key.per_second * 100.0).round() / 100.0,
         });
-        let big = report.big.into_iter().map(|key| Big {
+        let big = report.big.into_iter().map(|key| BigKeyRow {
             key: shown(&key.name),
             database: key.name.database,
             kind: key.kind,
@@ -175,10 +175,10 @@ impl Top {
             bytes: key.bytes,
         });
         let named = report.prefixes.iter();
-        let named = named.map(|(name, figures)| Prefix { kind: "prefix", prefix: text(name), figures: *figures });
+        let named = named.map(|(name, stats)| Prefix { kind: "prefix", prefix: text(name), stats: *stats });
         let unnamed = [("none", report.without), ("others", report.rest)].into_iter();
-        let unnamed = unnamed.filter(|(_, figures)| *figures != PrefixFigures::default());
-        let unnamed = unnamed.map(|(kind, figures)| Prefix { kind, prefix: String::new(), figures });
+        let unnamed = unnamed.filter(|(_, stats)| *stats != PrefixStats::default());
+        let unnamed = unnamed.map(|(kind, stats)| Prefix { kind, prefix: String::new(), stats });
         Self {
             hot: hot.collect(),
             big: big.collect(),
@@ -194,7 +194,7 @@ impl fmt::Display for Top {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let database = |no: u16| if no == 0 { String::new() } else { format!("  (database {no})") };
         writeln!(f, "Most used, of the last minute (from samples)\n{:>14}  KEY", "PER SECOND")?;
-        for Hot { key, database: no, per_second } in &self.hot {
+        for HotKeyRow { key, database: no, per_second } in &self.hot {
             writeln!(f, "{per_second:>14.2}  {}{}", visible(key), database(*no))?;
         }
         let age = match self.sizes_age_seconds {
@@ -205,7 +205,7 @@ impl fmt::Display for Top {
             None => "not scanned yet".into(),
         };
         writeln!(f, "\nBiggest, {age}\n{:>14}  {:>12}  {:<6}  KEY", "BYTES", "ELEMENTS", "TYPE")?;
-        for Big { key, database: no, kind, elements, bytes } in &self.big {
+        for BigKeyRow { key, database: no, kind, elements, bytes } in &self.big {
             writeln!(f, "{bytes:>14}  {elements:>12}  {kind:<6}  {}{}", visible(key), database(*no))?;
         }
         writeln!(f, "\nBiggest slots\n{:>14}  {:>12}  SLOT", "BYTES", "KEYS")?;
@@ -217,8 +217,8 @@ impl fmt::Display for Top {
             "\nBy prefix; hits, misses and evictions since the start (from samples)\n{:>14}  {:>12}  {:>12}  {:>12}  {:>12}  PREFIX",
             "BYTES", "KEYS", "HITS", "MISSES", "EVICTED"
         )?;
-        for Prefix { kind, prefix, figures } in &self.prefixes {
-            let PrefixFigures { keys, bytes, hits, misses, evicted } = figures;
+        for Prefix { kind, prefix, stats } in &self.prefixes {
+            let PrefixStats { keys, bytes, hits, misses, evicted } = stats;
             let name = match *kind {
                 "prefix" => prefix,
                 "none" => "(keys without a prefix)",
@@ -275,7 +275,7 @@ mod tests {
     use crate::stub_node::StubNode;
     use larder_base::ids::UserNo;
     use larder_engine::acl;
-    use larder_telemetry::Item;
+    use larder_telemetry::ScannedItem;
     use std::sync::Arc;
 
     fn node() -> Arc<StubNode> {
@@ -285,7 +285,7 @@ mod tests {
         let mut sizes = key_use.begin_sizes();
         for (at, key) in (0u64..).zip([&b"user:1"[..], b"secret:\xff\n1", b"plain"]) {
             key_use.used((0, at, key), Some(at == 0), 1, now_ns);
-            sizes.add(&Item { database: 0, key, kind: "list", elements: at, bytes: 100 * (at + 1) });
+            sizes.add(&ScannedItem { database: 0, key, kind: "list", elements: at, bytes: 100 * (at + 1) });
         }
         key_use.set_sizes(0, Some(sizes), now_ns);
         node
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_of_some_partitions_are_called_so() {
+    fn partial_sizes_are_labelled() {
         let report = || node().stats.key_use.report(clock::boot_ns());
         let is_partial = |partitions| Top::new(report(), partitions).to_string().contains("of some partitions only");
         assert_eq!([Some(1), Some(2), None].map(is_partial), [false, true, false]);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn names_steer_nothing() {
+    fn control_characters_are_escaped() {
         assert_eq!(text("k\u{e4}se \u{1f9c0}".as_bytes()), "k\u{e4}se \u{1f9c0}");
         assert_eq!(text(b"a\\\x1b[31m\r\n\xc3"), "a\\\\\\x1b[31m\\r\\n\\xc3");
         assert_eq!(text("\u{202e}gpj".as_bytes()), "\\xe2\\x80\\xaegpj");

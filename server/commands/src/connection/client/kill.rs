@@ -2,7 +2,7 @@
 
 use super::super::arguments::{integer, is};
 use super::line::{ClientType, client_type};
-use super::{ADMIN, CLIENT_ROW, elsewhere};
+use super::{ADMIN, CLIENT_ROW, remote};
 use larder_base::clock;
 use larder_engine::acl::user::DEFAULT;
 use larder_engine::bus::exchange::numbers;
@@ -115,7 +115,7 @@ fn kill(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
         (true, _) => reply.ok(),
         (false, closed) => reply.integer(closed as i64),
     };
-    let flow = elsewhere::ask(context, args, reply, move |others, reply| {
+    let flow = remote::ask(context, args, reply, move |others, reply| {
         write(here + others.into_iter().flat_map(numbers).sum::<u64>(), reply);
     });
     match flow {

@@ -1,7 +1,7 @@
 //! CLIENT INFO and CLIENT LIST: one line for each connection.
 
 use super::super::arguments::{integer, is};
-use super::{ADMIN, CLIENT_ROW, COMMON, elsewhere};
+use super::{ADMIN, CLIENT_ROW, COMMON, remote};
 use crate::tips;
 use bytes::Bytes;
 use larder_engine::client::client_line::write_line;
@@ -44,7 +44,7 @@ fn info(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
 
 fn list(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let here = lines(&**context.node, args, context.session.readonly.then_some(context.session.client.id))?;
-    Ok(elsewhere::ask(context, args, reply, move |others, reply| {
+    Ok(remote::ask(context, args, reply, move |others, reply| {
         let mut nodes = vec![here.into()];
         nodes.extend(others);
         // Ordered by node number.

@@ -1,11 +1,11 @@
 //! CLIENT: <https://redis.io/docs/latest/commands/client/>
 
-mod elsewhere;
-mod farewell;
+mod handoff;
 mod kill;
 mod labels;
 pub mod line;
 mod modes;
+mod remote;
 pub mod tracking;
 mod unblock;
 
@@ -13,8 +13,8 @@ use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
-pub(crate) use elsewhere::answer;
 pub(super) use labels::check_name;
+pub(crate) use remote::answer;
 
 const COMMON: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
 const ADMIN: Flags = COMMON.union(Flags::ADMIN);
@@ -36,7 +36,7 @@ pub static CLIENT: CommandSpec = CommandSpec {
         &line::INFO,
         &kill::KILL,
         &line::LIST,
-        &farewell::MAINT_NOTIFICATIONS,
+        &handoff::MAINT_NOTIFICATIONS,
         &modes::NO_EVICT,
         &modes::NO_TOUCH,
         &modes::PAUSE,

@@ -4,7 +4,7 @@ use super::super::arguments::{integer, is};
 use super::{CLIENT_ROW, COMMON};
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::Prepares;
-use larder_engine::tracking::{Mode, Options, redirect, vigil};
+use larder_engine::tracking::{Mode, Options, redirect, watchdog};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use std::sync::Arc;
@@ -172,7 +172,7 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
             }
             node.clients().tracking.set(node.clients(), &client, options);
         }
-        vigil::begin(&node).await;
+        watchdog::begin(&node).await;
         reply.ok();
         reply.take()
     })))

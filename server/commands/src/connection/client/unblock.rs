@@ -1,7 +1,7 @@
 //! CLIENT UNBLOCK.
 
 use super::super::arguments::{integer, is};
-use super::{ADMIN, CLIENT_ROW, elsewhere};
+use super::{ADMIN, CLIENT_ROW, remote};
 use larder_engine::bus::exchange::numbers;
 use larder_engine::client::session::Unblock;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
@@ -21,7 +21,7 @@ pub(super) static UNBLOCK: CommandSpec = CommandSpec {
 
 fn unblock(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     match unblock_here(&**context.node, args)? {
-        0 => Ok(elsewhere::ask(context, args, reply, |others, reply| {
+        0 => Ok(remote::ask(context, args, reply, |others, reply| {
             reply.integer(others.into_iter().flat_map(numbers).sum::<u64>() as i64);
         })),
         unblocked => {
@@ -51,7 +51,7 @@ mod tests {
     use larder_engine::client::session::PortKind;
 
     #[tokio::test]
-    async fn only_who_waits_is_unblocked_and_once() {
+    async fn only_a_blocked_client_is_unblocked_and_only_once() {
         let node = StubNode::new();
         let mut session = node.connect(PortKind::Client);
         let other = node.connect(PortKind::Client);

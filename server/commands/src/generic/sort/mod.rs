@@ -11,7 +11,7 @@ use larder_keyspace::collections::list::{End, ListRef};
 use larder_keyspace::collections::listpack::{Element, Text};
 use larder_keyspace::collections::set::SetRef;
 use larder_keyspace::collections::sorted_set::SortedSetRef;
-use larder_keyspace::{Built, Extent, ValueRef};
+use larder_keyspace::{DetachedCollection, Extent, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use pattern::Pattern;
 use std::ops::Range;
@@ -269,7 +269,7 @@ fn admit(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>]) -> 
 }
 
 /// The list to store. Values that do not exist become empty strings.
-fn build(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>]) -> Built {
+fn build(context: &Context<'_>, shown: &[Element<'_>], gets: &[Pattern<'_>]) -> DetachedCollection {
     let mut text = Text::default();
     context.build_list(|list| {
         for element in shown {

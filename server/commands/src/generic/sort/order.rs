@@ -11,7 +11,7 @@ use std::ops::Range;
 const NOT_A_NUMBER: CommandError = CommandError::text("ERR One or more scores can't be converted into double");
 
 /// An element with its sort key.
-struct Weighed<'a, W> {
+struct SortItem<'a, W> {
     element: Element<'a>,
     weight: W,
 }
@@ -28,12 +28,12 @@ fn number(text: &[u8]) -> Result<f64, CommandError> {
     score::parse(&text[start..]).ok_or(NOT_A_NUMBER)
 }
 
-fn compare_numbers(one: &Weighed<'_, f64>, other: &Weighed<'_, f64>) -> Ordering {
+fn compare_numbers(one: &SortItem<'_, f64>, other: &SortItem<'_, f64>) -> Ordering {
     let by_weight = one.weight.partial_cmp(&other.weight).unwrap_or(Ordering::Equal);
     by_weight.then_with(|| one.element.bytes(&mut Text::default()).cmp(other.element.bytes(&mut Text::default())))
 }
 
-fn compare_texts<T: Ord>(one: &Weighed<'_, T>, other: &Weighed<'_, T>) -> Ordering {
+fn compare_texts<T: Ord>(one: &SortItem<'_, T>, other: &SortItem<'_, T>) -> Ordering {
     one.weight.cmp(&other.weight)
 }
 
@@ -41,7 +41,7 @@ fn directed<T>(descending: bool, compare: impl Fn(&T, &T) -> Ordering) -> impl F
     move |one, other| if descending { compare(one, other).reverse() } else { compare(one, other) }
 }
 
-fn elements<W>(weighed: Vec<Weighed<'_, W>>) -> Vec<Element<'_>> {
+fn elements<W>(weighed: Vec<SortItem<'_, W>>) -> Vec<Element<'_>> {
     weighed.into_iter().map(|weighed| weighed.element).collect()
 }
 
@@ -55,27 +55,27 @@ pub(super) fn by_themselves(
 ) -> Result<Vec<Element<'_>>, CommandError> {
     if alpha {
         let weigh = |element| match element {
-            Element::Bytes(bytes) => Weighed { element, weight: Cow::Borrowed(bytes) },
-            Element::Integer(_) => Weighed { element, weight: Cow::Owned(element.to_vec()) },
+            Element::Bytes(bytes) => SortItem { element, weight: Cow::Borrowed(bytes) },
+            Element::Integer(_) => SortItem { element, weight: Cow::Owned(element.to_vec()) },
         };
         let weighed = elements.into_iter().map(weigh).collect();
-        return Ok(arrange(weighed, window, directed(descending, compare_texts)));
+        return Ok(sort_window(weighed, window, directed(descending, compare_texts)));
     }
     let weigh = |element: Element<'_>| match element {
         // Rounds just as the element's text would be rounded: once, to 53 bits.
         Element::Integer(number) => Ok(number as f64),
         Element::Bytes(bytes) => number(bytes),
     };
-    let weighed = elements.into_iter().map(|element| weigh(element).map(|weight| Weighed { element, weight }));
-    Ok(arrange(weighed.collect::<Result<_, _>>()?, window, directed(descending, compare_numbers)))
+    let weighed = elements.into_iter().map(|element| weigh(element).map(|weight| SortItem { element, weight }));
+    Ok(sort_window(weighed.collect::<Result<_, _>>()?, window, directed(descending, compare_numbers)))
 }
 
 /// Sorts far enough that the elements in the window are in their final positions. Elements that compare equal are
 /// identical, so their order does not matter.
-fn arrange<'a, W>(
-    mut weighed: Vec<Weighed<'a, W>>,
+fn sort_window<'a, W>(
+    mut weighed: Vec<SortItem<'a, W>>,
     window: Range<usize>,
-    compare: impl Fn(&Weighed<'a, W>, &Weighed<'a, W>) -> Ordering,
+    compare: impl Fn(&SortItem<'a, W>, &SortItem<'a, W>) -> Ordering,
 ) -> Vec<Element<'a>> {
     let mut rest = &mut weighed[..];
     if window.end < rest.len() {
@@ -99,13 +99,13 @@ pub(super) fn by_weights<'a>(
 ) -> Result<Vec<Element<'a>>, CommandError> {
     let mut text = Text::default();
     if alpha {
-        let weigh = |element: Element<'a>| Weighed { weight: weight(element.bytes(&mut text)), element };
+        let weigh = |element: Element<'a>| SortItem { weight: weight(element.bytes(&mut text)), element };
         let weighed = elements.into_iter().map(weigh).collect();
         return Ok(sort(weighed, window, &directed(descending, compare_texts)));
     }
     let weigh = |element: Element<'a>| {
         let weight = weight(element.bytes(&mut text)).map_or(Ok(0.0), |weight| number(&weight));
-        weight.map(|weight| Weighed { weight, element })
+        weight.map(|weight| SortItem { weight, element })
     };
     let weighed = elements.into_iter().map(weigh).collect::<Result<_, _>>()?;
     Ok(sort(weighed, window, &directed(descending, compare_numbers)))
@@ -114,9 +114,9 @@ pub(super) fn by_weights<'a>(
 /// Equal elements keep their order if the window covers all elements; otherwise their order is that of Redis's partial
 /// sort.
 fn sort<'a, W>(
-    mut weighed: Vec<Weighed<'a, W>>,
+    mut weighed: Vec<SortItem<'a, W>>,
     window: Range<usize>,
-    compare: &dyn Fn(&Weighed<'a, W>, &Weighed<'a, W>) -> Ordering,
+    compare: &dyn Fn(&SortItem<'a, W>, &SortItem<'a, W>) -> Ordering,
 ) -> Vec<Element<'a>> {
     if window == (0..weighed.len()) {
         weighed.sort_by(compare);

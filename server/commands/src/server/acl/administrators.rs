@@ -1,6 +1,6 @@
 //! ACL administrators: checks that one exists, and lets an operator create one without logging in (`larder unlock`).
 
-use super::change::{Change, apply, check_name, existing, store};
+use super::change::{UsersEdit, apply, check_name, existing, store};
 use larder_base::ids::DatabaseNo;
 use larder_config::setting;
 use larder_engine::acl::{Call, User};
@@ -19,7 +19,7 @@ const WORDS: [(u32, u32); 3] = [(0, 3), (4, 11), (12, 13)];
 /// # Errors
 /// If the name cannot be that of a user, or the cluster cannot decide.
 pub async fn make(node: Arc<dyn NodePort>, name: String, digest: String) -> Result<(), String> {
-    let change: Change = Box::new(move |node, users, _| {
+    let change: UsersEdit = Box::new(move |node, users, _| {
         check_name(name.as_bytes())?;
         let mut user = existing(node, users, name.as_bytes());
         for rule in ["reset", "on", &format!("#{digest}"), "~*", "&*", "+@all"] {

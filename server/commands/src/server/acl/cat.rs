@@ -1,6 +1,6 @@
 //! ACL CAT.
 
-use super::ANYBODY;
+use super::NON_ADMIN;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::categories::{NAMES, categories};
 use larder_engine::spec::table;
@@ -14,7 +14,7 @@ pub(super) static CAT: CommandSpec = CommandSpec {
     summary: "List the categories of commands, or the commands of one.",
     complexity: "O(N), N commands",
     handler: Handler::Connection(cat),
-    ..ANYBODY
+    ..NON_ADMIN
 };
 
 fn cat(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {

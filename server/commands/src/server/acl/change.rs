@@ -8,7 +8,7 @@ use larder_base::text::Text;
 use larder_base::users::{BYTES_MAX, UserRecord, Users, UsersChange};
 use larder_config::setting;
 use larder_engine::acl::user::{DEFAULT, User, join_selectors};
-use larder_engine::node::agreement::agree;
+use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
@@ -37,17 +37,17 @@ pub(super) static DELUSER: CommandSpec = CommandSpec {
 };
 
 /// Edits the users and writes the reply. An error leaves the users unchanged.
-pub(super) type Change =
+pub(super) type UsersEdit =
     Box<dyn Fn(&dyn NodePort, &mut Users, &mut ReplyBuffer) -> Result<(), CommandError> + Send + Sync>;
 
 /// Has the cluster record a change, and replies once it is in force on all nodes.
-pub(super) fn change(node: &Arc<dyn NodePort>, reply: &ReplyBuffer, change: Change) -> Flow {
+pub(super) fn change(node: &Arc<dyn NodePort>, reply: &ReplyBuffer, change: UsersEdit) -> Flow {
     let (node, version) = (Arc::clone(node), reply.version());
     Flow::Wait(Box::pin(async move { reply_of(apply(&node, version, &change).await, version) }))
 }
 
 /// A change that the metadata group has recorded, and that is in force on this node.
-pub(super) struct Recorded {
+pub(super) struct RecordedChange {
     /// The users after it.
     pub users: Users,
     pub change: UsersChange,
@@ -60,8 +60,8 @@ pub(super) struct Recorded {
 pub(super) async fn record(
     node: &Arc<dyn NodePort>,
     version: ProtocolVersion,
-    change: &Change,
-) -> Result<Recorded, CommandError> {
+    change: &UsersEdit,
+) -> Result<RecordedChange, CommandError> {
     let next = || {
         let (mut users, mut reply) = (node.users(), ReplyBuffer::new(version));
         let before = users.clone();
@@ -76,16 +76,16 @@ pub(super) async fn record(
     };
     let (before, users, reply) =
         agree("users", &node.clients().access.changes, next, |(_, users, _)| node.set_users(users)).await?;
-    acl::hear(&**node, &users);
+    acl::install(&**node, &users);
     let change = users.change_from(&before);
     let is_new = |(name, _): &(Text, _)| name.0 != DEFAULT && before.all.get(&name.0).is_none();
     // A command that changes nothing may be the repetition of one that was not confirmed.
     let only_adds = !change.records.is_empty() && change.records.iter().all(is_new) && change.password.is_none();
-    Ok(Recorded { users, change, only_adds, reply })
+    Ok(RecordedChange { users, change, only_adds, reply })
 }
 
 /// The reply to a recorded change, or the names of the nodes on which it may not be in force.
-pub(super) type Applied = Result<Bytes, String>;
+pub(super) type PropagationResult = Result<Bytes, String>;
 
 /// Makes a change on all nodes.
 ///
@@ -94,10 +94,10 @@ pub(super) type Applied = Result<Bytes, String>;
 pub(super) async fn apply(
     node: &Arc<dyn NodePort>,
     version: ProtocolVersion,
-    change: &Change,
-) -> Result<Applied, CommandError> {
+    change: &UsersEdit,
+) -> Result<PropagationResult, CommandError> {
     let had_administrators = administrators::exist(&**node);
-    let Recorded { users, change, only_adds, reply } = record(node, version, change).await?;
+    let RecordedChange { users, change, only_adds, reply } = record(node, version, change).await?;
     let propagated = propagate(&**node, &users, change, !only_adds).await;
     if had_administrators {
         administrators::warn_if_none(&**node);
@@ -106,7 +106,7 @@ pub(super) async fn apply(
 }
 
 /// Encodes the client's reply to a change.
-pub(super) fn reply_of(applied: Result<Applied, CommandError>, version: ProtocolVersion) -> Bytes {
+pub(super) fn reply_of(applied: Result<PropagationResult, CommandError>, version: ProtocolVersion) -> Bytes {
     let mut reply = ReplyBuffer::new(version);
     match applied {
         Ok(Ok(done)) => reply.raw(&done),

@@ -4,7 +4,7 @@ use super::ADMIN;
 use crate::connection::arguments::is;
 use bytes::Bytes;
 use larder_base::clock;
-use larder_engine::acl::denials::Logged;
+use larder_engine::acl::denials::AclLogEntry;
 use larder_engine::bus::exchange::{answer_with, ask};
 use larder_engine::exec::number;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
@@ -52,8 +52,10 @@ fn log(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
     };
     let replies = ask(context, Bytes::from_static(&[GET_REQUEST]));
     Ok(answer_with(replies, reply, move |replies, out| {
-        let mut entries: Vec<Logged> =
-            replies.iter().flat_map(|reply| serde_json::from_slice::<Vec<Logged>>(reply).unwrap_or_default()).collect();
+        let mut entries: Vec<AclLogEntry> = replies
+            .iter()
+            .flat_map(|reply| serde_json::from_slice::<Vec<AclLogEntry>>(reply).unwrap_or_default())
+            .collect();
         entries.sort_by_key(|entry| std::cmp::Reverse((entry.updated_ms, entry.id)));
         entries.truncate(count);
         out.array_header(entries.len());
@@ -61,7 +63,7 @@ fn log(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
     }))
 }
 
-fn show(entry: &Logged, out: &mut ReplyBuffer) {
+fn show(entry: &AclLogEntry, out: &mut ReplyBuffer) {
     let numbers = |out: &mut ReplyBuffer, fields: &[(&str, u64)]| {
         for (name, number) in fields {
             out.bulk(name.as_bytes());

@@ -4,7 +4,7 @@ use super::ADMIN;
 use super::change::{change, replace};
 use super::password::close;
 use larder_config::{read_text, replace_file, setting};
-use larder_engine::node::agreement::agree;
+use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -110,6 +110,6 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
     let users = agree("users", &node.clients().access.changes, next, |users| node.set_users(users))
         .await
         .map_err(|error| wrong(error.to_string()))?;
-    acl::hear(&*node, &users);
+    acl::install(&*node, &users);
     Ok(())
 }

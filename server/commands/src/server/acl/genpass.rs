@@ -1,6 +1,6 @@
 //! ACL GENPASS.
 
-use super::ANYBODY;
+use super::NON_ADMIN;
 use larder_engine::exec::number;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -12,7 +12,7 @@ pub(super) static GENPASS: CommandSpec = CommandSpec {
     usage: "[bits]",
     summary: "Make a random password.",
     handler: Handler::Connection(genpass),
-    ..ANYBODY
+    ..NON_ADMIN
 };
 
 const BITS: i64 = 256;

@@ -22,7 +22,7 @@ const KNOWN: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
 /// Defaults for the administrative subcommands.
 const ADMIN: CommandSpec = CommandSpec { flags: KNOWN.union(Flags::ADMIN), since: "6.0.0", ..SERVER };
 /// Defaults for the other subcommands.
-const ANYBODY: CommandSpec = CommandSpec { flags: KNOWN, ..ADMIN };
+const NON_ADMIN: CommandSpec = CommandSpec { flags: KNOWN, ..ADMIN };
 
 pub static ACL: CommandSpec = CommandSpec {
     name: "acl",

@@ -1,12 +1,12 @@
 //! `requirepass`, the password of the user `default` on all nodes: how CONFIG SET and the start of a node change it.
 
-use super::change::{Change, apply, existing, record, store};
+use super::change::{UsersEdit, apply, existing, record, store};
 use super::propagation::propagate;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
-use larder_base::level::Level;
 use larder_base::users::{DEFAULT, Users};
 use larder_config::setting;
 use larder_engine::acl::user::digest;
@@ -26,8 +26,8 @@ fn recorded(users: &Users) -> Option<User> {
 }
 
 /// Makes `password` the only password of `default`; `None` sets `nopass`.
-fn set(users: &mut Users, password: Option<&str>, level: Level) {
-    if level >= Level::ACCESS_CHANGES {
+fn set(users: &mut Users, password: Option<&str>, level: FeatureLevel) {
+    if level >= FeatureLevel::ACCESS_CHANGES {
         users.password.chosen = Some(password.unwrap_or_default().to_owned());
     }
     if let Some(mut user) = recorded(users) {
@@ -37,7 +37,7 @@ fn set(users: &mut Users, password: Option<&str>, level: Level) {
 }
 
 /// Gives `default` this password if a node configured with it would otherwise require none.
-pub fn close(users: &mut Users, password: &str, level: Level) {
+pub fn close(users: &mut Users, password: &str, level: FeatureLevel) {
     if recorded(users).map_or(users.password.in_force(Some(password)).is_none(), |user| user.needs_no_password) {
         set(users, Some(password), level);
     }
@@ -55,7 +55,7 @@ struct Start {
 impl Start {
     /// Records the node's password. One that differs from that of its last start acts as CONFIG SET. `is_member` says
     /// which nodes still belong to the cluster.
-    fn apply(&self, users: &mut Users, level: Level, is_member: impl Fn(NodeNo) -> bool) {
+    fn apply(&self, users: &mut Users, level: FeatureLevel, is_member: impl Fn(NodeNo) -> bool) {
         let rewritten = users.password.rewritten.remove(&self.node);
         let Some(password) = &self.password else {
             // The password is removed with the last node that was configured with it. A record of `default` stays as it
@@ -70,7 +70,7 @@ impl Start {
             return;
         };
         close(users, password, level);
-        if level < Level::ACCESS_CHANGES {
+        if level < FeatureLevel::ACCESS_CHANGES {
             return;
         }
         let (default, in_force) = (recorded(users), users.password.in_force(None).map(str::to_owned));
@@ -98,7 +98,7 @@ impl Start {
         if users == before {
             return Ok(());
         }
-        let change: Change = Box::new(move |node, users, _| {
+        let change: UsersEdit = Box::new(move |node, users, _| {
             edit(node, users);
             Ok(())
         });
@@ -121,10 +121,10 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
     })?;
     accept_setting(&*node);
     acl::compare_password(&*node);
-    if level < Level::ACCESS_CHANGES && password.is_some() {
+    if level < FeatureLevel::ACCESS_CHANGES && password.is_some() {
         tokio::spawn(async move {
             let start = || Start { node: me, password: password.clone(), is_restart: false };
-            while node.level() < Level::ACCESS_CHANGES || start().publish(&node).await.is_err() {
+            while node.level() < FeatureLevel::ACCESS_CHANGES || start().publish(&node).await.is_err() {
                 clock::beat(LEVEL_PERIOD).await;
             }
         });
@@ -139,10 +139,10 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
     let (me, known) = (node.topology().me, node.users().password);
     let password = if text.is_empty() { text } else { digest(text.as_bytes()) };
     let is_known = known.rewritten.get(&me).or(known.configured.get(&me)).map_or("", String::as_str) == password;
-    if is_known || node.is_waiting() || node.level() < Level::ACCESS_CHANGES {
+    if is_known || node.is_waiting() || node.level() < FeatureLevel::ACCESS_CHANGES {
         return;
     }
-    let change: Change = Box::new(move |_, users, _| {
+    let change: UsersEdit = Box::new(move |_, users, _| {
         users.password.rewritten.insert(me, password.clone());
         Ok(())
     });
@@ -154,9 +154,9 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
 /// Applies `users` on a node that waits to join and cannot record its password in the cluster yet.
 pub fn begin_waiting(node: &dyn NodePort, mut users: Users) {
     if let Some(password) = own_password(node) {
-        close(&mut users, &password, Level::NEWEST);
+        close(&mut users, &password, FeatureLevel::NEWEST);
     }
-    acl::hear(node, &users);
+    acl::install(node, &users);
     accept_setting(node);
 }
 
@@ -168,15 +168,15 @@ fn accept_setting(node: &dyn NodePort) {
 /// setting alone decides. If the cluster does not record the change, the setting gets its former value back.
 pub fn password_changed(node: &Arc<dyn NodePort>, reply: &ReplyBuffer) -> Option<BoxFuture<'static, Bytes>> {
     let users = node.clients().access.users();
-    let is_local = node.is_waiting() || node.level() < Level::USERS && node.serving_peers().is_empty();
+    let is_local = node.is_waiting() || node.level() < FeatureLevel::USERS && node.serving_peers().is_empty();
     if is_local && users.all.get(DEFAULT).is_none() && users.password.is_empty() {
         accept_setting(&**node);
         return None;
     }
     let text = node.settings().get(setting!("requirepass"));
     let password = (!text.is_empty()).then(|| digest(text.as_bytes()));
-    let change: Change = Box::new(move |node, users, reply| {
-        if node.level() < Level::ACCESS_CHANGES {
+    let change: UsersEdit = Box::new(move |node, users, reply| {
+        if node.level() < FeatureLevel::ACCESS_CHANGES {
             // Nodes of the earlier version learn of a password only from a record.
             let user = existing(node, users, DEFAULT);
             store(users, &user);
@@ -205,7 +205,7 @@ mod tests {
 
     fn start(users: &mut Users, node: u32, password: Option<&str>, is_restart: bool) {
         let password = password.map(|password| digest(password.as_bytes()));
-        Start { node: NodeNo(node), password, is_restart }.apply(users, Level::NEWEST, |_| true);
+        Start { node: NodeNo(node), password, is_restart }.apply(users, FeatureLevel::NEWEST, |_| true);
     }
 
     fn passwords(texts: &[&str]) -> Option<Vec<String>> {
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn a_configured_password_closes_an_open_cluster() {
         let mut opened = Users::default();
-        set(&mut opened, None, Level::NEWEST);
+        set(&mut opened, None, FeatureLevel::NEWEST);
         for mut users in [Users::default(), opened, with_default("on nopass +get")] {
             start(&mut users, 1, Some("a"), false);
             start(&mut users, 2, None, false);
@@ -233,7 +233,7 @@ mod tests {
     fn only_a_password_that_has_changed_replaces_that_of_the_cluster() {
         let mut users = Users::default();
         start(&mut users, 1, Some("a"), false);
-        set(&mut users, Some(&digest(b"b")), Level::NEWEST);
+        set(&mut users, Some(&digest(b"b")), FeatureLevel::NEWEST);
         start(&mut users, 1, Some("a"), true);
         start(&mut users, 2, Some("a"), false);
         assert_eq!(users.default_passwords(), passwords(&["b"]));

@@ -7,8 +7,8 @@
 use super::denials;
 use bytes::Bytes;
 use futures::future::OptionFuture;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
-use larder_base::level::Level;
 use larder_base::users::{Users, UsersChange};
 use larder_engine::acl;
 use larder_engine::node::NodePort;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The first byte of a request. JSON follows: an [`Update`], or below [`Level::ACCESS_CHANGES`] all users.
+/// The first byte of a request. JSON follows: an [`Update`], or below [`FeatureLevel::ACCESS_CHANGES`] all users.
 const USERS: u8 = 13;
 /// The replies below that level: the users are in force, or blocked commands that they forbid are still being ended.
 const DONE: &[u8] = &[1];
@@ -48,15 +48,15 @@ pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
     let Some(json) = request.strip_prefix(&[USERS]) else { return denials::answer(node, request) };
     let access = &node.clients().access;
     match serde_json::from_slice(json) {
-        Ok(Update::All(users)) => acl::hear(node, &users),
+        Ok(Update::All(users)) => acl::install(node, &users),
         Ok(Update::Change(change)) => {
             let mut users = access.users();
             if users.apply(change) {
-                acl::hear(node, &users);
+                acl::install(node, &users);
             }
         }
         Err(_) => {
-            acl::hear(node, &serde_json::from_slice(json).ok()?);
+            acl::install(node, &serde_json::from_slice(json).ok()?);
             return Some(Bytes::from_static(if is_denying(node) { DENYING } else { DONE }));
         }
     }
@@ -83,7 +83,7 @@ pub(super) async fn propagate(
     change: UsersChange,
     needs_all: bool,
 ) -> Result<(), String> {
-    let takes_changes = node.level() >= Level::ACCESS_CHANGES;
+    let takes_changes = node.level() >= FeatureLevel::ACCESS_CHANGES;
     let usual = if takes_changes { request(&Update::Change(change)) } else { request(users) };
     let (deadline, mut pause) = (Instant::now() + LIMIT, PAUSE.0);
     let (mut confirmed, mut is_behind) = (BTreeSet::new(), false);

@@ -1,6 +1,6 @@
 //! ACL GETUSER, LIST, USERS and WHOAMI.
 
-use super::{ADMIN, ANYBODY};
+use super::{ADMIN, NON_ADMIN};
 use larder_engine::acl::User;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
@@ -44,7 +44,7 @@ pub(super) static WHOAMI: CommandSpec = CommandSpec {
         reply.bulk(context.session.user_name());
         Ok(Flow::Done)
     }),
-    ..ANYBODY
+    ..NON_ADMIN
 };
 
 fn show(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer, text: fn(&User) -> Vec<u8>) -> Flow {

@@ -4,11 +4,11 @@ use crate::connection::arguments::text;
 use crate::server::acl;
 use bytes::Bytes;
 use futures::FutureExt;
-use larder_base::level::Level;
-use larder_config::{Checked, SetError, Setting, was_cluster_wide_in_0_2};
+use larder_base::feature_level::FeatureLevel;
+use larder_config::{SetError, Setting, ValidatedSettings, was_cluster_wide_in_0_2};
 use larder_engine::CommandError;
 use larder_engine::bus::exchange;
-use larder_engine::node::agreement::unchanged;
+use larder_engine::node::metadata_update::unchanged;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::pubsub::key_events;
 use larder_protocol::{Args, ReplyBuffer};
@@ -59,7 +59,7 @@ fn refusal(error: SetError) -> CommandError {
 }
 
 /// Returns the encoded reply.
-async fn change(node: Arc<dyn NodePort>, mut local: Checked, mut reply: ReplyBuffer) -> Bytes {
+async fn change(node: Arc<dyn NodePort>, mut local: ValidatedSettings, mut reply: ReplyBuffer) -> Bytes {
     // The fallible changes come first. That also keeps a lower `maxmemory` from evicting by the policy that the same
     // command replaces.
     if let Err(error) = change_fallible(&*node, &mut local).await {
@@ -83,22 +83,22 @@ async fn change(node: Arc<dyn NodePort>, mut local: Checked, mut reply: ReplyBuf
 }
 
 /// Takes the certificates and the cluster-wide settings out of `checked`, and changes both or neither.
-async fn change_fallible(node: &dyn NodePort, checked: &mut Checked) -> Result<(), CommandError> {
+async fn change_fallible(node: &dyn NodePort, checked: &mut ValidatedSettings) -> Result<(), CommandError> {
     let settings = node.settings();
     let certificates = checked.extract(|setting| setting.name.starts_with("tls-"));
     let before = (!certificates.is_empty()).then(|| settings.store(certificates));
-    let is_upgraded = node.level() >= Level::CLUSTER_SETTINGS;
+    let is_upgraded = node.level() >= FeatureLevel::CLUSTER_SETTINGS;
     let is_shared = |one: &Setting| one.change.is_cluster_wide() && (is_upgraded || was_cluster_wide_in_0_2(one.name));
     let shared = checked.extract(is_shared);
 
-    let outcome = match before.as_ref().map_or(Ok(()), |_| node.take_certificates()) {
+    let outcome = match before.as_ref().map_or(Ok(()), |_| node.reload_certificates()) {
         Err(reason) => Err(CommandError::Other(format!("ERR CONFIG SET failed - {reason}").into())),
         Ok(()) if shared.is_empty() => Ok(()),
-        Ok(()) => node.share_settings(shared.into_values()).await.map_err(|why| unchanged("settings", why)),
+        Ok(()) => node.set_cluster_settings(shared.into_values()).await.map_err(|why| unchanged("settings", why)),
     };
     if let Some(before) = before.filter(|_| outcome.is_err()) {
         settings.store(before);
-        let _ = node.take_certificates();
+        let _ = node.reload_certificates();
     }
     outcome
 }

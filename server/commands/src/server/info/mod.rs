@@ -56,21 +56,21 @@ fn info(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
         reply.verbatim(out.as_bytes());
         return Ok(Flow::Done);
     }
-    let mut figures = match &context.session.in_script {
+    let mut stats = match &context.session.in_script {
         Some(noted) => ready(noted.keyspace.clone()).boxed(),
         None => context.node.keyspace_of(context.session.port),
     };
-    let finish = |mut out: String, figures: &_, reply: &mut ReplyBuffer| {
-        sections::keyspace(figures, &mut out);
+    let finish = |mut out: String, stats: &_, reply: &mut ReplyBuffer| {
+        sections::keyspace(stats, &mut out);
         reply.verbatim(out.as_bytes());
     };
-    if let Some(figures) = (&mut figures).now_or_never() {
-        finish(out, &figures, reply);
+    if let Some(stats) = (&mut stats).now_or_never() {
+        finish(out, &stats, reply);
         return Ok(Flow::Done);
     }
     let mut reply = ReplyBuffer::new(reply.version());
-    let later = figures.map(move |figures| {
-        finish(out, &figures, &mut reply);
+    let later = stats.map(move |stats| {
+        finish(out, &stats, &mut reply);
         reply.take()
     });
     Ok(Flow::Wait(later.boxed()))

@@ -3,10 +3,10 @@
 use larder_base::clock;
 use larder_engine::acl::denials::Reason;
 use larder_engine::client::session::PortKind;
-use larder_engine::node::cpu_time::processor_times;
-use larder_engine::node::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceFigures, NodePort, REDIS_VERSION};
+use larder_engine::node::cpu_time::cpu_times;
+use larder_engine::node::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceStats, NodePort, REDIS_VERSION};
 use larder_engine::spec::table;
-use larder_keyspace::{DatabaseFigures, reclaim};
+use larder_keyspace::{DatabaseStats, reclaim};
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -109,12 +109,12 @@ fn clients(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "cluster_connections", context.node.links().len());
     field(out, "maxclients", context.node.settings().live().maxclients());
     field(out, "blocked_clients", clients.iter().filter(|client| client.is_blocked()).count());
-    field(out, "tracking_clients", context.node.clients().tracking.figures()[0]);
+    field(out, "tracking_clients", context.node.clients().tracking.stats()[0]);
     field(out, "pubsub_clients", clients.iter().filter(|client| client.is_subscribed()).count());
     let watched: Vec<u64> = clients.iter().map(|client| client.watching.load(Relaxed)).filter(|n| *n > 0).collect();
     field(out, "watching_clients", watched.len());
     field(out, "total_watched_keys", watched.iter().sum::<u64>());
-    let (blocking, on_nokey) = context.figure(NodePort::blocking_keys, |noted| &noted.blocking_keys);
+    let (blocking, on_nokey) = context.stat(NodePort::blocking_keys, |noted| &noted.blocking_keys);
     field(out, "total_blocking_keys", blocking);
     field(out, "total_blocking_keys_on_nokey", on_nokey);
 }
@@ -137,7 +137,7 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
         bytes(out, "total_system_memory", machine);
     }
     bytes(out, "maxmemory", live.maxmemory());
-    let databases = context.figure(NodePort::database_memory, |noted| &noted.database_memory);
+    let databases = context.stat(NodePort::database_memory, |noted| &noted.database_memory);
     // Job queues read this field to see whether their keys can be evicted.
     let selected = databases.iter().find(|one| one.database == context.session.database.0);
     field(out, "maxmemory_policy", selected.map_or(live.policy(), |one| &one.policy));
@@ -150,7 +150,7 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
     }
     field(out, "mem_clients_normal", memory.clients);
     field(out, "mem_replication_backlog", memory.logs);
-    let (pending, freed) = reclaim::figures();
+    let (pending, freed) = reclaim::stats();
     field(out, "lazyfree_pending_objects", pending);
     field(out, "lazyfreed_objects", freed);
     let scripts = &context.node.clients().scripts;
@@ -223,7 +223,7 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "expired_subkeys", stats.expired_fields.load(Relaxed));
     field(out, "expired_keys", stats.expired_keys.load(Relaxed));
     let (overdue, expires) =
-        (context.figure(NodePort::overdue_items, |noted| &noted.overdue_items), context.keyspace().total().expires);
+        (context.stat(NodePort::overdue_items, |noted| &noted.overdue_items), context.keyspace().total().expires);
     field(out, "expired_stale_perc", format_args!("{:.2}", overdue as f64 * 100.0 / (expires as f64).max(1.0)));
     field(out, "evicted_keys", stats.evicted_keys.load(Relaxed));
     field(out, "evicted_clients", stats.evicted_clients.load(Relaxed));
@@ -234,7 +234,7 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "pubsub_channels", channels);
     field(out, "pubsub_patterns", patterns);
     field(out, "pubsubshard_channels", shard_channels);
-    let [_, keys, items, prefixes] = context.node.clients().tracking.figures();
+    let [_, keys, items, prefixes] = context.node.clients().tracking.stats();
     field(out, "tracking_total_keys", keys);
     field(out, "tracking_total_items", items);
     field(out, "tracking_total_prefixes", prefixes);
@@ -275,12 +275,12 @@ fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "connected_slaves", 0);
     field(out, "master_failover_state", "no-failover");
     field(out, "master_replid", &context.node.facts().run_id);
-    field(out, "master_repl_offset", context.figure(NodePort::log_position, |noted| &noted.log_position));
+    field(out, "master_repl_offset", context.stat(NodePort::log_position, |noted| &noted.log_position));
     field(out, "second_repl_offset", -1);
 }
 
 fn cpu(_: &ConnectionContext<'_>, out: &mut String) {
-    if let Some([user, system, children_user, children_system]) = processor_times() {
+    if let Some([user, system, children_user, children_system]) = cpu_times() {
         for (name, time) in [
             ("used_cpu_sys", system),
             ("used_cpu_user", user),
@@ -303,10 +303,10 @@ fn command_stats(context: &ConnectionContext<'_>, out: &mut String) {
             continue;
         }
         let per_call = usec as f64 / calls.max(1) as f64;
-        let figures = format!(
+        let stats = format!(
             "calls={calls},usec={usec},usec_per_call={per_call:.2},rejected_calls={rejected},failed_calls={failed}"
         );
-        field(out, &format!("cmdstat_{name}"), figures);
+        field(out, &format!("cmdstat_{name}"), stats);
     }
 }
 
@@ -317,8 +317,8 @@ fn latency_stats(context: &ConnectionContext<'_>, out: &mut String) {
         if counters.calls.load(Relaxed) > 0 {
             let [half, most, nearly_all] =
                 [50.0, 99.0, 99.9].map(|percent| counters.times.percentile(percent) as f64 / 1000.0);
-            let figures = format_args!("p50={half:.3},p99={most:.3},p99.9={nearly_all:.3}");
-            field(out, &format!("latency_percentiles_usec_{name}"), figures);
+            let stats = format_args!("p50={half:.3},p99={most:.3},p99.9={nearly_all:.3}");
+            field(out, &format!("latency_percentiles_usec_{name}"), stats);
         }
     }
 }
@@ -334,12 +334,12 @@ fn cluster(context: &ConnectionContext<'_>, out: &mut String) {
 }
 
 /// The fields of the last section.
-pub(super) fn keyspace(keyspace: &KeyspaceFigures, out: &mut String) {
-    for (database, figures) in &keyspace.databases {
-        let DatabaseFigures { keys, expires, subexpiry, .. } = figures;
-        let average_ttl_ms = figures.average_ttl_ms();
-        let figures = format_args!("keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={subexpiry}");
-        field(out, &format!("db{database}"), figures);
+pub(super) fn keyspace(keyspace: &KeyspaceStats, out: &mut String) {
+    for (database, stats) in &keyspace.databases {
+        let DatabaseStats { keys, expires, subexpiry, .. } = stats;
+        let average_ttl_ms = stats.average_ttl_ms();
+        let stats = format_args!("keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={subexpiry}");
+        field(out, &format!("db{database}"), stats);
     }
 }
 

@@ -78,8 +78,8 @@ impl FieldDeadlines {
     }
 
     /// How many have expired at `now`.
-    pub(super) fn due(&self, now: UnixMs) -> usize {
-        self.order.due(now)
+    pub(super) fn expired_count(&self, now: UnixMs) -> usize {
+        self.order.expired_count(now)
     }
 
     /// Checks that both structures agree.

@@ -2,17 +2,17 @@
 
 use super::deadlines::FieldDeadlines;
 use crate::HashSeed;
-use crate::collections::dense::{Dense, Named};
+use crate::collections::dense::{Dense, NamedElement};
 use crate::collections::listpack::Element;
-use crate::collections::small::Small;
+use crate::collections::small::SmallBytes;
 use larder_base::clock::UnixMs;
 
 pub(super) struct Field {
-    name: Small,
-    value: Small,
+    name: SmallBytes,
+    value: SmallBytes,
 }
 
-impl Named for Field {
+impl NamedElement for Field {
     fn name(&self) -> &[u8] {
         self.name.bytes()
     }
@@ -21,9 +21,9 @@ impl Named for Field {
         self.name.heap_bytes() + self.value.heap_bytes()
     }
 
-    fn ask(&self) {
-        self.name.ask();
-        self.value.ask();
+    fn prefetch_memory(&self) {
+        self.name.prefetch_memory();
+        self.value.prefetch_memory();
     }
 }
 
@@ -74,13 +74,13 @@ impl LargeHash {
     }
 
     /// Prefetches what lookups of these fields will read.
-    pub(in crate::collections) fn ask_all<'a>(&self, fields: impl Iterator<Item = &'a [u8]>) {
-        self.fields.ask_all(fields);
+    pub(in crate::collections) fn prefetch_all<'a>(&self, fields: impl Iterator<Item = &'a [u8]>) {
+        self.fields.prefetch_all(fields);
     }
 
     /// Prefetches the field at an index.
-    pub(in crate::collections) fn ask(&self, place: usize) {
-        self.fields.ask(place);
+    pub(in crate::collections) fn prefetch_memory(&self, place: usize) {
+        self.fields.prefetch_memory(place);
     }
 
     /// The soonest deadline of a field.
@@ -89,18 +89,18 @@ impl LargeHash {
     }
 
     /// How many fields have expired at `now`.
-    pub(super) fn due(&self, now: UnixMs) -> usize {
-        self.deadlines.as_ref().map_or(0, |deadlines| deadlines.due(now))
+    pub(super) fn expired_count(&self, now: UnixMs) -> usize {
+        self.deadlines.as_ref().map_or(0, |deadlines| deadlines.expired_count(now))
     }
 
     /// Adds a field, or changes its value and keeps its deadline. Returns its index, and whether it was added.
     pub(super) fn put(&mut self, field: &[u8], value: &[u8]) -> (u32, bool) {
         match self.fields.find(field) {
             Some(place) => {
-                self.fields.change(place, |field| field.value = Small::new(value));
+                self.fields.change(place, |field| field.value = SmallBytes::new(value));
                 (place, false)
             }
-            None => (self.fields.push(Field { name: Small::new(field), value: Small::new(value) }), true),
+            None => (self.fields.push(Field { name: SmallBytes::new(field), value: SmallBytes::new(value) }), true),
         }
     }
 
@@ -136,7 +136,7 @@ impl LargeHash {
     }
 
     /// Removes at most `limit` of the fields that have expired at `now`; returns how many.
-    pub(super) fn drop_due(&mut self, now: UnixMs, limit: usize) -> usize {
+    pub(super) fn drop_expired(&mut self, now: UnixMs, limit: usize) -> usize {
         let mut dropped = 0;
         while dropped < limit
             && let Some((deadline, place)) = self.deadlines.as_ref().and_then(|deadlines| deadlines.first())

@@ -41,7 +41,7 @@ pub(super) fn alive(bytes: &[u8], now: UnixMs) -> Elements<'_> {
 }
 
 /// How many fields have expired at `now`.
-pub(super) fn due(bytes: &[u8], now: UnixMs) -> usize {
+pub(super) fn expired_count(bytes: &[u8], now: UnixMs) -> usize {
     let mut elements = compact::elements(bytes);
     std::iter::from_fn(|| next(&mut elements))
         .take_while(|(_, _, deadline)| deadline.is_some_and(|deadline| deadline <= now))
@@ -87,8 +87,8 @@ pub(super) fn remove(bytes: &mut Vec<u8>, at: usize) {
 }
 
 /// Removes the fields that have expired at `now`; returns how many.
-pub(super) fn drop_due(bytes: &mut Vec<u8>, now: UnixMs) -> usize {
-    let count = due(bytes, now);
+pub(super) fn drop_expired(bytes: &mut Vec<u8>, now: UnixMs) -> usize {
+    let count = expired_count(bytes, now);
     if count > 0 {
         compact::remove(bytes, compact::HEAD, count * STEP);
     }
@@ -111,7 +111,7 @@ pub(super) fn from_plain(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Validates untrusted entries: they must be fields in deadline order.
-pub(in crate::collections) fn is_sound(bytes: &[u8]) -> bool {
+pub(in crate::collections) fn is_valid(bytes: &[u8]) -> bool {
     let mut elements = compact::elements(bytes).skip(STEP - 1).step_by(STEP);
     let in_order = |last: Option<u64>, element: Element<'_>| match element {
         // No deadline (0) wraps around and so sorts last.

@@ -50,7 +50,7 @@ struct Head {
 
 /// An entry, with its offsets in the block.
 #[derive(Clone, Copy)]
-pub(super) struct Found {
+pub(super) struct EntryLocation {
     pub(super) id: StreamId,
     pub(super) deleted: bool,
     at: usize,
@@ -166,7 +166,7 @@ impl Block {
         }
     }
 
-    fn entry(&self, at: usize, head: &Head) -> Found {
+    fn entry(&self, at: usize, head: &Head) -> EntryLocation {
         let (flags, next) = number(&self.bytes, at);
         let (ms, next) = number(&self.bytes, next);
         let (sequence, next) = number(&self.bytes, next);
@@ -179,11 +179,11 @@ impl Block {
         };
         let end = listpack::nth(&self.bytes, values_at, elements + 1);
         let id = self.id.plus((ms, sequence));
-        Found { id, deleted: flags & DELETED != 0, at, end, same_fields, fields, fields_at, values_at }
+        EntryLocation { id, deleted: flags & DELETED != 0, at, end, same_fields, fields, fields_at, values_at }
     }
 
     /// All entries, including deleted ones.
-    pub(super) fn entries(&self) -> impl Iterator<Item = Found> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = EntryLocation> {
         let head = self.head();
         let mut at = head.entries_at;
         std::iter::from_fn(move || {
@@ -194,7 +194,7 @@ impl Block {
     }
 
     /// All entries, including deleted ones, from the last to the first.
-    pub(super) fn entries_back(&self) -> impl Iterator<Item = Found> {
+    pub(super) fn entries_back(&self) -> impl Iterator<Item = EntryLocation> {
         let head = self.head();
         let mut end = self.bytes.len();
         std::iter::from_fn(move || {
@@ -216,18 +216,18 @@ impl Block {
     }
 
     /// An entry's fields and values.
-    pub(super) fn pairs(&self, found: &Found) -> Pairs<'_> {
-        let Found { same_fields, fields, fields_at, values_at, .. } = *found;
+    pub(super) fn pairs(&self, found: &EntryLocation) -> Pairs<'_> {
+        let EntryLocation { same_fields, fields, fields_at, values_at, .. } = *found;
         Pairs { bytes: &self.bytes, left: fields, field_at: fields_at, value_at: values_at, same_fields }
     }
 
     /// Marks an entry as deleted. It must be live.
-    pub(super) fn delete(&mut self, found: &Found) {
+    pub(super) fn delete(&mut self, found: &EntryLocation) {
         self.mark(found);
         self.count(-1, 1);
     }
 
-    fn mark(&mut self, found: &Found) {
+    fn mark(&mut self, found: &EntryLocation) {
         let (flags, end) = number(&self.bytes, found.at);
         // Flags are small numbers, so the entry's size stays.
         listpack::replace(&mut self.bytes, found.at, end, &listpack::integer_entry(flags | DELETED));
@@ -235,7 +235,7 @@ impl Block {
 
     /// Marks entries as deleted, from the first on, while `goes` returns true. `goes` also sees those that are deleted
     /// already. Returns how many were marked.
-    pub(super) fn delete_while(&mut self, mut goes: impl FnMut(&Found) -> bool) -> usize {
+    pub(super) fn delete_while(&mut self, mut goes: impl FnMut(&EntryLocation) -> bool) -> usize {
         let head = self.head();
         let (mut at, mut marked) = (head.entries_at, 0);
         while at < self.bytes.len() {
@@ -293,7 +293,7 @@ impl ExactSizeIterator for Pairs<'_> {}
 /// Validates an untrusted block: its structure, its counts, and that ids ascend from the block's id.
 fn check(id: StreamId, bytes: &[u8]) -> Option<()> {
     listpack::check(bytes)?;
-    let mut reader = Checked { bytes, at: 0 };
+    let mut reader = ValidatingReader { bytes, at: 0 };
     let (live, deleted) = (reader.count()?, reader.count()?);
     let fields = reader.count()?;
     reader.skip(fields)?;
@@ -327,12 +327,12 @@ fn check(id: StreamId, bytes: &[u8]) -> Option<()> {
 }
 
 /// A reader for well-formed listpack entries whose count and types are not yet validated.
-struct Checked<'a> {
+struct ValidatingReader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
-impl Checked<'_> {
+impl ValidatingReader<'_> {
     fn number(&mut self) -> Option<i64> {
         if self.at >= self.bytes.len() {
             return None;

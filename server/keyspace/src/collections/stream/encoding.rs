@@ -31,7 +31,7 @@ pub(in crate::collections) enum Step {
     /// The first block whose id is not below this one.
     Block(StreamId),
     /// Last id, highest deleted id, entries added, and the number of groups.
-    Facts,
+    Counters,
     /// The group with this number: all but its consumers and pending entries.
     Group(usize),
     /// A consumer, by the numbers of its group and of itself.
@@ -49,7 +49,7 @@ pub(in crate::collections) enum Step {
 impl Step {
     /// The first step of a stream, after the number of its blocks.
     pub(in crate::collections) fn first(StreamRef(stream): StreamRef<'_>) -> Self {
-        if stream.blocks.is_empty() { Self::Facts } else { Self::Block(StreamId::MIN) }
+        if stream.blocks.is_empty() { Self::Counters } else { Self::Block(StreamId::MIN) }
     }
 }
 
@@ -72,9 +72,9 @@ pub(in crate::collections) fn write(StreamRef(stream): StreamRef<'_>, step: Step
             put_id(sink, block.id());
             sink.bytes(block.bytes());
             let next = stream.blocks.after(place).map(|next| Step::Block(stream.blocks.at(next).id()));
-            Some(next.unwrap_or(Step::Facts))
+            Some(next.unwrap_or(Step::Counters))
         }
-        Step::Facts => {
+        Step::Counters => {
             put_id(sink, stream.last_id);
             put_id(sink, stream.max_deleted_id);
             sink.raw(&stream.entries_added.to_le_bytes());
@@ -150,7 +150,7 @@ fn id(reader: &mut Reader<'_>) -> Option<StreamId> {
 /// Decodes a stream step by step.
 pub(crate) struct StreamDecoder {
     builder: StreamBuilder,
-    next: Awaited,
+    next: NextStep,
     /// How many groups are still to come.
     groups_left: usize,
     /// Whether producers follow the groups.
@@ -162,9 +162,9 @@ pub(crate) struct StreamDecoder {
 }
 
 /// The kind of step that the decoder expects next, and how many of them remain.
-enum Awaited {
+enum NextStep {
     Blocks(usize),
-    Facts,
+    Counters,
     Group,
     Consumers(usize),
     PendingCount,
@@ -177,7 +177,7 @@ enum Awaited {
 impl StreamDecoder {
     /// Creates a decoder for a stream with `blocks` blocks.
     pub(crate) fn new(blocks: usize) -> Self {
-        let next = if blocks > 0 { Awaited::Blocks(blocks) } else { Awaited::Facts };
+        let next = if blocks > 0 { NextStep::Blocks(blocks) } else { NextStep::Counters };
         Self {
             builder: StreamBuilder::default(),
             next,
@@ -191,12 +191,12 @@ impl StreamDecoder {
     /// Decodes the next step. Returns `None` if it is incomplete, which changes nothing, or invalid. Never panics.
     pub(crate) fn element(&mut self, reader: &mut Reader<'_>) -> Option<()> {
         self.next = match self.next {
-            Awaited::Blocks(left) => {
+            NextStep::Blocks(left) => {
                 let id = id(reader)?;
                 self.builder.block(id, reader.bytes()?)?;
-                if left > 1 { Awaited::Blocks(left - 1) } else { Awaited::Facts }
+                if left > 1 { NextStep::Blocks(left - 1) } else { NextStep::Counters }
             }
-            Awaited::Facts => {
+            NextStep::Counters => {
                 let ids = (id(reader)?, id(reader)?);
                 let (entries_added, groups) = (number(reader)?, reader.varint()?);
                 (self.builder.last_id, self.builder.max_deleted_id) = ids;
@@ -204,7 +204,7 @@ impl StreamDecoder {
                 self.has_producers = groups >= WITH_PRODUCERS;
                 self.next_group()
             }
-            Awaited::Group => {
+            NextStep::Group => {
                 let (name, last_id) = (reader.bytes()?, id(reader)?);
                 let read = number(reader)?.cast_signed();
                 let consumers = reader.varint()?;
@@ -212,22 +212,22 @@ impl StreamDecoder {
                 self.builder.group(name, last_id, (read != -1).then_some(read))?;
                 self.groups_left -= 1;
                 self.consumers.clear();
-                if consumers > 0 { Awaited::Consumers(consumers) } else { Awaited::PendingCount }
+                if consumers > 0 { NextStep::Consumers(consumers) } else { NextStep::PendingCount }
             }
-            Awaited::Consumers(left) => {
+            NextStep::Consumers(left) => {
                 let name = reader.bytes()?;
                 let (seen_ms, active_ms) = (number(reader)?.cast_signed(), number(reader)?.cast_signed());
                 let group = self.group();
                 let of = group.create(name, seen_ms)?;
                 group.set_active(of, active_ms);
                 self.consumers.push(of);
-                if left > 1 { Awaited::Consumers(left - 1) } else { Awaited::PendingCount }
+                if left > 1 { NextStep::Consumers(left - 1) } else { NextStep::PendingCount }
             }
-            Awaited::PendingCount => match reader.varint()? {
+            NextStep::PendingCount => match reader.varint()? {
                 0 => self.next_group(),
-                count => Awaited::Pending(count),
+                count => NextStep::Pending(count),
             },
-            Awaited::Pending(left) => {
+            NextStep::Pending(left) => {
                 let (id, consumer) = (id(reader)?, reader.varint()?);
                 let (delivered_ms, deliveries) = (number(reader)?.cast_signed(), number(reader)?);
                 let of = self.consumers.get(consumer).copied();
@@ -239,9 +239,9 @@ impl StreamDecoder {
                     None if is_released && delivered_ms < 0 => group.add_released(id, delivered_ms, deliveries),
                     None => return None,
                 }
-                if left > 1 { Awaited::Pending(left - 1) } else { self.next_group() }
+                if left > 1 { NextStep::Pending(left - 1) } else { self.next_group() }
             }
-            Awaited::Producers => {
+            NextStep::Producers => {
                 let limits = number(reader)?;
                 let (seconds, size_max) = (limits as u32, (limits >> 32) as u32);
                 let (added, duplicates) = (number(reader)?, number(reader)?);
@@ -249,9 +249,9 @@ impl StreamDecoder {
                 let producers = self.builder.producers();
                 (producers.seconds, producers.size_max) = (seconds, size_max);
                 (producers.added, producers.duplicates, producers.next) = (added, duplicates, next);
-                if count > 0 { Awaited::Producer(count) } else { Awaited::Nothing }
+                if count > 0 { NextStep::Producer(count) } else { NextStep::Nothing }
             }
-            Awaited::Producer(left) => {
+            NextStep::Producer(left) => {
                 let (name, count) = (reader.bytes()?, reader.varint()?);
                 let mut sent = Vec::new();
                 for _ in 0..count {
@@ -259,9 +259,9 @@ impl StreamDecoder {
                 }
                 let producers = self.builder.producers();
                 sent.into_iter().for_each(|sent| producers.add(name, sent));
-                if left > 1 { Awaited::Producer(left - 1) } else { Awaited::Nothing }
+                if left > 1 { NextStep::Producer(left - 1) } else { NextStep::Nothing }
             }
-            Awaited::Nothing => return None,
+            NextStep::Nothing => return None,
         };
         Some(())
     }
@@ -270,17 +270,17 @@ impl StreamDecoder {
         &mut self.builder.stream.groups[self.group]
     }
 
-    fn next_group(&self) -> Awaited {
+    fn next_group(&self) -> NextStep {
         match self.groups_left {
-            0 if self.has_producers => Awaited::Producers,
-            0 => Awaited::Nothing,
-            _ => Awaited::Group,
+            0 if self.has_producers => NextStep::Producers,
+            0 => NextStep::Nothing,
+            _ => NextStep::Group,
         }
     }
 
     /// Returns the stream, or `None` if it is incomplete or invalid.
     pub(crate) fn finish(self) -> Option<LargeStream> {
-        if matches!(self.next, Awaited::Nothing) { self.builder.finish() } else { None }
+        if matches!(self.next, NextStep::Nothing) { self.builder.finish() } else { None }
     }
 }
 
@@ -339,14 +339,14 @@ impl StreamBuilder {
 
     /// Derives from the entries how many of them each group has read, for formats that do not contain these numbers.
     pub fn estimate_progress(&mut self) {
-        self.set_facts();
+        self.set_counters();
         for place in 0..self.stream.groups.len() {
             let read = self.stream.added_up_to(self.stream.groups[place].last_id);
             self.stream.groups[place].entries_read = read;
         }
     }
 
-    fn set_facts(&mut self) {
+    fn set_counters(&mut self) {
         let stream = &mut self.stream;
         stream.find_first_id();
         (stream.last_id, stream.max_deleted_id) = (self.last_id, self.max_deleted_id);
@@ -355,7 +355,7 @@ impl StreamBuilder {
 
     /// Returns the stream, or `None` if its last id is below that of an entry.
     pub fn finish(mut self) -> Option<LargeStream> {
-        self.set_facts();
+        self.set_counters();
         self.stream.group_bytes = self.stream.groups.iter().map(Group::bytes).sum();
         let sound = self.stream.blocks.last().is_none_or(|last| last.last_id() <= self.last_id);
         sound.then_some(self.stream)

@@ -6,13 +6,13 @@ use super::sequence::{Keyed, Sequence};
 use crate::collections::allocated_bytes;
 
 /// The consumer number of a released entry, which has no owner.
-const NOBODY: u32 = u32::MAX;
+const NO_CONSUMER: u32 = u32::MAX;
 /// The value at which the delivery count saturates.
 const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
 /// An entry that was delivered but not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingEntry {
     /// The entry's id. The entry itself may have been deleted since.
     pub id: StreamId,
     consumer: u32,
@@ -23,15 +23,15 @@ pub struct Pending {
     pub deliveries: u64,
 }
 
-impl Pending {
+impl PendingEntry {
     /// The consumer that owns the entry; `None` if it was released.
     pub fn consumer(&self) -> Option<ConsumerRef> {
-        (self.consumer != NOBODY).then_some(ConsumerRef(self.consumer))
+        (self.consumer != NO_CONSUMER).then_some(ConsumerRef(self.consumer))
     }
 
     /// The time of the last delivery, in Unix milliseconds; 0 if it was released since.
     pub fn delivered_ms(&self) -> i64 {
-        if self.consumer == NOBODY { 0 } else { self.delivered_ms }
+        if self.consumer == NO_CONSUMER { 0 } else { self.delivered_ms }
     }
 
     /// The sort key for ordering pending entries by age.
@@ -40,7 +40,7 @@ impl Pending {
     }
 }
 
-impl Keyed for Pending {
+impl Keyed for PendingEntry {
     fn id(&self) -> StreamId {
         self.id
     }
@@ -80,7 +80,7 @@ pub struct Group {
     pub last_id: StreamId,
     /// How many entries of the stream the group has read, if that is known (`entries-read`).
     pub entries_read: Option<i64>,
-    pending: Sequence<Pending>,
+    pending: Sequence<PendingEntry>,
     ages: Ages,
     consumers: Vec<Option<Consumer>>,
     /// The consumers' numbers, sorted by name.
@@ -174,7 +174,7 @@ impl Group {
     }
 
     /// Returns the consumer with this name, creates it if necessary, and notes that it was seen at `now_ms`.
-    pub fn hear(&mut self, name: &[u8], now_ms: i64) -> ConsumerRef {
+    pub fn get_or_create_consumer(&mut self, name: &[u8], now_ms: i64) -> ConsumerRef {
         match self.find(name) {
             Some(found) => {
                 self.change(found.0, |consumer| consumer.seen_ms = now_ms);
@@ -220,32 +220,32 @@ impl Group {
     }
 
     /// The pending entries whose ids are not below `from`.
-    pub fn pending_from(&self, from: StreamId) -> impl Iterator<Item = &Pending> {
+    pub fn pending_from(&self, from: StreamId) -> impl Iterator<Item = &PendingEntry> {
         self.pending.iter_from(self.pending.from(from))
     }
 
     /// The entries pending for one consumer whose ids are not below `from`.
-    pub fn pending_of(&self, of: ConsumerRef, from: StreamId) -> impl Iterator<Item = &Pending> {
+    pub fn pending_of(&self, of: ConsumerRef, from: StreamId) -> impl Iterator<Item = &PendingEntry> {
         let ids = &self.of(of.0).pending;
         ids.iter_from(ids.from(from)).map(|id| self.pending.get(*id).expect("the group has it pending"))
     }
 
-    pub fn pending(&self, id: StreamId) -> Option<&Pending> {
+    pub fn pending(&self, id: StreamId) -> Option<&PendingEntry> {
         self.pending.get(id)
     }
 
     /// The name of the consumer for which an entry is pending; empty if it was released.
-    pub fn owner(&self, pending: &Pending) -> &[u8] {
+    pub fn owner(&self, pending: &PendingEntry) -> &[u8] {
         pending.consumer().map_or(&[], |of| self.consumer(of).name())
     }
 
     /// The pending entries that were released, in the order of their ids.
-    pub fn released(&self) -> impl Iterator<Item = &Pending> {
-        self.pending.iter().filter(|pending| pending.consumer == NOBODY)
+    pub fn released(&self) -> impl Iterator<Item = &PendingEntry> {
+        self.pending.iter().filter(|pending| pending.consumer == NO_CONSUMER)
     }
 
     /// The pending entries, oldest first. Released entries come before all others.
-    pub fn oldest(&mut self) -> impl Iterator<Item = &Pending> {
+    pub fn oldest(&mut self) -> impl Iterator<Item = &PendingEntry> {
         let order = self.ages.order(self.pending.iter().map(|pending| (pending.age(), pending.id)));
         order.iter().filter_map(|(_, id)| self.pending.get(*id))
     }
@@ -259,14 +259,14 @@ impl Group {
     pub fn oldest_ms(&self, counts: impl Fn(StreamId) -> bool) -> Option<i64> {
         let ms = match self.ages.known() {
             Some(order) => order.iter().find(|(_, id)| counts(*id)).map(|(age, _)| *age),
-            None => self.pending.iter().filter(|pending| counts(pending.id)).map(Pending::age).min(),
+            None => self.pending.iter().filter(|pending| counts(pending.id)).map(PendingEntry::age).min(),
         };
         ms.map(|ms| ms.max(0))
     }
 
     /// Makes an entry pending for a consumer, even if it was pending for another one.
     pub fn assign(&mut self, id: StreamId, to: ConsumerRef, delivered_ms: i64, deliveries: u64) {
-        self.put(Pending { id, consumer: to.0, delivered_ms, deliveries });
+        self.put(PendingEntry { id, consumer: to.0, delivered_ms, deliveries });
     }
 
     /// Makes an entry pending without an owner, so that any consumer may claim it at once. Entries are claimed in the
@@ -274,16 +274,16 @@ impl Group {
     pub fn release(&mut self, id: StreamId, deliveries: u64) {
         let order = self.ages.order(self.pending.iter().map(|pending| (pending.age(), pending.id)));
         let last = order.range(..(0, StreamId::MIN)).next_back().map_or(i64::MIN, |(age, _)| *age);
-        self.put(Pending { id, consumer: NOBODY, delivered_ms: last.saturating_add(1).min(-1), deliveries });
+        self.put(PendingEntry { id, consumer: NO_CONSUMER, delivered_ms: last.saturating_add(1).min(-1), deliveries });
     }
 
     /// Adds a released entry from another replica's snapshot.
     pub(super) fn add_released(&mut self, id: StreamId, age: i64, deliveries: u64) {
-        self.put(Pending { id, consumer: NOBODY, delivered_ms: age, deliveries });
+        self.put(PendingEntry { id, consumer: NO_CONSUMER, delivered_ms: age, deliveries });
     }
 
     /// Adds a pending entry, or changes it.
-    fn put(&mut self, mut now: Pending) {
+    fn put(&mut self, mut now: PendingEntry) {
         let id = now.id;
         now.deliveries = now.deliveries.min(DELIVERIES_MAX);
         let old = self.pending.find(id).map(|place| self.pending.change(place, |old| std::mem::replace(old, now)));
@@ -301,7 +301,7 @@ impl Group {
     /// Counts one more delivery of a pending entry.
     pub fn delivered_again(&mut self, id: StreamId, now_ms: i64) {
         if let Some(pending) = self.pending.get(id).copied().filter(|pending| pending.consumer().is_some()) {
-            self.put(Pending { delivered_ms: now_ms, deliveries: pending.deliveries + 1, ..pending });
+            self.put(PendingEntry { delivered_ms: now_ms, deliveries: pending.deliveries + 1, ..pending });
         }
     }
 

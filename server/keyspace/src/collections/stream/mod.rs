@@ -23,15 +23,15 @@ mod trim;
 
 pub use block::Pairs;
 pub use encoding::StreamBuilder;
-pub use group::{Consumer, ConsumerRef, Group, Pending};
+pub use group::{Consumer, ConsumerRef, Group, PendingEntry};
 pub use id::StreamId;
 pub use producers::{Producers, SECONDS, SIZE};
-pub use range::Entry;
+pub use range::StreamEntry;
 pub use references::{Deletion, References};
 pub use trim::{Trim, TrimTo};
 
 use super::limits::Limits;
-use super::{Edit, Large, Stored, allocated_bytes};
+use super::{Edit, Large, StoredCollection, allocated_bytes};
 use block::Block;
 use sequence::Sequence;
 
@@ -185,16 +185,19 @@ impl<'a> StreamRef<'a> {
     }
 
     /// The entries in a range of ids, in order.
-    pub fn range(&self, range: std::ops::RangeInclusive<StreamId>) -> impl Iterator<Item = Entry<'a>> + use<'a> {
+    pub fn range(&self, range: std::ops::RangeInclusive<StreamId>) -> impl Iterator<Item = StreamEntry<'a>> + use<'a> {
         self.0.range(range)
     }
 
     /// The entries in a range of ids, from the last to the first.
-    pub fn range_back(&self, range: std::ops::RangeInclusive<StreamId>) -> impl Iterator<Item = Entry<'a>> + use<'a> {
+    pub fn range_back(
+        &self,
+        range: std::ops::RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = StreamEntry<'a>> + use<'a> {
         self.0.range_back(range)
     }
 
-    pub fn entry(&self, id: StreamId) -> Option<Entry<'a>> {
+    pub fn entry(&self, id: StreamId) -> Option<StreamEntry<'a>> {
         self.0.range(id..=id).next()
     }
 
@@ -224,11 +227,11 @@ pub struct StreamMut<'a, 'b>(pub &'b mut Edit<'a>);
 impl StreamMut<'_, '_> {
     pub fn read(&self) -> StreamRef<'_> {
         match &*self.0.stored {
-            Stored::Large(large) => match &**large {
+            StoredCollection::Large(large) => match &**large {
                 Large::Stream(stream) => StreamRef(stream),
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(_) => {
+            StoredCollection::Compact(_) => {
                 static NONE: std::sync::LazyLock<LargeStream> = std::sync::LazyLock::new(LargeStream::default);
                 StreamRef(&NONE)
             }
@@ -244,15 +247,15 @@ impl StreamMut<'_, '_> {
     /// The stream, for any change. Creates it if it does not exist yet, even if it gets no entries. Changes of only
     /// groups and counters do not count as changes of the key for WATCH, as in Redis.
     fn large(&mut self) -> &mut LargeStream {
-        if let Stored::Compact(_) = &*self.0.stored {
-            *self.0.stored = Stored::Large(Box::new(Large::Stream(Box::default())));
+        if let StoredCollection::Compact(_) = &*self.0.stored {
+            *self.0.stored = StoredCollection::Large(Box::new(Large::Stream(Box::default())));
         }
         match &mut *self.0.stored {
-            Stored::Large(large) => match &mut **large {
+            StoredCollection::Large(large) => match &mut **large {
                 Large::Stream(stream) => stream,
                 _ => unreachable!("the kind was checked"),
             },
-            Stored::Compact(_) => unreachable!("it was made large"),
+            StoredCollection::Compact(_) => unreachable!("it was made large"),
         }
     }
 

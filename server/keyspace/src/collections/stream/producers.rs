@@ -16,10 +16,10 @@ const SIZE_DEFAULT: u32 = 100;
 const ENTRY_BYTES: usize = 112;
 const PRODUCER_BYTES: usize = 160;
 /// The number of producers checked for expired entries whenever an entry is added.
-const LOOKS: usize = 2;
+const PRODUCERS_CHECKED_PER_ADD: usize = 2;
 
 /// An entry's idempotent id, chosen by its producer, and its stream id.
-pub type Sent<'a> = (&'a [u8], StreamId);
+pub type TrackedEntry<'a> = (&'a [u8], StreamId);
 
 /// The idempotent producers of a stream, with their recent entries.
 pub struct Producers {
@@ -98,7 +98,7 @@ impl Producers {
         if let Ok(place) = self.place_of(producer) {
             self.bytes -= self.all[place].tidy(self.size_max as usize, &is_old);
         }
-        for _ in 0..LOOKS {
+        for _ in 0..PRODUCERS_CHECKED_PER_ADD {
             self.next = if self.next < self.all.len() { self.next } else { 0 };
             self.bytes -= self.all[self.next].tidy(self.size_max as usize, &is_old);
             if self.all[self.next].order.is_empty() && self.all.len() > 1 {
@@ -146,13 +146,13 @@ impl Producers {
     }
 
     /// The name of the producer at an index, and its entries, oldest first. Used by [`encoding`](super::encoding).
-    pub(super) fn at(&self, place: usize) -> Option<(&[u8], Vec<Sent<'_>>)> {
+    pub(super) fn at(&self, place: usize) -> Option<(&[u8], Vec<TrackedEntry<'_>>)> {
         let producer = self.all.get(place)?;
         Some((&producer.name, producer.order.iter().map(|name| (&**name, producer.ids[name])).collect()))
     }
 
     /// Adds a tracked entry from another replica or server.
-    pub fn add(&mut self, producer: &[u8], (name, id): Sent<'_>) {
+    pub fn add(&mut self, producer: &[u8], (name, id): TrackedEntry<'_>) {
         self.put((producer, name), id);
     }
 }

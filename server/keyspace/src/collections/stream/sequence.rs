@@ -30,7 +30,7 @@ impl Keyed for StreamId {
 
 /// The position of a value; valid until the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct SequencePosition {
     run: usize,
     at: usize,
 }
@@ -73,19 +73,19 @@ impl<T: Keyed> Sequence<T> {
     }
 
     /// The position of the first value whose id is not below `id`.
-    pub(super) fn from(&self, id: StreamId) -> Option<Place> {
+    pub(super) fn from(&self, id: StreamId) -> Option<SequencePosition> {
         let run = self.runs.partition_point(|run| run.last().is_some_and(|last| last.id() < id));
         let values = self.runs.get(run)?;
-        Some(Place { run, at: values.partition_point(|value| value.id() < id) })
+        Some(SequencePosition { run, at: values.partition_point(|value| value.id() < id) })
     }
 
     /// The position of the last value whose id is not above `id`.
-    pub(super) fn up_to(&self, id: StreamId) -> Option<Place> {
+    pub(super) fn up_to(&self, id: StreamId) -> Option<SequencePosition> {
         let run = self.runs.partition_point(|run| run[0].id() <= id).checked_sub(1)?;
-        Some(Place { run, at: self.runs[run].partition_point(|value| value.id() <= id) - 1 })
+        Some(SequencePosition { run, at: self.runs[run].partition_point(|value| value.id() <= id) - 1 })
     }
 
-    pub(super) fn find(&self, id: StreamId) -> Option<Place> {
+    pub(super) fn find(&self, id: StreamId) -> Option<SequencePosition> {
         self.from(id).filter(|place| self.at(*place).id() == id)
     }
 
@@ -93,17 +93,17 @@ impl<T: Keyed> Sequence<T> {
         self.find(id).map(|place| self.at(place))
     }
 
-    pub(super) fn at(&self, place: Place) -> &T {
+    pub(super) fn at(&self, place: SequencePosition) -> &T {
         &self.runs[place.run][place.at]
     }
 
-    pub(super) fn first_place(&self) -> Option<Place> {
-        (!self.is_empty()).then_some(Place { run: 0, at: 0 })
+    pub(super) fn first_place(&self) -> Option<SequencePosition> {
+        (!self.is_empty()).then_some(SequencePosition { run: 0, at: 0 })
     }
 
-    pub(super) fn last_place(&self) -> Option<Place> {
+    pub(super) fn last_place(&self) -> Option<SequencePosition> {
         let run = self.runs.len().checked_sub(1)?;
-        Some(Place { run, at: self.runs[run].len() - 1 })
+        Some(SequencePosition { run, at: self.runs[run].len() - 1 })
     }
 
     pub(super) fn first(&self) -> Option<&T> {
@@ -114,23 +114,23 @@ impl<T: Keyed> Sequence<T> {
         self.last_place().map(|place| self.at(place))
     }
 
-    pub(super) fn after(&self, place: Place) -> Option<Place> {
+    pub(super) fn after(&self, place: SequencePosition) -> Option<SequencePosition> {
         if place.at + 1 < self.runs[place.run].len() {
-            return Some(Place { at: place.at + 1, ..place });
+            return Some(SequencePosition { at: place.at + 1, ..place });
         }
-        (place.run + 1 < self.runs.len()).then_some(Place { run: place.run + 1, at: 0 })
+        (place.run + 1 < self.runs.len()).then_some(SequencePosition { run: place.run + 1, at: 0 })
     }
 
-    pub(super) fn before(&self, place: Place) -> Option<Place> {
+    pub(super) fn before(&self, place: SequencePosition) -> Option<SequencePosition> {
         if let Some(at) = place.at.checked_sub(1) {
-            return Some(Place { at, ..place });
+            return Some(SequencePosition { at, ..place });
         }
         let run = place.run.checked_sub(1)?;
-        Some(Place { run, at: self.runs[run].len() - 1 })
+        Some(SequencePosition { run, at: self.runs[run].len() - 1 })
     }
 
     /// The values from a position on.
-    pub(super) fn iter_from(&self, place: Option<Place>) -> impl Iterator<Item = &T> {
+    pub(super) fn iter_from(&self, place: Option<SequencePosition>) -> impl Iterator<Item = &T> {
         std::iter::successors(place, |place| self.after(*place)).map(|place| self.at(place))
     }
 
@@ -139,7 +139,7 @@ impl<T: Keyed> Sequence<T> {
     }
 
     /// Calls `change` to change a value; its id must stay.
-    pub(super) fn change<R>(&mut self, place: Place, change: impl FnOnce(&mut T) -> R) -> R {
+    pub(super) fn change<R>(&mut self, place: SequencePosition, change: impl FnOnce(&mut T) -> R) -> R {
         let value = &mut self.runs[place.run][place.at];
         self.heap_bytes -= value.heap_bytes();
         let result = change(value);
@@ -155,10 +155,10 @@ impl<T: Keyed> Sequence<T> {
             Some(place) if self.at(place).id() == id => return false,
             Some(place) => place,
             None => match self.runs.back() {
-                Some(last) if last.len() < RUN_MAX => Place { run: self.runs.len() - 1, at: last.len() },
+                Some(last) if last.len() < RUN_MAX => SequencePosition { run: self.runs.len() - 1, at: last.len() },
                 _ => {
                     self.runs.push_back(Vec::new());
-                    Place { run: self.runs.len() - 1, at: 0 }
+                    SequencePosition { run: self.runs.len() - 1, at: 0 }
                 }
             },
         };
@@ -175,7 +175,7 @@ impl<T: Keyed> Sequence<T> {
     }
 
     /// Splits a full run in two, and returns the position that now corresponds to `place`.
-    fn split(&mut self, place: Place) -> Place {
+    fn split(&mut self, place: SequencePosition) -> SequencePosition {
         let rest = self.change_run(place.run, |run| {
             let mut rest = Vec::with_capacity(RUN_MAX);
             rest.extend(run.drain(RUN_MAX / 2..));
@@ -184,12 +184,12 @@ impl<T: Keyed> Sequence<T> {
         self.run_bytes += bytes_of::<T>(rest.capacity());
         self.runs.insert(place.run + 1, rest);
         match place.at.checked_sub(RUN_MAX / 2) {
-            Some(at) if at > 0 => Place { run: place.run + 1, at },
+            Some(at) if at > 0 => SequencePosition { run: place.run + 1, at },
             _ => place,
         }
     }
 
-    pub(super) fn remove_at(&mut self, place: Place) -> T {
+    pub(super) fn remove_at(&mut self, place: SequencePosition) -> T {
         let (value, left) = self.change_run(place.run, |run| {
             let value = run.remove(place.at);
             if run.len() < run.capacity() / 4 {

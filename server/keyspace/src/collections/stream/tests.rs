@@ -2,7 +2,7 @@
 
 use super::{StreamId, StreamMut, StreamRef, Trim, TrimTo};
 use crate::collections::CollectionKind;
-use crate::collections::tests::{Dice, KEY, Model};
+use crate::collections::tests::{KEY, Model, TestRng};
 use crate::{HashSeed, Keyspace, ValueRef};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,38 +46,38 @@ fn edit<R>(keyspace: &mut Keyspace, change: impl FnOnce(&mut StreamMut<'_, '_>) 
 }
 
 impl StreamModel {
-    fn some_id(&self, dice: &mut Dice) -> StreamId {
-        let id = StreamId::new(dice.below(self.last_id.ms as usize + 2) as u64, dice.below(3) as u64);
-        if dice.below(4) == 0 {
+    fn some_id(&self, rng: &mut TestRng) -> StreamId {
+        let id = StreamId::new(rng.below(self.last_id.ms as usize + 2) as u64, rng.below(3) as u64);
+        if rng.below(4) == 0 {
             return id;
         }
         self.entries.range(id..).next().map_or(id, |(id, _)| *id)
     }
 
-    fn push(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize) {
-        let id = match dice.below(3) {
-            0 => StreamId::new(self.last_id.ms + 1 + dice.below(300) as u64, dice.below(3) as u64),
+    fn push(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize) {
+        let id = match rng.below(3) {
+            0 => StreamId::new(self.last_id.ms + 1 + rng.below(300) as u64, rng.below(3) as u64),
             _ => self.last_id.next().expect("there are more"),
         };
-        let fields = if dice.below(5) == 0 { dice.below(4) } else { 2 };
-        let pair = |n: usize, dice: &mut Dice| {
-            let field = if dice.below(9) == 0 { dice.member(different) } else { format!("field:{n}").into_bytes() };
-            (field, dice.member(different))
+        let fields = if rng.below(5) == 0 { rng.below(4) } else { 2 };
+        let pair = |n: usize, rng: &mut TestRng| {
+            let field = if rng.below(9) == 0 { rng.member(different) } else { format!("field:{n}").into_bytes() };
+            (field, rng.member(different))
         };
-        let pairs: Pairs = (0..=fields).map(|n| pair(n, dice)).collect();
+        let pairs: Pairs = (0..=fields).map(|n| pair(n, rng)).collect();
         let borrowed: Vec<(&[u8], &[u8])> = pairs.iter().map(|(field, value)| (&field[..], &value[..])).collect();
         edit(keyspace, |stream| stream.push(id, &borrowed));
         self.entries.insert(id, pairs);
         (self.exists, self.last_id, self.added) = (true, id, self.added + 1);
     }
 
-    fn trim(&mut self, keyspace: &mut Keyspace, dice: &mut Dice) {
-        let to = match dice.below(2) {
-            0 => TrimTo::Length((self.entries.len() - dice.below(self.entries.len() / 3 + 1)) as u64),
-            _ => TrimTo::Id(self.some_id(dice)),
+    fn trim(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng) {
+        let to = match rng.below(2) {
+            0 => TrimTo::Length((self.entries.len() - rng.below(self.entries.len() / 3 + 1)) as u64),
+            _ => TrimTo::Id(self.some_id(rng)),
         };
-        let whole_blocks = dice.below(2) == 0;
-        let limit = if whole_blocks { dice.below(3) as u64 * 150 } else { 0 };
+        let whole_blocks = rng.below(2) == 0;
+        let limit = if whole_blocks { rng.below(3) as u64 * 150 } else { 0 };
         let trimmed = edit(keyspace, |stream| stream.trim(&Trim { to, whole_blocks, limit }));
         let most = match to {
             TrimTo::Length(length) => self.entries.len() - length as usize,
@@ -91,18 +91,18 @@ impl StreamModel {
         (0..trimmed).for_each(|_| drop(self.entries.pop_first()));
     }
 
-    fn in_group(&mut self, keyspace: &mut Keyspace, dice: &mut Dice) {
-        let name = format!("group:{}", dice.below(3)).into_bytes();
-        let consumer = format!("consumer:{}", dice.below(30)).into_bytes();
-        let id = self.some_id(dice);
-        let now = dice.below(1000) as i64;
+    fn in_group(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng) {
+        let name = format!("group:{}", rng.below(3)).into_bytes();
+        let consumer = format!("consumer:{}", rng.below(30)).into_bytes();
+        let id = self.some_id(rng);
+        let now = rng.below(1000) as i64;
         let Some(group) = self.groups.get_mut(&name) else {
             assert!(edit(keyspace, |stream| stream.create_group(&name, StreamId::MIN, None)));
             self.exists = true;
             self.groups.insert(name, GroupModel::default());
             return;
         };
-        match dice.below(60) {
+        match rng.below(60) {
             0 => {
                 assert!(edit(keyspace, |stream| stream.destroy_group(&name)));
                 self.groups.remove(&name);
@@ -143,7 +143,7 @@ impl StreamModel {
             _ => {
                 edit(keyspace, |stream| {
                     stream.edit_group(&name, |group, _| {
-                        let of = group.hear(&consumer, now);
+                        let of = group.get_or_create_consumer(&consumer, now);
                         group.assign(id, of, now, 3);
                     })
                 });
@@ -181,17 +181,17 @@ impl StreamModel {
 }
 
 impl Model for StreamModel {
-    fn step(&mut self, keyspace: &mut Keyspace, dice: &mut Dice, different: usize, growing: bool) {
-        match dice.below(if growing { 40 } else { 10 }) {
-            0 if self.exists && dice.below(4) == 0 => self.trim(keyspace, dice),
+    fn step(&mut self, keyspace: &mut Keyspace, rng: &mut TestRng, different: usize, growing: bool) {
+        match rng.below(if growing { 40 } else { 10 }) {
+            0 if self.exists && rng.below(4) == 0 => self.trim(keyspace, rng),
             1..=4 if self.exists => {
-                let ids: Vec<StreamId> = (0..3).map(|_| self.some_id(dice)).collect();
+                let ids: Vec<StreamId> = (0..3).map(|_| self.some_id(rng)).collect();
                 let deleted = edit(keyspace, |stream| stream.delete(&ids));
                 assert_eq!(deleted, ids.iter().filter(|id| self.entries.remove(id).is_some()).count());
             }
-            5..=8 if self.exists => self.in_group(keyspace, dice),
-            9..=20 if self.exists && growing && different.is_multiple_of(2) => self.in_group(keyspace, dice),
-            _ => self.push(keyspace, dice, different),
+            5..=8 if self.exists => self.in_group(keyspace, rng),
+            9..=20 if self.exists && growing && different.is_multiple_of(2) => self.in_group(keyspace, rng),
+            _ => self.push(keyspace, rng, different),
         }
     }
 
@@ -228,7 +228,7 @@ fn streams_are_lean() {
     edit(&mut keyspace, |stream| {
         stream.create_group(b"group", StreamId::MIN, None);
         stream.edit_group(b"group", |group, _| {
-            let of = group.hear(b"consumer", 5);
+            let of = group.get_or_create_consumer(b"consumer", 5);
             (1..=COUNT).for_each(|n| group.assign(StreamId::new(1_700_000_000_000 + n, 0), of, 5, 1));
         });
     });

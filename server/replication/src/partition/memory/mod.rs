@@ -1,9 +1,9 @@
 //! Memory accounting for a node's partitions: limits, quotas, and entries that wait for memory.
 
-pub(crate) mod allotment;
+pub(crate) mod budget;
 pub(crate) mod ceiling;
 pub(crate) mod demand;
-pub(crate) mod room;
+pub(crate) mod quota;
 pub(crate) mod wait;
 
 impl super::PartitionState {

@@ -1,8 +1,8 @@
 //! Decides how long an entry waits for memory: as long as evictions free some. It is refused if nothing can be evicted,
 //! or if evictions do not free enough.
 
+use super::budget::MemoryBudget;
 use super::demand::Demand;
-use super::room::Room;
 use crate::partition::Partition;
 
 /// How long an entry waits while evictions make no progress.
@@ -10,7 +10,7 @@ const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
 /// The timeout if nothing is left to evict: log compaction may still free memory.
 const HOPELESS_NS: u64 = PROGRESS_TIMEOUT_NS / 4;
 /// Progress means that free memory has grown by at least 1/16 of what the entry needs.
-const PROGRESS_SHARE: u64 = 16;
+const PROGRESS_DIVISOR: u64 = 16;
 
 /// An entry that waits for memory.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(crate) enum Verdict {
     Refused,
 }
 
-impl Room {
+impl MemoryBudget {
     /// Decides on an entry of `bytes` in `commands` for `partition`. `memory_wait` keeps the state of its wait between
     /// calls.
     pub(crate) fn judge(
@@ -53,7 +53,7 @@ impl Room {
             return Verdict::Refused;
         }
         let here = self.free_bytes();
-        let free = partition.copies_free_bytes(now_ns).map_or(here, |copies| copies.min(here));
+        let free = partition.replicas_free_bytes(now_ns).map_or(here, |replicas| replicas.min(here));
         let waits = match memory_wait {
             Some(waits) if waits.cost == cost => waits,
             // Sub-batches have joined the entry or left it since the last call.
@@ -63,7 +63,7 @@ impl Room {
                 memory_wait.insert(MemoryWait { _demand: self.demand(cost, now_ns), cost, most_free, since_ns })
             }
         };
-        if free >= waits.most_free + (cost as u64 / PROGRESS_SHARE).max(1) {
+        if free >= waits.most_free + (cost as u64 / PROGRESS_DIVISOR).max(1) {
             (waits.most_free, waits.since_ns) = (free, now_ns);
         }
         let is_hopeless = here == free && self.found_nothing_since(waits.since_ns);
@@ -90,9 +90,9 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn full(evicts: bool) -> (Arc<Partition>, Arc<Room>) {
+    fn full(evicts: bool) -> (Arc<Partition>, Arc<MemoryBudget>) {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let room = Room::new(&[Arc::clone(&partition)]);
+        let room = MemoryBudget::new(&[Arc::clone(&partition)]);
         room.set_evicts(evicts);
         room.set_limit_bytes(100 * MIB);
         room.set_overhead_bytes(100 * MIB);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_waits_while_room_is_made() {
+    fn an_entry_waits_while_eviction_makes_progress() {
         let (partition, room) = full(true);
         let mut memory_wait = None;
         let mut judge = |now_ns| room.judge(&partition, (10 * MIB, 1), &mut memory_wait, now_ns);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_refused_where_nothing_can_go_for_it() {
+    fn an_entry_is_refused_if_nothing_can_be_evicted() {
         let (partition, room) = full(true);
         let mut memory_wait = None;
         let mut judge = |bytes, now_ns| room.judge(&partition, (bytes, 1), &mut memory_wait, now_ns);

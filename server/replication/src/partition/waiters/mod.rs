@@ -19,14 +19,14 @@
 //! nodes of its commands, and skips the commands of a node until that node answers.
 
 mod queue;
-mod ripening;
-mod steward;
 #[cfg(test)]
 pub(crate) mod tests;
+mod timed_attempts;
+mod unblock_task;
 
 pub(crate) use queue::Waiters;
 
-use crate::partition::{Partition, PartitionState, Refusal, Replies, Role, ShareOutcome};
+use crate::partition::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome};
 
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -34,13 +34,13 @@ use larder_base::clock;
 use larder_base::ids::{DatabaseNo, NodeNo};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::CommandError;
-use larder_engine::exec::block;
-use larder_engine::exec::block::{BlockReader, CommandOptions};
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
 use larder_engine::exec::run::run_one;
-use larder_engine::internal::receipt::Receipt;
+use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::settle::SETTLE;
 use larder_engine::spec::blocking;
-use larder_engine::spec::blocking::{Blocking, WaitFor, WorthFn};
+use larder_engine::spec::blocking::{AttemptsFn, Blocking, WaitFor};
 use larder_protocol::{Args, Flags, ProtocolVersion, ReplyBuffer, scan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -54,18 +54,18 @@ const INSTANT: &[u8] = b"$";
 const PROMPT_MS: u64 = 50;
 
 /// Probes whether a command's origin node still answers.
-pub type AskNode = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+pub type NodeProbe = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// A key that a command is blocked on, and its database.
 type Awaited = (DatabaseNo, Arc<[u8]>);
 
 /// A blocking command, with its keys and timeout.
 #[derive(Clone)]
-pub struct Wanted {
+pub struct BlockedCommand {
     /// The command, as [`block`] encodes it.
     block: Bytes,
     /// Its request id, if another node has sent it.
-    receipt: Option<Receipt>,
+    request_id: Option<RequestId>,
     blocking: &'static Blocking,
     /// The database of its keys.
     database: DatabaseNo,
@@ -80,26 +80,26 @@ pub struct Wanted {
     /// Its arrival time, if this node knows it.
     came: Option<clock::UnixMs>,
     /// Its origin node, if the client is connected to another node.
-    home: Option<(NodeNo, AskNode)>,
+    home: Option<(NodeNo, NodeProbe)>,
 }
 
-impl Wanted {
+impl BlockedCommand {
     /// Decodes an encoded batch of one command. Returns `None` if that is not a blocking command.
     ///
     /// # Errors
     /// If the command's arguments are invalid.
     pub fn read(mut block: Bytes) -> Result<Option<Self>, CommandError> {
-        let mut receipt = None;
-        if let Ok(Some(first)) = BlockReader::new(&block).next_command()
-            && let Some((named, _)) = Receipt::read(first.spec, first.args)
+        let mut request_id = None;
+        if let Ok(Some(first)) = BatchReader::new(&block).next_command()
+            && let Some((named, _)) = RequestId::read(first.spec, first.args)
         {
-            receipt = Some((named, first.bytes));
+            request_id = Some((named, first.bytes));
         }
-        let receipt = receipt.map(|(receipt, length)| {
+        let request_id = request_id.map(|(request_id, length)| {
             block = block.slice(length..);
-            receipt
+            request_id
         });
-        let mut reader = BlockReader::new(&block);
+        let mut reader = BatchReader::new(&block);
         let Ok(Some(command)) = reader.next_command() else { return Ok(None) };
         let Some(blocking) = blocking::of(command.spec) else { return Ok(None) };
         let wait = (blocking.timeout)(command.args)?;
@@ -112,7 +112,7 @@ impl Wanted {
         let unsettled = blocking.settle.is_some() && command.args.iter().any(|arg| arg == INSTANT);
         Ok(Some(Self {
             block,
-            receipt,
+            request_id,
             blocking,
             database,
             keys,
@@ -132,7 +132,7 @@ impl Wanted {
     }
 
     /// Records the remote origin node, which is probed before anything is popped for the command.
-    pub fn came_from(&mut self, node: NodeNo, ask: AskNode) {
+    pub fn came_from(&mut self, node: NodeNo, ask: NodeProbe) {
         self.home = Some((node, ask));
     }
 
@@ -166,7 +166,7 @@ impl Wanted {
     /// Replaces `$` arguments by the ids that they mean at this moment.
     fn settle(&mut self, state: &mut PartitionState, now: clock::UnixMs) {
         let Some(settle) = self.blocking.settle.filter(|_| self.unsettled) else { return };
-        let mut reader = BlockReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.block);
         let Ok(Some(command)) = reader.next_command() else { return };
         let options = CommandOptions { no_touch: true, ..command.options };
         let meant = (settle.now)(&mut state.context(now, clock::tick_of(now), options, 0), command.args);
@@ -176,7 +176,7 @@ impl Wanted {
     /// The command that asks the leader to resolve the `$` arguments, to be sent before this command blocks there.
     /// `None` if there are none.
     pub fn question(&self) -> Option<Bytes> {
-        let mut reader = BlockReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.block);
         let command = reader.next_command().ok().flatten().filter(|_| self.unsettled)?;
         let id = command.spec.id.to_string();
         let words = [b"", id.as_bytes()].into_iter().chain(command.args.iter().skip(1));
@@ -187,11 +187,11 @@ impl Wanted {
         }
         let options = CommandOptions { version: ProtocolVersion::Resp2, no_touch: true, ..command.options };
         let mut out = BytesMut::new();
-        block::encode(&mut out, &SETTLE, options, Args::new(&bytes, &ranges));
+        encoded_batch::encode(&mut out, &SETTLE, options, Args::new(&bytes, &ranges));
         Some(out.freeze())
     }
 
-    /// Applies the leader's reply to [`Wanted::question`]. A leader of an earlier version does not know that command;
+    /// Applies the leader's reply to [`BlockedCommand::question`]. A leader of an earlier version does not know that command;
     /// each leader then resolves the arguments again.
     pub fn answered(&mut self, reply: &[u8], now: clock::UnixMs) {
         self.unsettled = false;
@@ -215,7 +215,7 @@ impl Wanted {
         {
             meant.iter_mut().for_each(|(_, value)| *value = (settle.earlier)(value, came, now));
         }
-        let mut reader = BlockReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.block);
         let Ok(Some(command)) = reader.next_command() else { return };
         let meant = BTreeMap::from_iter(meant);
         let (mut bytes, mut ranges) = (Vec::new(), Vec::with_capacity(command.args.len()));
@@ -226,14 +226,14 @@ impl Wanted {
             ranges.push((start, bytes.len() as u32));
         }
         let mut out = BytesMut::new();
-        block::encode(&mut out, command.spec, command.options, Args::new(&bytes, &ranges));
+        encoded_batch::encode(&mut out, command.spec, command.options, Args::new(&bytes, &ranges));
         self.block = out.freeze();
     }
 
     /// Makes one attempt under the lock, and returns the reply.
     fn attempt(&self, state: &mut PartitionState, now: clock::UnixMs, seed: u64) -> Bytes {
         let mut out = ReplyBuffer::default();
-        let mut reader = BlockReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.block);
         let Ok(Some(command)) = reader.next_command() else { return Bytes::new() };
         out.set_version(command.options.version);
         let Some(run) = command.spec.handler.data() else { return Bytes::new() };
@@ -257,7 +257,7 @@ fn one_reply(bytes: Bytes) -> Replies {
 }
 
 /// The result of a blocking command's first attempt.
-pub enum Begun {
+pub enum WaitStart {
     /// The command need not block; this is its reply.
     Done(Replies),
     /// The command is blocked.
@@ -273,7 +273,7 @@ pub enum Begun {
 pub struct Ticket {
     partition: Arc<Partition>,
     id: u64,
-    outcome: oneshot::Receiver<ShareOutcome>,
+    outcome: oneshot::Receiver<SubBatchOutcome>,
     /// Whether the passing of time alone may unblock it.
     ripens: bool,
 }
@@ -285,16 +285,16 @@ impl Ticket {
         mut self,
         over: impl Future<Output = ()>,
         stop: impl Future<Output = T>,
-    ) -> (ShareOutcome, Option<T>) {
+    ) -> (SubBatchOutcome, Option<T>) {
         let ripening = async {
             match self.ripens {
-                true => ripening::attend(&self.partition, self.id).await,
+                true => timed_attempts::attend(&self.partition, self.id).await,
                 false => std::future::pending().await,
             }
         };
         let why = tokio::select! {
             biased;
-            outcome = &mut self.outcome => return (outcome.unwrap_or(ShareOutcome::Uncertain), None),
+            outcome = &mut self.outcome => return (outcome.unwrap_or(SubBatchOutcome::Uncertain), None),
             never = ripening => match never {},
             () = over => None,
             why = stop => Some(why),
@@ -302,14 +302,14 @@ impl Ticket {
         if let Some(outcome) = self.partition.withdraw(self.id).await {
             return (outcome, why);
         }
-        ((&mut self.outcome).await.unwrap_or(ShareOutcome::Uncertain), why)
+        ((&mut self.outcome).await.unwrap_or(SubBatchOutcome::Uncertain), why)
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
         let id = self.id;
-        self.partition.soon(move |state| state.waiters.forget(id, &mut state.keyspace));
+        self.partition.run_or_defer(move |state| state.waiters.forget(id, &mut state.keyspace));
     }
 }
 
@@ -317,17 +317,19 @@ impl Partition {
     /// Attempts a command, and puts it into the queues of its keys if it has to wait. `boot_ns` must have been read
     /// after the command was. `$` arguments are replaced by the ids that they mean now, so that they mean the same at
     /// another node.
-    pub fn wait(self: &Arc<Self>, wanted: &mut Wanted, now: clock::UnixMs, boot_ns: u64) -> Begun {
-        let Some(mut guard) = self.enter() else { return Begun::Later };
+    pub fn wait(self: &Arc<Self>, wanted: &mut BlockedCommand, now: clock::UnixMs, boot_ns: u64) -> WaitStart {
+        let Some(mut guard) = self.enter() else { return WaitStart::Later };
         let state = &mut *guard;
         match state.role {
-            Role::Absent => return Begun::Refused(Refusal::NoCopy),
-            Role::Follower(leader) => return Begun::Refused(Refusal::NotLeader(leader)),
-            Role::Solo | Role::Leader if !state.keyspace.serves(block::scope(&wanted.block)) => {
-                return Begun::Refused(Refusal::NotLeader(None));
+            Role::Absent => return WaitStart::Refused(Refusal::NoReplica),
+            Role::Follower(leader) => return WaitStart::Refused(Refusal::NotLeader(leader)),
+            Role::Solo | Role::Leader if !state.keyspace.serves(encoded_batch::scope(&wanted.block)) => {
+                return WaitStart::Refused(Refusal::NotLeader(None));
             }
-            Role::Solo | Role::Leader if wanted.receipt.is_some_and(|receipt| self.fences.shut_out(receipt)) => {
-                return Begun::Refused(Refusal::Unreachable);
+            Role::Solo | Role::Leader
+                if wanted.request_id.is_some_and(|request_id| self.fences.shut_out(request_id)) =>
+            {
+                return WaitStart::Refused(Refusal::Unreachable);
             }
             Role::Solo | Role::Leader => {}
         }
@@ -336,7 +338,7 @@ impl Partition {
         if wanted.blocking.settle.is_some() {
             if !alone {
                 // Only a leader with a lease knows what `$` means now.
-                return Begun::Refused(Refusal::NotLeader(None));
+                return WaitStart::Refused(Refusal::NotLeader(None));
             }
             wanted.settle(state, now);
         }
@@ -344,7 +346,7 @@ impl Partition {
         if state.role == Role::Solo || (alone && !wanted.writes) {
             let reply = wanted.attempt(state, now, boot_ns);
             if !blocking::is_null(&reply) || wanted.wait == WaitFor::Nothing {
-                return Begun::Done(one_reply(reply));
+                return WaitStart::Done(one_reply(reply));
             }
         } else {
             // Under the lease, an empty key is known to be empty; without it, only a proposal can decide.
@@ -353,24 +355,24 @@ impl Partition {
         let (done, outcome) = oneshot::channel();
         let id = state.waiters.add(wanted.clone(), pending, done, &mut state.keyspace);
         if state.role == Role::Leader {
-            steward::attend(self, &mut state.waiters);
+            unblock_task::attend(self, &mut state.waiters);
         }
         drop(guard);
         let ripens = wanted.blocking.ripens.is_some();
-        Begun::Waits(Ticket { partition: Arc::clone(self), id, outcome, ripens })
+        WaitStart::Waits(Ticket { partition: Arc::clone(self), id, outcome, ripens })
     }
 
     /// [`Partition::wait`], repeated until no offloaded work is in the way. `moment` returns wall clock and boot time.
     pub async fn wait_in_turn(
         self: &Arc<Self>,
-        wanted: &mut Wanted,
+        wanted: &mut BlockedCommand,
         moment: impl Fn() -> (clock::UnixMs, u64),
-    ) -> Begun {
+    ) -> WaitStart {
         let mut turn = None;
         loop {
             let (now, boot_ns) = moment();
             match self.wait(wanted, now, boot_ns) {
-                Begun::Later => {
+                WaitStart::Later => {
                     drop(turn.take());
                     turn = self.turn().await;
                 }
@@ -381,11 +383,11 @@ impl Partition {
 
     /// Removes a command from the queues since it will not wait any longer. Returns `None` if it may have been served:
     /// then its outcome follows.
-    async fn withdraw(&self, id: u64) -> Option<ShareOutcome> {
+    async fn withdraw(&self, id: u64) -> Option<SubBatchOutcome> {
         let mut guard = self.locked().await;
         let state = &mut *guard;
         // Without the lease, another leader may have filled the list: only one more attempt can decide.
-        let boot_ns = (state.waiters.world.boot_ns)();
+        let boot_ns = (state.waiters.env.boot_ns)();
         let sure = state.role != Role::Leader || self.lease_holds(boot_ns);
         state.waiters.withdraw(id, sure, &mut state.keyspace)
     }
@@ -393,12 +395,12 @@ impl Partition {
     /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is
     /// deleted.
     pub fn blocking_keys(&self) -> (usize, usize) {
-        self.see(PartitionState::blocking_keys, |seen| seen.blocking_keys)
+        self.read_or_summary(PartitionState::blocking_keys, |seen| seen.blocking_keys)
     }
 
     /// Number of blocked commands, and the bytes that they take.
     pub fn waiting(&self) -> (usize, usize) {
-        self.see(PartitionState::waiting, |seen| seen.waiting)
+        self.read_or_summary(PartitionState::waiting, |seen| seen.waiting)
     }
 }
 
@@ -414,7 +416,7 @@ impl PartitionState {
     /// Serves blocked commands, or wakes the unblock task. Called before the lock is released, and between commands
     /// that run under one hold of it.
     #[inline]
-    pub fn look_after_waiters(&mut self) {
+    pub fn serve_blocked(&mut self) {
         if !self.waiters.is_empty() {
             self.serve_waiters();
         }
@@ -423,7 +425,7 @@ impl PartitionState {
     #[inline(never)]
     fn serve_waiters(&mut self) {
         match self.role {
-            _ if self.long_work_unfinished => {}
+            _ if self.offload_in_progress => {}
             _ if self.keyspace.extent().is_elsewhere() => {
                 self.waiters.dismiss(Refusal::NotLeader(None), &mut self.keyspace);
             }
@@ -434,7 +436,7 @@ impl PartitionState {
                 }
             }
             Role::Follower(leader) => self.waiters.dismiss(Refusal::NotLeader(leader), &mut self.keyspace),
-            Role::Absent => self.waiters.dismiss(Refusal::NoCopy, &mut self.keyspace),
+            Role::Absent => self.waiters.dismiss(Refusal::NoReplica, &mut self.keyspace),
         }
     }
 
@@ -442,7 +444,7 @@ impl PartitionState {
     /// more.
     fn serve_alone(&mut self) {
         while self.keyspace.has_touched() {
-            let now = self.waiters.world.unix_ms().max(self.clock);
+            let now = self.waiters.env.unix_ms().max(self.clock);
             for awaited in self.keyspace.take_touched() {
                 for worth in self.waiters.lines(&awaited) {
                     self.serve_line(&awaited, worth, now);
@@ -452,29 +454,29 @@ impl PartitionState {
     }
 
     /// How many attempts are worth making with what a key holds.
-    fn worth_of(&mut self, (database, key): &Awaited, worth: WorthFn, now: clock::UnixMs) -> usize {
+    fn worth_of(&mut self, (database, key): &Awaited, worth: AttemptsFn, now: clock::UnixMs) -> usize {
         self.keyspace.select(*database);
         worth(self.keyspace.peek(key, now).map(|item| item.value))
     }
 
     /// Serves one line of a key's queue in order of arrival, while the key has something for it.
-    fn serve_line(&mut self, awaited: &Awaited, worth: WorthFn, now: clock::UnixMs) {
+    fn serve_line(&mut self, awaited: &Awaited, worth: AttemptsFn, now: clock::UnixMs) {
         let mut from = 0;
         while self.worth_of(awaited, worth, now) > 0
             && let Some(id) = self.waiters.next_in_line(awaited, worth, from)
         {
             from = id + 1;
             let Some(wanted) = self.waiters.wanted(id) else { continue };
-            let seed = (self.waiters.world.boot_ns)();
+            let seed = (self.waiters.env.boot_ns)();
             let reply = wanted.attempt(self, now, seed);
             if !blocking::is_null(&reply) {
-                self.waiters.answer(id, ShareOutcome::Applied(one_reply(reply)), &mut self.keyspace);
+                self.waiters.answer(id, SubBatchOutcome::Applied(one_reply(reply)), &mut self.keyspace);
             }
         }
     }
 
     /// Registers the awaited keys with a keyspace that has replaced the old one.
-    pub(super) fn expect_again(&mut self) {
+    pub(super) fn register_awaited_keys(&mut self) {
         for (database, key) in self.waiters.keys() {
             self.keyspace.select(*database);
             self.keyspace.expect(key);

@@ -1,13 +1,13 @@
 //! The queues of blocked commands: one for each key, in order of arrival.
 
-use super::{AskNode, Awaited, Wanted, one_reply};
-use crate::partition::{Refusal, Replies, ShareOutcome};
+use super::{Awaited, BlockedCommand, NodeProbe, one_reply};
+use crate::partition::{Refusal, Replies, SubBatchOutcome};
+use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
-use larder_base::world::World;
-use larder_engine::internal::receipt::Receipt;
+use larder_engine::internal::request_id::RequestId;
 use larder_engine::spec::blocking;
-use larder_engine::spec::blocking::WorthFn;
+use larder_engine::spec::blocking::AttemptsFn;
 use larder_keyspace::Keyspace;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,8 +19,8 @@ const WAITER_BYTES: usize = 320;
 
 /// A blocked command.
 struct Waiter {
-    wanted: Arc<Wanted>,
-    done: oneshot::Sender<ShareOutcome>,
+    wanted: Arc<BlockedCommand>,
+    done: oneshot::Sender<SubBatchOutcome>,
     /// An attempt is pending, whatever its keys hold.
     pending: bool,
     /// An attempt is in flight.
@@ -34,9 +34,9 @@ struct Waiter {
 }
 
 /// The commands that wait for a key, in one line for each kind of value that can serve them. Mostly there is one.
-type Queue = SmallVec<[(WorthFn, BTreeSet<u64>); 1]>;
+type Queue = SmallVec<[(AttemptsFn, BTreeSet<u64>); 1]>;
 
-fn line(queue: &mut Queue, worth: WorthFn) -> &mut BTreeSet<u64> {
+fn line(queue: &mut Queue, worth: AttemptsFn) -> &mut BTreeSet<u64> {
     let at = queue.iter().position(|(other, _)| std::ptr::fn_addr_eq(*other, worth));
     let at = at.unwrap_or_else(|| {
         queue.push((worth, BTreeSet::new()));
@@ -64,13 +64,13 @@ pub struct Waiters {
     /// Keys that the next round must check again, because their attempts were cancelled.
     untaken: Vec<Awaited>,
     /// Wakes the unblock task, where there is one.
-    steward: Option<Arc<Notify>>,
-    pub(crate) world: World,
+    unblock_task: Option<Arc<Notify>>,
+    pub(crate) env: Env,
 }
 
 impl Waiters {
-    pub fn within(world: World) -> Self {
-        Self { world, ..Self::default() }
+    pub fn within(env: Env) -> Self {
+        Self { env, ..Self::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -100,14 +100,14 @@ impl Waiters {
     /// Adds a command. With `pending`, its first attempt is still to be made.
     pub fn add(
         &mut self,
-        wanted: Wanted,
+        wanted: BlockedCommand,
         pending: bool,
-        done: oneshot::Sender<ShareOutcome>,
+        done: oneshot::Sender<SubBatchOutcome>,
         keyspace: &mut Keyspace,
     ) -> u64 {
         if let Some((home, _)) = wanted.home.as_ref().filter(|(home, _)| self.silent.contains(home)) {
             // A new command shows that its node is reachable.
-            self.is_heard(*home);
+            self.mark_responsive(*home);
         }
         let id = self.next_id;
         self.next_id += 1;
@@ -150,7 +150,7 @@ impl Waiters {
     }
 
     /// Removes a command and sends it its outcome.
-    pub fn answer(&mut self, id: u64, outcome: ShareOutcome, keyspace: &mut Keyspace) {
+    pub fn answer(&mut self, id: u64, outcome: SubBatchOutcome, keyspace: &mut Keyspace) {
         if let Some(waiter) = self.take(id, keyspace) {
             let _ = waiter.done.send(outcome);
         }
@@ -161,20 +161,20 @@ impl Waiters {
         match self.waiting.get_mut(&id) {
             // It keeps its place until it is known what the attempt did.
             Some(waiter) if waiter.under_way => waiter.gone = true,
-            Some(_) if planted(Bug::WhoGaveUpIsServed) => {}
+            Some(_) if planted(Bug::TimedOutWaiterIsServed) => {}
             Some(_) => drop(self.take(id, keyspace)),
             None => {}
         }
     }
 
     /// Removes the commands whose request ids their node has abandoned. An attempt in flight is the last one.
-    pub fn shut_out(&mut self, is_given_up: impl Fn(Receipt) -> bool, keyspace: &mut Keyspace) {
-        let is_given_up = |waiter: &Waiter| waiter.wanted.receipt.is_some_and(&is_given_up);
+    pub fn shut_out(&mut self, is_given_up: impl Fn(RequestId) -> bool, keyspace: &mut Keyspace) {
+        let is_given_up = |waiter: &Waiter| waiter.wanted.request_id.is_some_and(&is_given_up);
         let ids: Vec<u64> = self.waiting.iter().filter(|(_, waiter)| is_given_up(waiter)).map(|(id, _)| *id).collect();
         for id in ids {
             match self.waiting.get_mut(&id) {
                 Some(waiter) if waiter.under_way => waiter.gone = true,
-                _ => self.answer(id, ShareOutcome::Refused(Refusal::Unreachable), keyspace),
+                _ => self.answer(id, SubBatchOutcome::Refused(Refusal::Unreachable), keyspace),
             }
         }
     }
@@ -182,9 +182,9 @@ impl Waiters {
     /// Removes a command that has timed out, and returns its outcome. Returns `None` if the command already has an
     /// outcome, if an attempt is in flight or pending, or if this replica is not `sure` of its state: one more attempt
     /// then decides.
-    pub fn withdraw(&mut self, id: u64, sure: bool, keyspace: &mut Keyspace) -> Option<ShareOutcome> {
+    pub fn withdraw(&mut self, id: u64, sure: bool, keyspace: &mut Keyspace) -> Option<SubBatchOutcome> {
         let waiter = self.waiting.get_mut(&id)?;
-        let nothing = ShareOutcome::Applied(waiter.wanted.nothing());
+        let nothing = SubBatchOutcome::Applied(waiter.wanted.nothing());
         if planted(Bug::NullOvertakesAttempt) && waiter.under_way {
             return Some(nothing);
         }
@@ -198,20 +198,20 @@ impl Waiters {
             }
             return None;
         }
-        if !planted(Bug::WhoGaveUpIsServed) {
+        if !planted(Bug::TimedOutWaiterIsServed) {
             self.take(id, keyspace);
         }
         // The key may have elements. If the origin node is alive after all, it retries.
-        Some(if is_passed_over { ShareOutcome::Refused(Refusal::Unreachable) } else { nothing })
+        Some(if is_passed_over { SubBatchOutcome::Refused(Refusal::Unreachable) } else { nothing })
     }
 
     /// The lines of a key's queue. Each is named by the function that says what a value is worth to it.
-    pub fn lines(&self, key: &Awaited) -> SmallVec<[WorthFn; 1]> {
+    pub fn lines(&self, key: &Awaited) -> SmallVec<[AttemptsFn; 1]> {
         self.queues.get(key).map_or_else(SmallVec::new, |queue| queue.iter().map(|(worth, _)| *worth).collect())
     }
 
     /// The first command in a line of a key's queue with an id of `from` or more.
-    pub fn next_in_line(&self, key: &Awaited, worth: WorthFn, from: u64) -> Option<u64> {
+    pub fn next_in_line(&self, key: &Awaited, worth: AttemptsFn, from: u64) -> Option<u64> {
         let queue = self.queues.get(key)?;
         let (_, line) = queue.iter().find(|(other, _)| std::ptr::fn_addr_eq(*other, worth))?;
         line.range(from..).next().copied()
@@ -219,10 +219,10 @@ impl Waiters {
 
     /// The command with this id. `None` if an attempt for it is in progress, its client does not wait any more, or its
     /// node does not answer.
-    pub fn wanted(&self, id: u64) -> Option<Arc<Wanted>> {
+    pub fn wanted(&self, id: u64) -> Option<Arc<BlockedCommand>> {
         let waiter = self.waiting.get(&id)?;
-        let waits = !waiter.done.is_closed() || planted(Bug::WhoGaveUpIsServed);
-        let is_silent = |(no, _): &(NodeNo, AskNode)| self.silent.contains(no);
+        let waits = !waiter.done.is_closed() || planted(Bug::TimedOutWaiterIsServed);
+        let is_silent = |(no, _): &(NodeNo, NodeProbe)| self.silent.contains(no);
         let is_passed_over = !self.silent.is_empty() && waiter.wanted.home.as_ref().is_some_and(is_silent);
         (!waiter.under_way && waits && !is_passed_over).then(|| Arc::clone(&waiter.wanted))
     }
@@ -241,7 +241,7 @@ impl Waiters {
     pub fn dismiss(&mut self, refusal: Refusal, keyspace: &mut Keyspace) {
         let idle: Vec<u64> = self.waiting.iter().filter(|(_, waiter)| !waiter.under_way).map(|(id, _)| *id).collect();
         for id in idle {
-            self.answer(id, ShareOutcome::Refused(refusal), keyspace);
+            self.answer(id, SubBatchOutcome::Refused(refusal), keyspace);
         }
         if self.is_empty() {
             self.wake();
@@ -281,14 +281,14 @@ impl Waiters {
     }
 
     /// Notes that an attempt without a proposal yielded null.
-    pub fn in_vain(&mut self, id: u64, keyspace: &mut Keyspace) {
+    pub fn note_empty_attempt(&mut self, id: u64, keyspace: &mut Keyspace) {
         let Some(waiter) = self.waiting.get_mut(&id) else { return };
         waiter.pending = false;
         waiter.was_in_vain = true;
         self.pending.remove(&id);
         self.fresh.remove(&id);
         if waiter.last {
-            let nothing = ShareOutcome::Applied(waiter.wanted.nothing());
+            let nothing = SubBatchOutcome::Applied(waiter.wanted.nothing());
             self.answer(id, nothing, keyspace);
         }
     }
@@ -302,7 +302,7 @@ impl Waiters {
     /// Cancels a round before it is proposed, because some of its commands have ended or the `silent` nodes do not
     /// answer. The other commands become pending again. `sure`: whether this replica knows that no other leader has
     /// served the keys.
-    pub fn call_off(&mut self, ids: &[u64], silent: &[NodeNo], sure: bool, keyspace: &mut Keyspace) {
+    pub fn cancel_round(&mut self, ids: &[u64], silent: &[NodeNo], sure: bool, keyspace: &mut Keyspace) {
         self.round = false;
         self.silent.extend(silent);
         let (waiting, now_silent) = (&self.waiting, &self.silent);
@@ -325,8 +325,8 @@ impl Waiters {
             } else if has_ended {
                 // It timed out meanwhile, and nothing was done for it. See `withdraw`.
                 let outcome = match is_silent {
-                    true => ShareOutcome::Refused(Refusal::Unreachable),
-                    false => ShareOutcome::Applied(waiter.wanted.nothing()),
+                    true => SubBatchOutcome::Refused(Refusal::Unreachable),
+                    false => SubBatchOutcome::Applied(waiter.wanted.nothing()),
                 };
                 self.answer(*id, outcome, keyspace);
             }
@@ -345,7 +345,7 @@ impl Waiters {
 
     /// Marks a node as responsive, because it answered or has no commands here. All its commands get an attempt, since
     /// elements may have arrived.
-    pub fn is_heard(&mut self, node: NodeNo) {
+    pub fn mark_responsive(&mut self, node: NodeNo) {
         self.silent.remove(&node);
         for (id, waiter) in &mut self.waiting {
             if !waiter.under_way && waiter.wanted.home.as_ref().is_some_and(|(no, _)| *no == node) {
@@ -357,39 +357,39 @@ impl Waiters {
     }
 
     /// Applies the outcome of a round of attempts.
-    pub fn end_round(&mut self, ids: &[u64], outcome: ShareOutcome, keyspace: &mut Keyspace) {
+    pub fn end_round(&mut self, ids: &[u64], outcome: SubBatchOutcome, keyspace: &mut Keyspace) {
         self.round = false;
         for (at, id) in ids.iter().enumerate() {
             let Some(waiter) = self.waiting.get_mut(id) else { continue };
             waiter.under_way = false;
             let answer = match &outcome {
-                ShareOutcome::Applied(replies) if replies.len() == ids.len() => {
+                SubBatchOutcome::Applied(replies) if replies.len() == ids.len() => {
                     let reply = reply_of(replies, at);
                     let null = blocking::is_null(&reply.bytes);
                     waiter.was_in_vain |= null;
                     match (null, waiter.last) {
-                        (true, true) => Some(ShareOutcome::Applied(waiter.wanted.nothing())),
+                        (true, true) => Some(SubBatchOutcome::Applied(waiter.wanted.nothing())),
                         (true, false) => None,
-                        (false, _) => Some(ShareOutcome::Applied(reply)),
+                        (false, _) => Some(SubBatchOutcome::Applied(reply)),
                     }
                 }
-                ShareOutcome::Refused(Refusal::OutOfMemory) if waiter.wanted.grows => {
-                    Some(ShareOutcome::Refused(Refusal::OutOfMemory))
+                SubBatchOutcome::Refused(Refusal::OutOfMemory) if waiter.wanted.grows => {
+                    Some(SubBatchOutcome::Refused(Refusal::OutOfMemory))
                 }
-                ShareOutcome::Refused(Refusal::DiskFull) => Some(ShareOutcome::Refused(Refusal::DiskFull)),
+                SubBatchOutcome::Refused(Refusal::DiskFull) => Some(SubBatchOutcome::Refused(Refusal::DiskFull)),
                 // Nothing was appended, and the command has timed out: the origin node looks for another leader, for a
                 // limited time.
-                ShareOutcome::Refused(refusal) if waiter.last && *refusal != Refusal::OutOfMemory => {
-                    Some(ShareOutcome::Refused(*refusal))
+                SubBatchOutcome::Refused(refusal) if waiter.last && *refusal != Refusal::OutOfMemory => {
+                    Some(SubBatchOutcome::Refused(*refusal))
                 }
                 // Another attempt is needed, here or at the node that `dismiss` sends them to.
-                ShareOutcome::Refused(_) => {
+                SubBatchOutcome::Refused(_) => {
                     waiter.pending = true;
                     self.pending.insert(*id);
                     None
                 }
-                ShareOutcome::Applied(_) | ShareOutcome::Dirty | ShareOutcome::Uncertain => {
-                    Some(ShareOutcome::Uncertain)
+                SubBatchOutcome::Applied(_) | SubBatchOutcome::Dirty | SubBatchOutcome::Uncertain => {
+                    Some(SubBatchOutcome::Uncertain)
                 }
             };
             let gone = waiter.gone;
@@ -402,23 +402,23 @@ impl Waiters {
     }
 
     /// Registers an unblock task if there is none, and returns its wake-up signal.
-    pub fn appoint(&mut self) -> Option<Arc<Notify>> {
-        if self.steward.is_some() {
+    pub fn register_unblock_task(&mut self) -> Option<Arc<Notify>> {
+        if self.unblock_task.is_some() {
             return None;
         }
         let wake = Arc::new(Notify::new());
-        self.steward = Some(Arc::clone(&wake));
+        self.unblock_task = Some(Arc::clone(&wake));
         Some(wake)
     }
 
     /// Notes that the unblock task ends.
-    pub fn retire(&mut self) {
-        self.steward = None;
+    pub fn unregister_unblock_task(&mut self) {
+        self.unblock_task = None;
     }
 
     /// Wakes the unblock task, if there is one.
     pub fn wake(&self) {
-        if let Some(wake) = &self.steward {
+        if let Some(wake) = &self.unblock_task {
             wake.notify_one();
         }
     }
@@ -429,6 +429,6 @@ fn reply_of(replies: &Replies, at: usize) -> Replies {
     one_reply(replies.bytes.slice(start..replies.ends[at] as usize))
 }
 
-fn bytes_of(wanted: &Wanted) -> usize {
+fn bytes_of(wanted: &BlockedCommand) -> usize {
     WAITER_BYTES + wanted.block.len() + wanted.keys.iter().map(|key| key.len() + 64).sum::<usize>()
 }

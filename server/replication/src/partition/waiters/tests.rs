@@ -4,28 +4,28 @@
 use super::*;
 use crate::partition::testing::{encode, partition};
 use futures::FutureExt;
-use larder_base::level::Level;
-use larder_engine::internal::receipt::Answer;
+use larder_base::feature_level::FeatureLevel;
+use larder_engine::internal::request_id::Answer;
 use larder_keyspace::{HashSeed, Keyspace, Scope};
 use larder_telemetry::Stats;
 use proptest::prelude::*;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-pub(crate) fn wanted(command: &[&str]) -> Wanted {
-    Wanted::read(encode(command)).unwrap().unwrap()
+pub(crate) fn wanted(command: &[&str]) -> BlockedCommand {
+    BlockedCommand::read(encode(command)).unwrap().unwrap()
 }
 
-fn wait(partition: &Arc<Partition>, command: &[&str]) -> Begun {
+fn wait(partition: &Arc<Partition>, command: &[&str]) -> WaitStart {
     partition.wait(&mut wanted(command), clock::unix_ms(), clock::boot_ns())
 }
 
 pub(crate) fn ticket(partition: &Arc<Partition>, command: &[&str]) -> Ticket {
     match wait(partition, command) {
-        Begun::Waits(ticket) => ticket,
-        Begun::Done(replies) => panic!("{replies:?}"),
-        Begun::Refused(refusal) => panic!("{refusal:?}"),
-        Begun::Later => panic!("long work is under way"),
+        WaitStart::Waits(ticket) => ticket,
+        WaitStart::Done(replies) => panic!("{replies:?}"),
+        WaitStart::Refused(refusal) => panic!("{refusal:?}"),
+        WaitStart::Later => panic!("long work is under way"),
     }
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn ticket(partition: &Arc<Partition>, command: &[&str]) -> Ticket {
 fn run(partition: &Partition, command: &[&str]) {
     let block = encode(command);
     let mut state = partition.lock();
-    let mut reader = BlockReader::new(&block);
+    let mut reader = BatchReader::new(&block);
     let command = reader.next_command().unwrap().unwrap();
     let (run, _) = command.spec.handler.data().expect("a write");
     let now = clock::unix_ms();
@@ -42,13 +42,13 @@ fn run(partition: &Partition, command: &[&str]) {
 }
 
 /// The channel on which the outcome comes.
-pub(crate) fn channel(ticket: &mut Ticket) -> &mut oneshot::Receiver<ShareOutcome> {
+pub(crate) fn channel(ticket: &mut Ticket) -> &mut oneshot::Receiver<SubBatchOutcome> {
     &mut ticket.outcome
 }
 
-pub(crate) fn text(outcome: ShareOutcome) -> String {
+pub(crate) fn text(outcome: SubBatchOutcome) -> String {
     match outcome {
-        ShareOutcome::Applied(replies) => String::from_utf8_lossy(replies.get(0)).into_owned(),
+        SubBatchOutcome::Applied(replies) => String::from_utf8_lossy(replies.get(0)).into_owned(),
         other => format!("{other:?}"),
     }
 }
@@ -58,9 +58,9 @@ pub(crate) fn element(key: &str, value: &str) -> String {
 }
 
 #[tokio::test]
-async fn what_lies_idle_is_claimed_in_time() {
+async fn idle_entries_are_claimed_in_time() {
     let partition = partition(Role::Solo);
-    partition.lock().level = Level::NEWEST;
+    partition.lock().level = FeatureLevel::NEWEST;
     run(&partition, &["xadd", "s", "1", "f", "v"]);
     run(&partition, &["xgroup", "create", "s", "g", "0"]);
     run(&partition, &["xreadgroup", "group", "g", "a", "streams", "s", ">"]);
@@ -133,12 +133,12 @@ proptest! {
                     let begun = wait(&partition, &["blpop", &a, &b, "0"]);
                     let there = keys.iter().find(|key| !model.lists[usize::from(**key)].is_empty());
                     match (begun, there) {
-                        (Begun::Done(replies), Some(key)) => {
+                        (WaitStart::Done(replies), Some(key)) => {
                             let value = model.lists[usize::from(*key)].pop_front().unwrap();
-                            let reply = text(ShareOutcome::Applied(replies));
+                            let reply = text(SubBatchOutcome::Applied(replies));
                             prop_assert_eq!(reply, element(&key.to_string(), &value));
                         }
-                        (Begun::Waits(ticket), None) => {
+                        (WaitStart::Waits(ticket), None) => {
                             model.waiting.push((tickets.len(), keys));
                             tickets.push(Some(ticket));
                         }
@@ -184,13 +184,13 @@ proptest! {
 }
 
 #[test]
-fn a_copy_that_does_not_lead_any_more_refuses_all() {
+fn a_replica_that_does_not_lead_any_more_refuses_all() {
     let partition = partition(Role::Solo);
     let mut waits = ticket(&partition, &["blpop", "a", "0"]);
     partition.lock().role = Role::Follower(None);
     let outcome = (&mut waits.outcome).now_or_never().unwrap().unwrap();
-    assert!(matches!(outcome, ShareOutcome::Refused(Refusal::NotLeader(None))));
-    assert!(matches!(wait(&partition, &["blpop", "a", "0"]), Begun::Refused(_)));
+    assert!(matches!(outcome, SubBatchOutcome::Refused(Refusal::NotLeader(None))));
+    assert!(matches!(wait(&partition, &["blpop", "a", "0"]), WaitStart::Refused(_)));
     assert_eq!(partition.waiting(), (0, 0));
 }
 
@@ -206,7 +206,7 @@ fn a_keyspace_that_takes_the_place_of_another_is_listened_to() {
 
 /// Some commands time out while a round is being prepared. Those that have had no attempt yet still get one.
 #[test]
-fn nobody_is_sent_away_without_an_attempt() {
+fn no_command_times_out_without_an_attempt() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
     let mut add = |pending| {
         let (done, outcome) = oneshot::channel();
@@ -216,14 +216,14 @@ fn nobody_is_sent_away_without_an_attempt() {
     waiters.begin_round(&[fresh, old]);
     assert!([fresh, old].iter().all(|id| waiters.withdraw(*id, true, &mut keyspace).is_none()));
     assert!(waiters.has_any_ended(&[old]) && !waiters.has_any_ended(&[fresh]));
-    waiters.call_off(&[fresh, old], &[], true, &mut keyspace);
-    assert!(matches!(ends.try_recv(), Ok(ShareOutcome::Applied(nothing)) if blocking::is_null(&nothing.bytes)));
+    waiters.cancel_round(&[fresh, old], &[], true, &mut keyspace);
+    assert!(matches!(ends.try_recv(), Ok(SubBatchOutcome::Applied(nothing)) if blocking::is_null(&nothing.bytes)));
     assert!(waits.try_recv().is_err() && waiters.pending().eq([fresh]));
 }
 
 /// A leader without a majority takes no attempts. The client's node looks for another one, until it gives up.
 #[test]
-fn who_has_no_time_left_does_not_wait_for_a_majority() {
+fn a_timed_out_command_does_not_wait_for_a_majority() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
     let mut add = || {
         let (done, outcome) = oneshot::channel();
@@ -234,37 +234,37 @@ fn who_has_no_time_left_does_not_wait_for_a_majority() {
     for refusal in [Refusal::OutOfMemory, Refusal::NotLeader(None)] {
         assert!(sent_away.try_recv().is_err(), "others may need the memory");
         waiters.begin_round(&[over, patient]);
-        waiters.end_round(&[over, patient], ShareOutcome::Refused(refusal), &mut keyspace);
+        waiters.end_round(&[over, patient], SubBatchOutcome::Refused(refusal), &mut keyspace);
     }
-    assert!(matches!(sent_away.try_recv(), Ok(ShareOutcome::Refused(Refusal::NotLeader(None)))));
+    assert!(matches!(sent_away.try_recv(), Ok(SubBatchOutcome::Refused(Refusal::NotLeader(None)))));
     assert!(waits.try_recv().is_err() && waiters.pending().eq([patient]));
 }
 
 /// A node that has lost its link to the leader abandons its blocked commands, and may block there again under a new
 /// request id.
 #[test]
-fn who_is_given_up_gets_no_attempt() {
+fn a_fenced_command_gets_no_attempt() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
     let mut add = |number| {
         let mut block = BytesMut::new();
-        Receipt { by: 1, number }.encode(&mut block, Scope::Own, Answer::Follows);
+        RequestId { by: 1, number }.encode(&mut block, Scope::Own, Answer::Follows);
         block.extend_from_slice(&encode(&["blpop", "a", "0"]));
         let (done, outcome) = oneshot::channel();
-        let wanted = Wanted::read(block.freeze()).unwrap().unwrap();
+        let wanted = BlockedCommand::read(block.freeze()).unwrap().unwrap();
         (waiters.add(wanted, false, done, &mut keyspace), outcome)
     };
     let ((_, mut idle), (tried, mut last), (_, mut later)) = (add(1), add(2), add(3));
     waiters.begin_round(&[tried]);
-    waiters.shut_out(|receipt| receipt.number <= 2, &mut keyspace);
-    assert!(matches!(idle.try_recv(), Ok(ShareOutcome::Refused(Refusal::Unreachable))));
+    waiters.shut_out(|request_id| request_id.number <= 2, &mut keyspace);
+    assert!(matches!(idle.try_recv(), Ok(SubBatchOutcome::Refused(Refusal::Unreachable))));
     assert!(last.try_recv().is_err() && later.try_recv().is_err());
-    waiters.end_round(&[tried], ShareOutcome::Refused(Refusal::Unreachable), &mut keyspace);
+    waiters.end_round(&[tried], SubBatchOutcome::Refused(Refusal::Unreachable), &mut keyspace);
     assert_eq!((waiters.len(), last.try_recv().is_err(), waiters.has_pending()), (1, true, false));
 }
 
 /// Lookups for blocked commands are counted in INFO, like those of commands that are served at once.
 #[test]
-fn what_is_served_counts_as_looked_up() {
+fn unblocked_commands_count_as_lookups() {
     let at = partition(Role::Solo);
     let stats = Arc::new(Stats::new(0));
     at.count_into(&stats);
@@ -274,13 +274,13 @@ fn what_is_served_counts_as_looked_up() {
     assert_eq!(lookups(), (0, 1));
     run(&at, &["xadd", "s", "1", "f", "v"]);
     assert_eq!(lookups(), (1, 1));
-    assert!(matches!(wait(&at, &read), Begun::Done(_)));
+    assert!(matches!(wait(&at, &read), WaitStart::Done(_)));
     assert_eq!(lookups(), (2, 1));
 }
 
 /// While there is no leader to resolve `$`, other clients may add entries. They are not missed.
 #[test]
-fn an_instant_without_a_leader_is_told_by_the_clock() {
+fn dollar_is_resolved_by_the_clock_without_a_leader() {
     let next = partition(Role::Solo);
     run(&next, &["xadd", "s", "1000-0", "f", "before"]);
     run(&next, &["xadd", "s", "1500-0", "f", "meanwhile"]);
@@ -289,7 +289,7 @@ fn an_instant_without_a_leader_is_told_by_the_clock() {
         let mut wanted = wanted(&["xread", "block", "0", "streams", "s", "count", "$", "$"]);
         wanted.came_at(came);
         match next.wait(&mut wanted, 2000, clock::boot_ns()) {
-            Begun::Done(replies) => String::from_utf8_lossy(replies.get(0)).into_owned(),
+            WaitStart::Done(replies) => String::from_utf8_lossy(replies.get(0)).into_owned(),
             _ => String::new(),
         }
     };
@@ -301,14 +301,14 @@ fn an_instant_without_a_leader_is_told_by_the_clock() {
 
 /// `$` is resolved once, by the first leader that is asked.
 #[test]
-fn an_instant_is_settled_once() {
+fn dollar_is_resolved_once() {
     let first = partition(Role::Solo);
     run(&first, &["xadd", "s", "5-1", "f", "v"]);
     let mut wanted = wanted(&["xread", "block", "0", "streams", "s", "$"]);
     let question = wanted.question().expect("something to ask");
     let answer = {
         let mut state = first.lock();
-        let mut reader = BlockReader::new(&question);
+        let mut reader = BatchReader::new(&question);
         let command = reader.next_command().unwrap().unwrap();
         let (read, _) = command.spec.handler.data().expect("a question");
         let mut out = ReplyBuffer::default();
@@ -321,7 +321,9 @@ fn an_instant_is_settled_once() {
     let next = partition(Role::Solo);
     run(&next, &["xadd", "s", "5-1", "f", "v"]);
     run(&next, &["xadd", "s", "6-1", "f", "w"]);
-    let Begun::Done(replies) = next.wait(&mut wanted, clock::unix_ms(), clock::boot_ns()) else { panic!("it waits") };
+    let WaitStart::Done(replies) = next.wait(&mut wanted, clock::unix_ms(), clock::boot_ns()) else {
+        panic!("it waits")
+    };
     let reply = String::from_utf8_lossy(replies.get(0)).into_owned();
     assert!(reply.contains("6-1") && !reply.contains("5-1"), "{reply}");
     // A node of an earlier version does not know the question.

@@ -7,8 +7,8 @@ use super::{Group, MembershipError};
 use crate::raft::network::{Address, Kind, STATUS_OK};
 use bytes::{BufMut, BytesMut};
 use futures::future::join_all;
-use larder_base::ids::CopyId;
-use larder_base::level::Level;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::{AsyncRuntime, Instant};
 use std::collections::BTreeSet;
@@ -23,22 +23,22 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// vote yet. Gives up when `is_outdated` returns true.
     pub(super) async fn until_on_disks(
         &self,
-        (target, added): (&BTreeSet<CopyId>, &BTreeSet<CopyId>),
+        (target, added): (&BTreeSet<ReplicaId>, &BTreeSet<ReplicaId>),
         timeout: Duration,
         is_outdated: impl Fn() -> bool,
     ) -> Result<(), MembershipError> {
-        if self.host.journal.get().is_none()
-            || self.partition.locked().await.level < Level::SAVED_ITEMS
-            || planted(Bug::UnsavedCopiesVote)
+        if self.host.wal.get().is_none()
+            || self.partition.locked().await.level < FeatureLevel::SAVED_ITEMS
+            || planted(Bug::UnsavedReplicasVote)
         {
             return Ok(());
         }
         let (begun, mut is_awaited) = (RT::Instant::now(), false);
         loop {
             let answers =
-                join_all(target.iter().map(async |copy| (copy, self.ask_disk(*copy, is_awaited).await))).await;
+                join_all(target.iter().map(async |replica| (replica, self.ask_disk(*replica, is_awaited).await))).await;
             // An unreachable voter acknowledges nothing, and writes its checkpoint meanwhile.
-            let lacks = |(copy, answer): &&(&CopyId, Option<bool>)| answer.unwrap_or(added.contains(copy));
+            let lacks = |(replica, answer): &&(&ReplicaId, Option<bool>)| answer.unwrap_or(added.contains(replica));
             if answers.iter().filter(lacks).count() <= target.len() / 2 {
                 return Ok(());
             }
@@ -51,7 +51,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// Whether the disk of a replica lacks its items. `None` if it does not answer.
-    async fn ask_disk(&self, to: CopyId, is_awaited: bool) -> Option<bool> {
+    async fn ask_disk(&self, to: ReplicaId, is_awaited: bool) -> Option<bool> {
         if to == self.me {
             return Some(self.is_unsaved(is_awaited));
         }
@@ -68,11 +68,11 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Whether this replica has items that are in neither its checkpoint nor its WAL. If `is_awaited`, this triggers a
     /// checkpoint.
     pub(super) fn is_unsaved(&self, is_awaited: bool) -> bool {
-        let Some(journal) = self.host.journal.get() else { return false };
+        let Some(wal) = self.host.wal.get() else { return false };
         // The gap is noted only after the items were replaced.
-        let lacks = self.refill.is_replaced() || journal.has_gap(self.partition.id());
+        let lacks = self.resync.is_replaced() || wal.has_gap(self.partition.id());
         if lacks && is_awaited {
-            journal.ask_for_save();
+            wal.request_checkpoint();
         }
         lacks
     }

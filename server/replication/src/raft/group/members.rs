@@ -2,7 +2,7 @@
 
 use super::Group;
 use crate::partition::entry::LogId;
-use larder_base::ids::{CopyId, NodeNo};
+use larder_base::ids::{NodeNo, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::{AsyncRuntime, ChangeMembers, Instant};
@@ -15,7 +15,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// How long a replica may take to become leader after a transfer. It normally needs a few milliseconds.
 const TAKEOVER_MAX: Duration = Duration::from_millis(300);
-const TAKEOVER_LOOK: Duration = Duration::from_millis(5);
+const TAKEOVER_POLL_PERIOD: Duration = Duration::from_millis(5);
 
 /// Why a membership change did not happen, or was not completed: then it can be repeated.
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
@@ -36,8 +36,8 @@ pub enum MembershipError {
 
 /// A replica as its group's leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CopyProgress {
-    pub copy: CopyId,
+pub struct ReplicaProgress {
+    pub replica: ReplicaId,
     /// Whether it votes.
     pub voter: bool,
     /// Number of entries that it lacks.
@@ -46,17 +46,17 @@ pub struct CopyProgress {
 
 impl<RT: AsyncRuntime> Group<RT> {
     /// The voters of the membership in force, and whether a change is going on.
-    pub fn voters(&self) -> (BTreeSet<CopyId>, bool) {
+    pub fn voters(&self) -> (BTreeSet<ReplicaId>, bool) {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let changing = membership.get_joint_config().len() > 1
             || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id();
-        (membership.voter_ids().map(CopyId::unpack).collect(), changing)
+        (membership.voter_ids().map(ReplicaId::unpack).collect(), changing)
     }
 
     /// What the leader knows of each member; empty where this replica does not lead.
-    pub fn progress(&self) -> Vec<CopyProgress> {
+    pub fn progress(&self) -> Vec<ReplicaProgress> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(replication) = &metrics.replication else { return Vec::new() };
@@ -64,8 +64,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         let last = metrics.last_log_index.unwrap_or(0);
         replication
             .iter()
-            .map(|(id, matched)| CopyProgress {
-                copy: CopyId::unpack(*id),
+            .map(|(id, matched)| ReplicaProgress {
+                replica: ReplicaId::unpack(*id),
                 voter: voters.contains(id),
                 behind: last.saturating_sub(matched.map_or(0, |id| id.index)),
             })
@@ -74,7 +74,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// The committed membership: its log id, its voters. `None` while a change is in progress, or before this leader
     /// has committed an entry of its own term.
-    pub fn settled(&self) -> Option<(LogId, BTreeSet<CopyId>)> {
+    pub fn settled(&self) -> Option<(LogId, BTreeSet<ReplicaId>)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let committed = &metrics.committed_membership_config;
@@ -82,7 +82,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let quiet = committed.membership().get_joint_config().len() == 1
             && committed.log_id() == metrics.membership_config.log_id();
         let id = (*committed.log_id())?;
-        (own && quiet).then(|| (id, committed.voter_ids().map(CopyId::unpack).collect()))
+        (own && quiet).then(|| (id, committed.voter_ids().map(ReplicaId::unpack).collect()))
     }
 
     /// Makes `target`, which must include this leader, the voters. New replicas are added as learners and catch up
@@ -94,7 +94,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub async fn change_voters(
         &self,
         expected: (u64, u64),
-        target: &BTreeSet<CopyId>,
+        target: &BTreeSet<ReplicaId>,
         anew: bool,
         timeout: Duration,
     ) -> Result<(), MembershipError> {
@@ -115,9 +115,9 @@ impl<RT: AsyncRuntime> Group<RT> {
             None if !changing => return Err(MembershipError::Other("the leader is new".into())),
             _ => {}
         }
-        let added: BTreeSet<CopyId> = target.difference(&voters).copied().collect();
-        for copy in &added {
-            self.raft.add_learner(copy.pack(), (), false).await.map_err(|error| other(&error))?;
+        let added: BTreeSet<ReplicaId> = target.difference(&voters).copied().collect();
+        for replica in &added {
+            self.raft.add_learner(replica.pack(), (), false).await.map_err(|error| other(&error))?;
         }
         // Do not wait for voters that stay: one of them may be unreachable, and a majority is enough.
         self.until_caught_up(&added, timeout).await?;
@@ -133,7 +133,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         // the other replicas.
         let _guard = self.sampler.hold();
         self.partition.set_lease(0);
-        let ids: BTreeSet<u64> = target.iter().map(|copy| copy.pack()).collect();
+        let ids: BTreeSet<u64> = target.iter().map(|replica| replica.pack()).collect();
         let membership_id = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
         let precondition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
         self.raft
@@ -144,7 +144,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// Waits until learners have caught up, as long as they respond.
-    async fn until_caught_up(&self, added: &BTreeSet<CopyId>, timeout: Duration) -> Result<(), MembershipError> {
+    async fn until_caught_up(&self, added: &BTreeSet<ReplicaId>, timeout: Duration) -> Result<(), MembershipError> {
         let begun = RT::Instant::now();
         let mut heard = begun;
         let mut metrics = self.raft.data_metrics();
@@ -152,8 +152,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             {
                 let now = metrics.borrow_and_update();
                 let last = now.last_log.map_or(0, |id| id.index);
-                let caught_up = added.iter().all(|copy| {
-                    let matched = now.replication.as_ref().and_then(|all| all.get(&copy.pack()).copied().flatten());
+                let caught_up = added.iter().all(|replica| {
+                    let matched = now.replication.as_ref().and_then(|all| all.get(&replica.pack()).copied().flatten());
                     matched.is_some_and(|id| id.index + 64 >= last)
                 });
                 if caught_up {
@@ -163,8 +163,9 @@ impl<RT: AsyncRuntime> Group<RT> {
                     return Err(MembershipError::NotLeader);
                 }
             }
-            let sending = self.partition.see(|state| state.view_index, |seen| seen.view_index).is_some();
-            if sending || added.iter().all(|copy| self.acknowledged(*copy)) {
+            let sending =
+                self.partition.read_or_summary(|state| state.reader_index, |seen| seen.reader_index).is_some();
+            if sending || added.iter().all(|replica| self.acknowledged(*replica)) {
                 heard = RT::Instant::now();
             }
             if begun.elapsed() > timeout || heard.elapsed() > SILENCE_MAX {
@@ -176,20 +177,22 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
     }
 
-    fn best_follower(&self, among: &BTreeSet<CopyId>) -> Option<CopyId> {
-        let usable = |one: &CopyProgress| one.copy != self.me && among.contains(&one.copy) && self.hears(one.copy);
+    fn best_follower(&self, among: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
+        let usable = |one: &ReplicaProgress| {
+            one.replica != self.me && among.contains(&one.replica) && self.is_responsive_and_current(one.replica)
+        };
         let candidates = self.progress().into_iter().filter(usable);
-        candidates.min_by_key(|one| one.behind).map(|one| one.copy)
+        candidates.min_by_key(|one| one.behind).map(|one| one.replica)
     }
 
     /// Hands leadership to `to`, a voter. Returns when the transfer was requested, not when it has happened.
-    pub async fn transfer(&self, to: CopyId) -> Result<(), MembershipError> {
+    pub async fn transfer(&self, to: ReplicaId) -> Result<(), MembershipError> {
         if !self.leads() {
             return Err(MembershipError::NotLeader);
         }
         // A transfer cannot be cancelled: writes are refused until the target takes over. So it goes only to a replica
         // that has responded just now.
-        if !self.hears(to) {
+        if !self.is_responsive_and_current(to) {
             return Err(MembershipError::Other(format!("node {} does not answer now", to.node)));
         }
         // There is no lease here from before the transfer is requested until the term changes, since the target may be
@@ -203,7 +206,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// [`Group::transfer`] with a fallback: if the target does not take over soon, because its node has just stopped
     /// answering, another voter does. The partition is unavailable in between.
-    pub async fn transfer_or_pass_on(&self, to: CopyId) -> Result<(), MembershipError> {
+    pub async fn transfer_or_pass_on(&self, to: ReplicaId) -> Result<(), MembershipError> {
         let term = self.term();
         self.transfer(to).await?;
         let since = RT::Instant::now();
@@ -213,23 +216,23 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.hand_over_avoiding(&[to.node].into()).await;
                 break;
             }
-            RT::sleep(TAKEOVER_LOOK).await;
+            RT::sleep(TAKEOVER_POLL_PERIOD).await;
         }
         Ok(())
     }
 
     /// Whether a replica has acknowledged this leader within the last three heartbeat intervals.
-    pub(super) fn acknowledged(&self, copy: CopyId) -> bool {
+    pub(super) fn acknowledged(&self, replica: ReplicaId) -> bool {
         let recent = Duration::from_millis(3 * self.host.timing.heartbeat_ms);
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let heartbeats = metrics.heartbeat.as_ref();
-        heartbeats.and_then(|all| all.get(&copy.pack()).copied().flatten()).is_some_and(|at| at.elapsed() < recent)
+        heartbeats.and_then(|all| all.get(&replica.pack()).copied().flatten()).is_some_and(|at| at.elapsed() < recent)
     }
 
     /// Whether a follower has acknowledged recently and lacks few entries.
-    fn hears(&self, copy: CopyId) -> bool {
-        self.acknowledged(copy) && self.progress().iter().any(|one| one.copy == copy && one.behind <= 64)
+    fn is_responsive_and_current(&self, replica: ReplicaId) -> bool {
+        self.acknowledged(replica) && self.progress().iter().any(|one| one.replica == replica && one.behind <= 64)
     }
 
     /// Hands leadership to the voter that is most up to date. Returns false if there is no other voter that could take
@@ -241,7 +244,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// [`Group::hand_over`], but not to replicas on the nodes in `avoided`.
     pub async fn hand_over_avoiding(&self, avoided: &BTreeSet<NodeNo>) -> bool {
         let (mut voters, _) = self.voters();
-        voters.retain(|copy| !avoided.contains(&copy.node));
+        voters.retain(|replica| !avoided.contains(&replica.node));
         match self.best_follower(&voters) {
             Some(heir) => self.transfer(heir).await.is_ok(),
             None => false,

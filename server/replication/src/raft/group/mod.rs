@@ -7,38 +7,38 @@
 //!                           observer: role      sampler: lease      housekeeping: log compaction
 //! ```
 
-mod cut;
+mod compaction;
 mod disks;
 mod members;
 mod recency;
-mod refill;
-mod returns;
-mod standing;
+mod rejoin;
+mod resync;
 mod start;
+mod status;
 mod witness;
 
-pub use members::{CopyProgress, MembershipError};
-pub use returns::Return;
-pub use standing::Standing;
+pub use members::{MembershipError, ReplicaProgress};
+pub use rejoin::RejoinQuery;
 pub use start::Start;
+pub use status::ReplicaStatus;
 
+use super::resync::Resync;
+use super::throttle::SnapshotThrottle;
 use crate::partition::entry::{LogId, Payload, StoredMembership};
 use crate::partition::proposals::Followers;
-use crate::partition::{Partition, Role, Room};
+use crate::partition::{MemoryBudget, Partition, Role};
 use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::lease::{LeaseSampler, is_sole_voter};
 use crate::raft::log::{MemoryLog, entry_bytes};
 use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
-use crate::raft::pace::Pace;
 use crate::raft::proposer::Inbox;
 use crate::raft::receiver::Receiver;
-use crate::raft::refill::Refill;
 use crate::raft::stored::RaftState;
 use crate::raft::write_gate::FullDisks;
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_base::ids::{CopyId, NodeNo, PartitionId};
-use larder_base::world::World;
-use larder_persist::wal::Journal;
+use larder_base::env::Env;
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_persist::wal::Wal;
 use larder_telemetry::WarningLimiter;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
@@ -53,7 +53,7 @@ use tokio::sync::{Notify, Semaphore, SetOnce};
 /// unknown.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Consecutive checks, about 25 ms apart, that must find the leader cut off before it gives up.
-const CUT_OFF_LOOKS: u32 = 20;
+const CUT_OFF_CHECKS: u32 = 20;
 
 /// How groups are timed. Failover takes about `election_ms.1` plus a random part of the range.
 #[derive(Debug, Clone, Copy)]
@@ -77,15 +77,15 @@ pub struct GroupHost {
     pub timing: Timing,
     /// One incoming snapshot a node at a time.
     pub snapshot_permits: Arc<Semaphore>,
-    pub world: World,
+    pub env: Env,
     /// The node's memory.
-    pub room: Arc<Room>,
+    pub room: Arc<MemoryBudget>,
     /// The throttle for outgoing snapshots.
-    pub pace: Pace,
+    pub pace: SnapshotThrottle,
     /// Notified when the role or the term of a replica changes, so that other nodes learn of a new leader at once.
     pub roles_changed: Notify,
     /// The WAL, if this node has one.
-    pub journal: OnceLock<Arc<Journal>>,
+    pub wal: OnceLock<Arc<Wal>>,
     /// Whether this node writes a checkpoint at a clean shutdown. Other nodes are assumed to do the same.
     pub saves_at_stop: AtomicBool,
     pub full_disks: FullDisks,
@@ -97,7 +97,7 @@ pub struct GroupHost {
 pub struct Group<RT: AsyncRuntime> {
     partition: Arc<Partition>,
     generation: u32,
-    me: CopyId,
+    me: ReplicaId,
     raft: GroupRaft<RT>,
     log: MemoryLog,
     inbox: Arc<Inbox>,
@@ -110,15 +110,15 @@ pub struct Group<RT: AsyncRuntime> {
     /// Whether an error has stopped it.
     failed: AtomicBool,
     /// Consecutive checks that have found this leader cut off.
-    looks_cut_off: AtomicU32,
+    cut_off_checks: AtomicU32,
     /// Number of membership changes that were ordered. A later one replaces one that still waits.
     reshapes: AtomicU64,
     /// Whether a slice of access times is in flight to the followers.
-    telling: AtomicBool,
+    is_sending_accesses: AtomicBool,
     machine: Weak<()>,
-    refill: Arc<Refill>,
-    last_view: Mutex<cut::LastView>,
-    absentee: Mutex<cut::Absentee>,
+    resync: Arc<Resync>,
+    last_view: Mutex<compaction::LastView>,
+    absentee: Mutex<compaction::Absentee>,
 }
 
 impl<RT: AsyncRuntime> Followers for Group<RT> {
@@ -141,7 +141,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.generation
     }
 
-    pub fn copy(&self) -> CopyId {
+    pub fn replica(&self) -> ReplicaId {
         self.me
     }
 
@@ -151,7 +151,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// See [`Receiver::arrivals`].
     pub fn arrivals(&self) -> (Option<u64>, u64) {
-        self.receiver.lock().arrivals((self.host.world.boot_ns)())
+        self.receiver.lock().arrivals((self.host.env.boot_ns)())
     }
 
     pub fn log_bytes(&self) -> usize {
@@ -161,7 +161,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Stops this replica. Its items stay in the partition until the caller clears them.
     pub async fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
-        self.refill.close();
+        self.resync.close();
         self.log.close();
         self.partition.set_lease(0);
         self.partition.set_proposals(None);
@@ -226,7 +226,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             let role = match state {
                 ServerState::Leader => Role::Leader,
-                _ => Role::Follower(leader.map(|id| CopyId::unpack(id).node).filter(|node| *node != self.me.node)),
+                _ => Role::Follower(leader.map(|id| ReplicaId::unpack(id).node).filter(|node| *node != self.me.node)),
             };
             let term = metrics.borrow_watched().vote.leader_id.term;
             self.set_role(role, term).await;
@@ -282,8 +282,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
         // One check is not enough: a process that was suspended learns of the next leader in a moment.
         if !self.is_cut_off() {
-            self.looks_cut_off.store(0, Ordering::Relaxed);
-        } else if self.looks_cut_off.fetch_add(1, Ordering::Relaxed) >= CUT_OFF_LOOKS {
+            self.cut_off_checks.store(0, Ordering::Relaxed);
+        } else if self.cut_off_checks.fetch_add(1, Ordering::Relaxed) >= CUT_OFF_CHECKS {
             self.inbox.give_up();
         }
     }
@@ -294,24 +294,24 @@ impl<RT: AsyncRuntime> Group<RT> {
         let Ok(leader) = self.raft.as_leader() else { return false };
         leader.last_quorum_acked().is_some_and(|at| at.elapsed() > QUORUM_SILENCE_MAX)
             && !is_sole_voter::<RT>(&self.raft, *leader.leader_id())
-            || self.host.lacks_disks::<RT>(&self.raft, self.host.lacks_room(0))
+            || self.host.lacks_disks::<RT>(&self.raft, self.host.lacks_disk_space(0))
                 && self.log.ends().1 > self.partition.last_applied()
     }
 
     /// Periodic housekeeping: compacts the log if it has outgrown its budget, drops a stalled incoming snapshot, and
     /// requests a resync if one is needed.
-    pub async fn tidy(self: &Arc<Self>) {
-        self.receiver.lock().expire((self.host.world.boot_ns)());
-        self.look_for_items();
+    pub async fn run_housekeeping(self: &Arc<Self>) {
+        self.receiver.lock().expire((self.host.env.boot_ns)());
+        self.request_resync();
         self.log.record_commit();
-        if self.host.lacks_room(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
+        if self.host.lacks_disk_space(0) && self.leads() && !self.host.lacks_disks::<RT>(&self.raft, true) {
             self.hand_over_avoiding(&self.host.full_disks.nodes()).await;
         }
-        self.cut_log().await;
+        self.compact_log().await;
     }
 
     /// Answers a request of another replica.
-    pub async fn handle(&self, kind: u8, from: CopyId, mut body: Reader) -> Bytes {
+    pub async fn handle(&self, kind: u8, from: ReplicaId, mut body: Reader) -> Bytes {
         // That includes snapshots: a replica that waits for the next generation must keep what it has.
         if self.stopped.load(Ordering::SeqCst) {
             return Bytes::from_static(&[STATUS_REFUSED]);
@@ -319,7 +319,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let mut answer = BytesMut::with_capacity(64);
         answer.put_u8(STATUS_OK);
         let done = match Kind::from_wire(kind) {
-            Ok(kind) => self.carry_out(kind, from, &mut body, &mut answer).await,
+            Ok(kind) => self.execute_request(kind, from, &mut body, &mut answer).await,
             Err(error) => Err(Some(error)),
         };
         match done {
@@ -337,10 +337,10 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// `Err(None)` is a refusal, `Err(Some)` a message that does not decode.
-    async fn carry_out(
+    async fn execute_request(
         &self,
         kind: Kind,
-        from: CopyId,
+        from: ReplicaId,
         body: &mut Reader,
         answer: &mut BytesMut,
     ) -> Result<(), Option<Malformed>> {
@@ -352,11 +352,11 @@ impl<RT: AsyncRuntime> Group<RT> {
                     self.stop().await;
                     return Err(None);
                 }
-                if let Some(journal) = self.host.journal.get() {
+                if let Some(wal) = self.host.wal.get() {
                     let writes = request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
                     let bytes = writes.map(entry_bytes).sum();
-                    if bytes > 0 && !journal.has_room_for(bytes) {
-                        journal.note_refusal(bytes);
+                    if bytes > 0 && !wal.has_space_for(bytes) {
+                        wal.note_refusal(bytes);
                         return Err(None);
                     }
                 }
@@ -364,7 +364,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 answer.put_u64_le(self.host.room.free_bytes());
                 // Leaders of the first version do not read the demand.
                 answer.put_u64_le(self.host.room.demand_bytes() as u64);
-                answer.put_u8(self.host.lacks_room(0).into());
+                answer.put_u8(self.host.lacks_disk_space(0).into());
             }
             Kind::Vote => {
                 let request = body.vote_request::<RT>()?;
@@ -387,21 +387,21 @@ impl<RT: AsyncRuntime> Group<RT> {
                     body,
                     self.partition.seed(),
                     permits,
-                    (self.host.world.boot_ns)(),
+                    (self.host.env.boot_ns)(),
                 )?;
                 return if begun { Ok(()) } else { Err(None) };
             }
-            Kind::SnapshotPiece => {
-                let tick = (self.host.world.tick)();
-                let taken = self.receiver.lock().piece(from, body, tick, (self.host.world.boot_ns)())?;
+            Kind::SnapshotPart => {
+                let tick = (self.host.env.tick)();
+                let taken = self.receiver.lock().piece(from, body, tick, (self.host.env.boot_ns)())?;
                 return if taken { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotEnd => {
                 let (vote, snapshot) = self.receiver.lock().end(from, body)?.ok_or(None)?;
                 let last = snapshot.meta.last_log_id;
-                self.refill.set_replaced(true);
+                self.resync.set_replaced(true);
                 let response = self.raft.install_full_snapshot(vote, snapshot).await;
-                self.refill.set_replaced(false);
+                self.resync.set_replaced(false);
                 // Record the gap only now, so that any later checkpoint has the new items.
                 self.log.skip_to(last);
                 // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing
@@ -411,13 +411,13 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::Recency => self.receive_accesses(body)?,
             Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
-            Kind::Return => answer.put_u8(self.answer_return(from, body).await?.ok_or(None)?.into()),
+            Kind::RejoinQuery => answer.put_u8(self.answer_rejoin(from, body).await?.ok_or(None)?.into()),
             Kind::Witness => self.testify(from, answer),
-            Kind::Items => self.give_items(from, body).await?,
+            Kind::Items => self.serve_resync(from, body).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
                 self.log.skip_to(given.meta.last_log_id);
-                self.refill.take(given);
+                self.resync.take(given);
             }
         }
         Ok(())
@@ -441,7 +441,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// The leader's node as this replica knows it.
     pub fn leader(&self) -> Option<NodeNo> {
-        self.raft.server_metrics().borrow_watched().current_leader.map(|id| CopyId::unpack(id).node)
+        self.raft.server_metrics().borrow_watched().current_leader.map(|id| ReplicaId::unpack(id).node)
     }
 
     /// The term of this replica's vote.
@@ -454,7 +454,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 ///
 /// # Errors
 /// If the bytes are no such request.
-pub fn read_address(reader: &mut Reader) -> Result<(PartitionId, u32, CopyId, CopyId, u8), Malformed> {
+pub fn read_address(reader: &mut Reader) -> Result<(PartitionId, u32, ReplicaId, ReplicaId, u8), Malformed> {
     let (address, kind) = Address::read(reader)?;
     Ok((address.partition, address.generation, address.from, address.to, kind as u8))
 }

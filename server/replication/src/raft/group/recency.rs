@@ -29,12 +29,12 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Sends the last accesses of at most `items` used items to the other replicas, if this replica leads, memory is
     /// limited and the policy goes by recency. Returns the number of items. Does nothing while a slice is in flight.
     pub fn send_accesses(self: &Arc<Self>, items: usize) -> usize {
-        if !self.host.room.is_limited((self.host.world.boot_ns)()) || self.telling.load(Ordering::Acquire) {
+        if !self.host.room.is_limited((self.host.env.boot_ns)()) || self.is_sending_accesses.load(Ordering::Acquire) {
             return 0;
         }
         let Some((count, slice)) = self.slice(items.min(SLICE_ITEMS)) else { return 0 };
         let others = self.others();
-        self.telling.store(true, Ordering::Release);
+        self.is_sending_accesses.store(true, Ordering::Release);
         let group = Arc::clone(self);
         drop(RT::spawn(async move {
             let calls = others.into_iter().map(|to| {
@@ -46,7 +46,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 group.host.rpc.call_batched(to.node, body.freeze(), TIMEOUT)
             });
             futures::future::join_all(calls).await;
-            group.telling.store(false, Ordering::Release);
+            group.is_sending_accesses.store(false, Ordering::Release);
         }));
         count
     }

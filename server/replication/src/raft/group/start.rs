@@ -13,7 +13,7 @@ use crate::raft::receiver::Receiver;
 use crate::raft::recorder::{Origin, Recorder, first_log_id};
 use crate::raft::stored::RaftState;
 use crate::raft::types::Vote;
-use larder_base::ids::{CopyId, PartitionId};
+use larder_base::ids::{PartitionId, ReplicaId};
 use openraft::{AsyncRuntime, Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -41,10 +41,10 @@ impl<RT: AsyncRuntime> Group<RT> {
         host: Arc<GroupHost>,
         partition: Arc<Partition>,
         generation: u32,
-        me: CopyId,
+        me: ReplicaId,
         start: Start,
     ) -> Result<Arc<Self>, String> {
-        let recorder = host.journal.get().map(|log| Recorder::new(Arc::clone(log), partition.id(), generation, me));
+        let recorder = host.wal.get().map(|log| Recorder::new(Arc::clone(log), partition.id(), generation, me));
         let (is_alone, continues) = (matches!(start, Start::Alone), !matches!(start, Start::Empty));
         let log = match start {
             Start::Empty => MemoryLog::new(partition.log_account(), recorder),
@@ -57,8 +57,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
         };
         log.record_start(&partition.locked().await.membership, continues);
-        let machine = Machine::new(Arc::clone(&partition), host.world.tick);
-        let (life, refill) = (machine.life(), Arc::clone(&machine.refill));
+        let machine = Machine::new(Arc::clone(&partition), host.env.tick);
+        let (life, resync) = (machine.life(), Arc::clone(&machine.resync));
         let network = Network::<RT>::new(Arc::clone(&host), Arc::clone(&partition), generation, me);
         let config = config(partition.id(), host.timing)?;
         let raft = Raft::new(me.pack(), config, network, log.clone(), machine).await.map_err(|e| e.to_string())?;
@@ -78,18 +78,18 @@ impl<RT: AsyncRuntime> Group<RT> {
             stopped: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
             failed: AtomicBool::new(false),
-            looks_cut_off: AtomicU32::new(0),
+            cut_off_checks: AtomicU32::new(0),
             reshapes: AtomicU64::new(0),
-            telling: AtomicBool::new(false),
+            is_sending_accesses: AtomicBool::new(false),
             machine: life,
-            refill,
+            resync,
             last_view: Mutex::default(),
             absentee: Mutex::default(),
         });
         let followers: Weak<dyn Followers> = Arc::<Self>::downgrade(&group);
         group.partition.set_followers(followers);
         // Dropping a handle does not end its task: they live as long as the group.
-        let seed = u64::from(generation) << 32 ^ me.pack() ^ (group.host.world.tick)();
+        let seed = u64::from(generation) << 32 ^ me.pack() ^ (group.host.env.tick)();
         let proposer = Proposer {
             raft: group.raft.clone(),
             partition: Arc::clone(&group.partition),
@@ -110,7 +110,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// compacted at this point. From here on writes wait until the group has its leader.
     async fn begin_alone(
         partition: &Partition,
-        (me, generation): (CopyId, u32),
+        (me, generation): (ReplicaId, u32),
         recorder: Option<Recorder>,
     ) -> MemoryLog {
         let first = first_log_id(me);
@@ -133,7 +133,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             (last, state.membership.clone())
         };
         let vote = Some(Vote { leader_id: first.leader_id, committed: false });
-        let stored = RaftState { copy: me, vote, applied: last, membership, purged: last, entries: Vec::new() };
+        let stored = RaftState { replica: me, vote, applied: last, membership, purged: last, entries: Vec::new() };
         MemoryLog::restored(stored, partition.log_account(), recorder)
     }
 }
@@ -149,7 +149,7 @@ fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
         heartbeat_min_interval: Some(timing.heartbeat_ms / 2),
         max_payload_entries: 256,
         replication_lag_threshold: u64::MAX / 2,
-        // The log is compacted by bytes, by `cut_log`.
+        // The log is compacted by bytes, by `compact_log`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
         purge_batch_size: 1,

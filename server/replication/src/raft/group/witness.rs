@@ -11,7 +11,7 @@ use crate::raft::stored::RaftState;
 use crate::raft::types::Vote;
 use bytes::BytesMut;
 use futures::future::join_all;
-use larder_base::ids::{CopyId, PartitionId};
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// A witness's answer.
 struct Testimony {
-    witness: CopyId,
+    witness: ReplicaId,
     /// A vote that the replica has cast, and the last entry that it has acknowledged under this vote.
     vote: Option<Vote>,
     acknowledged: Option<LogId>,
@@ -33,17 +33,17 @@ struct Testimony {
     last: Option<LogId>,
     /// An entry that a majority of `voters` has. There is none while these change.
     committed: Option<LogId>,
-    voters: Vec<CopyId>,
+    voters: Vec<ReplicaId>,
 }
 
 impl Testimony {
-    fn read(witness: CopyId, mut reader: Reader) -> Decoded<Self> {
+    fn read(witness: ReplicaId, mut reader: Reader) -> Decoded<Self> {
         if reader.u8()? != STATUS_OK {
             return Err(Malformed);
         }
         let (vote, acknowledged) = (reader.optional_vote()?, reader.optional_log_id()?);
         let (last, committed) = (reader.optional_log_id()?, reader.optional_log_id()?);
-        let voters = reader.membership()?.voter_ids().map(CopyId::unpack).collect();
+        let voters = reader.membership()?.voter_ids().map(ReplicaId::unpack).collect();
         Ok(Self { witness, vote, acknowledged, last, committed, voters })
     }
 }
@@ -54,11 +54,11 @@ impl RaftState {
         &self,
         host: &GroupHost,
         (partition, generation): (PartitionId, u32),
-        others: &[CopyId],
+        others: &[ReplicaId],
     ) -> bool {
-        let ask = |to: CopyId| async move {
+        let ask = |to: ReplicaId| async move {
             let mut body = BytesMut::with_capacity(32);
-            Address { partition, generation, from: self.copy, to }.write(&mut body, Kind::Witness);
+            Address { partition, generation, from: self.replica, to }.write(&mut body, Kind::Witness);
             let body = body.freeze();
             for _ in 0..TRIES {
                 match host.rpc.call(to.node, body.clone(), TIMEOUT).await {
@@ -94,18 +94,18 @@ impl RaftState {
     /// catches a former leader, which has sent acknowledgements to no other replica.
     fn was_needed_for(&self, testimony: &Testimony, logs: &[Testimony]) -> bool {
         let Testimony { committed, voters, .. } = testimony;
-        let may_have = |voter: &&CopyId| {
-            **voter != self.copy && !logs.iter().any(|log| log.witness == **voter && log.last < *committed)
+        let may_have = |voter: &&ReplicaId| {
+            **voter != self.replica && !logs.iter().any(|log| log.witness == **voter && log.last < *committed)
         };
         *committed > Some(self.last())
-            && voters.contains(&self.copy)
+            && voters.contains(&self.replica)
             && voters.iter().filter(may_have).count() <= voters.len() / 2
     }
 }
 
 impl<RT: AsyncRuntime> Group<RT> {
     /// Reports the votes and acknowledgements of the replica `of` that this replica knows.
-    pub(super) fn testify(&self, of: CopyId, answer: &mut BytesMut) {
+    pub(super) fn testify(&self, of: ReplicaId, answer: &mut BytesMut) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let acknowledged = metrics.replication.as_ref().and_then(|all| *all.get(&of.pack())?);

@@ -1,0 +1,83 @@
+//! A node's env: the clocks, timers, tasks and RNG that it takes from outside, besides sockets and files.
+//!
+//! A process uses [`Env::default`]. A simulated node gets its own, so the same code runs in virtual time and gives
+//! the same result for the same seed.
+
+use crate::clock::{self, SkewCorrection, Tick, UnixMs};
+use futures::future::BoxFuture;
+use std::time::Duration;
+
+#[derive(Clone, Copy)]
+pub struct Env {
+    /// The wall clock in ticks, corrected for skew.
+    pub tick: fn() -> Tick,
+    /// `tick` for a caller that has just read the boot time.
+    pub tick_at: fn(u64) -> Tick,
+    /// The system's wall clock, uncorrected.
+    pub system_ms: fn() -> UnixMs,
+    /// By how much the wall clock is held back.
+    pub held_back_ms: fn() -> u64,
+    /// Sets the skew correction of the wall clock.
+    pub judge: fn(SkewCorrection),
+    /// Boot time in nanoseconds, which leases and durations are measured in.
+    pub boot_ns: fn() -> u64,
+    /// Time until the next timer tick, for loops that check something periodically ([`clock::until_timer_tick`]).
+    pub until_timer_tick: fn(Duration) -> Duration,
+    pub sleep: fn(Duration) -> BoxFuture<'static, ()>,
+    /// Starts a task.
+    pub spawn: fn(BoxFuture<'static, ()>),
+    /// Offloads expensive work to a thread that serves no connections.
+    pub work: fn(Box<dyn FnOnce() + Send>),
+    pub random: fn() -> u64,
+}
+
+impl Default for Env {
+    fn default() -> Self {
+        Self {
+            tick: clock::tick,
+            tick_at: clock::tick_at,
+            system_ms: clock::system_ms,
+            held_back_ms: clock::held_back_ms,
+            judge: clock::judge,
+            boot_ns: clock::boot_ns,
+            until_timer_tick: clock::until_timer_tick,
+            sleep: |time| Box::pin(tokio::time::sleep(time)),
+            spawn: |task| drop(tokio::spawn(task)),
+            work: |work| drop(tokio::task::spawn_blocking(work)),
+            random: || clock::boot_ns() ^ u64::from(std::process::id()) << 40,
+        }
+    }
+}
+
+impl Env {
+    /// The wall clock.
+    pub fn unix_ms(&self) -> UnixMs {
+        clock::ms_of((self.tick)())
+    }
+
+    /// Waits for the next timer tick of `period`.
+    pub async fn beat(self, period: Duration) {
+        (self.sleep)((self.until_timer_tick)(period)).await;
+    }
+
+    /// Waits for `future`, but no longer than `time`. `None` if it was not ready by then.
+    pub async fn timeout<T>(self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = (self.sleep)(time) => None,
+        }
+    }
+
+    /// Waits until this boot time, or forever if there is none.
+    pub async fn until(self, deadline_ns: Option<u64>) {
+        let Some(deadline_ns) = deadline_ns else { return std::future::pending().await };
+        loop {
+            let left_ns = deadline_ns.saturating_sub((self.boot_ns)());
+            if left_ns == 0 {
+                return;
+            }
+            (self.sleep)(Duration::from_nanos(left_ns)).await;
+        }
+    }
+}

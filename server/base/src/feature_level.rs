@@ -1,0 +1,124 @@
+//! Feature levels: the formats and messages that all nodes of a cluster understand.
+//!
+//! During a rolling upgrade, nodes of two versions work side by side, and any of them may be downgraded. So a new kind
+//! of log entry, message or record is used only from its *feature level* on. The metadata group keeps the cluster's
+//! level; it rises when every node supports the next one, and never falls. A log entry carries the level at which it is
+//! applied, since replicas learn of a new level at different moments.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A feature level. It is also the first byte of the metadata commands and states that need it: a program that does not
+/// know the byte stops rather than drop what it does not understand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FeatureLevel(pub u8);
+
+impl FeatureLevel {
+    /// What version 0.1 understands.
+    pub const FIRST: Self = Self(1);
+    /// A replica of a partition may have an id of its own
+    /// ([`PartitionRecord::renewed`](larder_cluster::metadata::PartitionRecord::renewed)).
+    pub const RENEWED_REPLICAS: Self = Self(2);
+    /// A node may be [replaced](larder_cluster::metadata::DirectoryCommand::ReplaceNode) by one at its address.
+    pub const REPLACED_NODES: Self = Self(2);
+    /// A partition may start a new generation without replicas that may be alive, but cannot form a quorum.
+    pub const ABANDONED_REPLICAS: Self = Self(2);
+    /// RESTORE accepts the payloads of later versions of Redis and Valkey.
+    pub const LATER_PAYLOADS: Self = Self(2);
+    /// The keys of all partitions may be merged into the first one.
+    pub const MERGED_KEYS: Self = Self(2);
+    /// The metadata group keeps function libraries.
+    pub const LIBRARIES: Self = Self(2);
+    /// The metadata group keeps users.
+    pub const USERS: Self = Self(2);
+    /// A snapshot may hold the changes of a script whose entry is not committed.
+    pub const SPECULATIVE_SNAPSHOTS: Self = Self(2);
+    /// Replicas serve resync requests.
+    pub const RESYNC: Self = Self(2);
+    /// Nodes report their checkpoints, and a partition without any replica starts from the latest.
+    pub const SAVED_ITEMS: Self = Self(2);
+    /// The metadata group keeps cluster-wide settings.
+    pub const SHARED_SETTINGS: Self = Self(2);
+    /// The replicas of a node that is away for long are rebuilt on other nodes.
+    pub const REPAIRS: Self = Self(2);
+    /// A sub-batch may begin with a request id.
+    pub const REQUEST_IDS: Self = Self(2);
+    /// SET may compare the current value, and the commands of Redis 8 and Valkey 9 that were added after version 0.1
+    /// are available.
+    pub const LATER_COMMANDS: Self = Self(2);
+    /// A small collection may have elements for which Redis would make a table.
+    pub const WIDE_COLLECTIONS: Self = Self(2);
+    /// What version 0.2 understands.
+    pub const SECOND: Self = Self(2);
+    /// A replica whose Raft state is on disk keeps its id over a restart, and a new generation takes no writes until a
+    /// majority of its replicas can acknowledge them.
+    pub const RESUMED_REPLICAS: Self = Self(3);
+    /// A leader may report to another node that it refused a write for lack of disk space.
+    pub const FULL_DISK_REFUSAL: Self = Self(3);
+    /// The metadata group keeps every setting that is visible to clients.
+    pub const CLUSTER_SETTINGS: Self = Self(3);
+    /// The metadata group takes changes to single users, and keeps the password of the cluster.
+    pub const ACCESS_CHANGES: Self = Self(3);
+    /// The metadata group takes changes to single function libraries.
+    pub const LIBRARY_CHANGES: Self = Self(3);
+    /// Pub/sub messages of transactions and scripts are sent when these commit.
+    pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
+    /// CLIENT PAUSE holds all nodes.
+    pub const CLUSTER_PAUSE: Self = Self(3);
+    /// Nodes notify each other of busy scripts.
+    pub const BUSY_SCRIPTS: Self = Self(3);
+    /// The replies to forwarded commands carry their hits and misses, and the calls of scripts for MONITOR.
+    pub const FORWARDED_STATS: Self = Self(3);
+    /// A command that would pass a memory limit is refused before it takes the memory.
+    pub const EARLY_LIMITS: Self = Self(3);
+    /// The highest level that this program supports.
+    pub const NEWEST: Self = Self(3);
+
+    /// The highest level that a program of `version` understands, as far as this program knows. A later version
+    /// understands everything that this one does.
+    pub fn of_version(version: &str) -> Self {
+        let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u32>().unwrap_or(0));
+        match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
+            (0, 0 | 1) => Self::FIRST,
+            (0, 2) => Self::SECOND,
+            _ => Self::NEWEST,
+        }
+    }
+
+    /// Whether this is what every version understands.
+    pub fn is_first(&self) -> bool {
+        *self == Self::FIRST
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_program_understands_the_newest_level_and_the_first_release_the_first() {
+        assert_eq!(FeatureLevel::of_version(env!("CARGO_PKG_VERSION")), FeatureLevel::NEWEST);
+        for (version, level) in [
+            ("0.1.0", FeatureLevel::FIRST),
+            ("0.2.0", FeatureLevel(2)),
+            ("0.10.3-rc.1", FeatureLevel(3)),
+            ("1.0.0", FeatureLevel(3)),
+        ] {
+            assert_eq!(FeatureLevel::of_version(version), level, "{version}");
+        }
+        assert_eq!(FeatureLevel::of_version(""), FeatureLevel::FIRST, "one that does not say");
+    }
+}

@@ -1,0 +1,82 @@
+//! The partition map: whether a cluster's keys are distributed over the partitions, or merged into the first one.
+
+use crate::ids::NodeNo;
+use serde::{Deserialize, Serialize};
+
+/// The partition map epoch: the number of merges and splits so far. Keys are merged if it is odd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PartitionMapEpoch(pub u32);
+
+impl PartitionMapEpoch {
+    /// Whether one partition holds all keys.
+    #[inline]
+    pub fn is_merged(self) -> bool {
+        self.0 % 2 == 1
+    }
+
+    /// The next epoch in which keys are merged (`together`) or split; this one if they already are.
+    #[must_use]
+    pub fn towards(self, together: bool) -> Self {
+        Self(self.0 + u32::from(self.is_merged() != together))
+    }
+
+    /// The partition map epoch before this one.
+    #[must_use]
+    pub fn before(self) -> Self {
+        Self(self.0.saturating_sub(1))
+    }
+
+    /// Whether keys were never merged.
+    pub fn is_first(&self) -> bool {
+        self.0 == 0
+    }
+}
+
+/// The metadata group's record of the partition map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct KeyPlan {
+    /// The epoch that the partitions have, or are moving to.
+    pub layout: PartitionMapEpoch,
+    /// Whether a merge or split is in progress.
+    pub under_way: bool,
+    /// Whether keys stay split until an operator says otherwise, even if commands need them merged.
+    pub stay_spread: bool,
+    /// Whether all partitions are being co-located, so that their keys can be merged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gathering: bool,
+}
+
+impl KeyPlan {
+    /// Whether all partitions have to be on the same nodes.
+    pub fn is_bound(&self) -> bool {
+        self.layout.is_merged() || self.under_way || self.gathering
+    }
+
+    /// The last partition map epoch that all partitions certainly had.
+    pub fn settled(&self) -> PartitionMapEpoch {
+        if self.under_way { self.layout.before() } else { self.layout }
+    }
+
+    /// Whether this is the record of a cluster that never merged or pinned its keys.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A change of [`KeyPlan`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyOrder {
+    /// Starts a merge (`together`) or a split.
+    Arrange {
+        together: bool,
+        /// The partition map epoch that the first partition is known to have.
+        from: PartitionMapEpoch,
+    },
+    /// All partitions have this partition map epoch.
+    Arranged(PartitionMapEpoch),
+    /// Whether keys stay split from now on.
+    StaySpread(bool),
+    /// Co-locates all partitions on these nodes until their keys are merged. An empty list cancels that.
+    Gather(Vec<NodeNo>),
+}

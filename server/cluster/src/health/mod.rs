@@ -1,0 +1,5 @@
+//! What nodes measure about each other: clock skew, connectivity and load.
+
+pub mod clock_skew;
+pub(crate) mod connectivity;
+pub mod stats;

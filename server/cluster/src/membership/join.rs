@@ -1,0 +1,255 @@
+//! Joining and registration: a new node joins a cluster, a known node registers its new incarnation.
+
+use super::bootstrap::{ClusterlessService, may_found};
+use super::identity::ClusterMembership;
+use super::startup_status::{Stage, Waiting};
+use crate::metadata::{
+    Generation, MetadataCommand, MetadataError, MetadataGroup, MetadataState, Refused, Registration,
+};
+use crate::node::{ClusterError, hex};
+use crate::rpc::control::{ControlReply, ControlRequest};
+use crate::rpc::service;
+use futures::future::join_all;
+use larder_base::ids::NodeNo;
+use larder_base::topology::HostPort;
+use larder_peer::{HandshakeError, PeerIdentity, Peers};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long one attempt to join may take.
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(12);
+/// First and longest pause between attempts to join.
+const JOIN_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+/// The longest pause if a seed has answered that it cannot admit nodes yet.
+const JOIN_PAUSE_ANSWERED: Duration = Duration::from_millis(500);
+/// Timeout for asking a peer which metadata log entry this node has acknowledged.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long another node may take to register this one, or to describe itself, before the next one is asked.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Sends a control request to a node. Returns the node's identity and its reply.
+///
+/// # Errors
+/// If the node cannot be reached or does not understand the request.
+pub(crate) async fn ask(
+    peers: &Peers,
+    address: &HostPort,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<(PeerIdentity, ControlReply), HandshakeError> {
+    let body = serde_json::to_vec(request).expect("a request is JSON").into();
+    let (who, answer) = peers.call_as_guest(address, service::CONTROL, &body, timeout).await?;
+    Ok((who, serde_json::from_slice(&answer).map_err(|_| HandshakeError::NotLarder)?))
+}
+
+/// The status shown for a seed until the first attempt has ended. A client port stays silent for that long.
+const NO_ANSWER: &str = "it has not answered yet; this must be its peer port, by default its client port + 10000";
+
+/// Asks the seeds in turn until one admits this node. Unreachable seeds are retried; a seed that can never admit this
+/// node is an error. Returns `None` if this node must found the cluster: it is the first seed, and no cluster exists
+/// yet.
+pub(crate) async fn join(
+    peers: &Peers,
+    seeds: &[HostPort],
+    registration: &Registration,
+    waiting: &Waiting,
+    newcomer: &ClusterlessService,
+) -> Result<Option<ClusterMembership>, ClusterError> {
+    let request = ControlRequest::Register(registration.clone());
+    let mut pause = JOIN_PAUSE.0;
+    let mut own = seeds.iter().position(|seed| *seed == registration.peer);
+    let mut asked: Vec<_> = seeds.iter().map(|seed| (seed.clone(), NO_ANSWER.to_owned())).collect();
+    if let Some(own) = own {
+        asked[own].1 = "this node".to_owned();
+    }
+    loop {
+        let (mut hopeless, mut answered) = (None, false);
+        for (position, seed) in seeds.iter().enumerate() {
+            if own == Some(position) {
+                continue;
+            }
+            waiting.enter(Stage::Joining(asked.clone()));
+            asked[position].1 = match ask(peers, seed, &request, JOIN_TIMEOUT).await {
+                Ok((_, ControlReply::Registered { cluster, no, .. })) => {
+                    tracing::info!(node = no.0, cluster = hex(&cluster), %seed, "joined a cluster");
+                    return Ok(Some(ClusterMembership { cluster, no }));
+                }
+                Ok((_, ControlReply::Refused(reason))) => return Err(ClusterError::Refused(reason)),
+                Ok((_, ControlReply::Later(reason))) => {
+                    answered = true;
+                    reason
+                }
+                Ok(_) => "unexpected answer".to_owned(),
+                // The seed is this node, under another name than it advertises.
+                Err(HandshakeError::Myself) => {
+                    own = Some(position);
+                    continue;
+                }
+                Err(HandshakeError::Twin) => return Err(ClusterError::ClonedDataDir { at: seed.clone() }),
+                Err(error) if error.is_final() => {
+                    hopeless = Some(ClusterError::NotOurCluster { at: seed.clone(), reason: error.to_string() });
+                    error.to_string()
+                }
+                Err(error) => error.to_string(),
+            };
+        }
+        if let Some(hopeless) = hopeless {
+            return Err(hopeless);
+        }
+        if let Some(position) = own {
+            newcomer.is_first.store(position == 0, Ordering::Relaxed);
+            asked[position].1 = match position {
+                0 => match may_found(peers, seeds, &seeds[0]).await {
+                    Ok(()) => return Ok(None),
+                    Err(reason) => format!("this node, first of the list: {reason}"),
+                },
+                _ => "this node".to_owned(),
+            };
+        }
+        waiting.enter(Stage::Joining(asked.clone()));
+        tokio::time::sleep(pause).await;
+        // A node that answers will soon have a cluster.
+        pause = (pause * 2).min(if answered { JOIN_PAUSE_ANSWERED } else { JOIN_PAUSE.1 });
+    }
+}
+
+/// Registers the new incarnation of a known node through its own metadata replica. If no peer connects to it, because
+/// its address may have changed, it asks the other members or the `seeds` as a guest.
+///
+/// It first asks its peers for their generation of the metadata group: if a new one was started without this node, its
+/// own replica must not commit anything.
+pub(crate) async fn register(
+    peers: &Peers,
+    metadata: &MetadataGroup,
+    registration: &Registration,
+    seeds: &[HostPort],
+) -> Result<(), ClusterError> {
+    let request = ControlRequest::Register(registration.clone());
+    let others = others(metadata, registration, seeds);
+    let mut later = later_generation(peers, metadata.generation(), registration, &others).await?;
+    loop {
+        if later.is_none() {
+            match metadata.propose(MetadataCommand::RegisterNode(registration.clone())).await {
+                Ok(_) => return Ok(()),
+                Err(MetadataError::Refused(
+                    reason @ (Refused::StaleIncarnation { .. } | Refused::AnotherCluster | Refused::NotMember),
+                )) => return Err(ClusterError::Refused(reason.to_string())),
+                Err(MetadataError::TimedOut(reason)) => tracing::debug!(reason, "cannot register yet"),
+                Err(error) => return Err(error.into()),
+            }
+            later = later_generation(peers, metadata.generation(), registration, &others).await?;
+        }
+        for other in &others {
+            match ask(peers, other, &request, REGISTER_TIMEOUT).await {
+                Ok((_, ControlReply::Registered { .. })) => return Ok(()),
+                Ok((_, ControlReply::Refused(reason))) => return Err(ClusterError::Refused(reason)),
+                _ => {}
+            }
+        }
+        if later.is_some() {
+            tokio::time::sleep(JOIN_PAUSE.0).await;
+        }
+    }
+}
+
+/// The peer addresses of all other nodes that are known.
+fn others(metadata: &MetadataGroup, registration: &Registration, seeds: &[HostPort]) -> BTreeSet<HostPort> {
+    let state = metadata.state();
+    let known = state.nodes.values().filter(|node| node.name != registration.name).map(|node| node.peer.clone());
+    known.chain(seeds.iter().filter(|seed| **seed != registration.peer).cloned()).collect()
+}
+
+/// Asks all peers for the last metadata log entry that this node, number `no`, has acknowledged to them. If its log on
+/// disk is shorter, it must not vote: its data directory was restored from a backup.
+pub(crate) async fn confirmed(
+    peers: &Peers,
+    metadata: &MetadataGroup,
+    registration: &Registration,
+    seeds: &[HostPort],
+    no: NodeNo,
+) -> u64 {
+    let others = others(metadata, registration, seeds);
+    let request = ControlRequest::Recall { no };
+    let asked = others.iter().map(|other| ask(peers, other, &request, RECALL_TIMEOUT));
+    let answers = join_all(asked).await.into_iter().map(|answer| match answer {
+        Ok((_, ControlReply::Recalled { confirmed })) => confirmed,
+        // Unreachable, or a version that does not know this request.
+        _ => 0,
+    });
+    answers.max().unwrap_or(0)
+}
+
+/// Checks that the others belong to this node's cluster.
+///
+/// # Errors
+/// If one of them does not: the seeds are those of another cluster.
+pub(crate) async fn ensure_one_cluster(
+    peers: &Peers,
+    metadata: &MetadataGroup,
+    registration: &Registration,
+    seeds: &[HostPort],
+) -> Result<(), ClusterError> {
+    let others = others(metadata, registration, seeds);
+    later_generation(peers, metadata.generation(), registration, &others).await.map(drop)
+}
+
+/// Asks all others at once for their generation of the metadata group. Returns the latest one, if it is later than this
+/// node's.
+async fn later_generation(
+    peers: &Peers,
+    mine: Generation,
+    registration: &Registration,
+    others: &BTreeSet<HostPort>,
+) -> Result<Option<Generation>, ClusterError> {
+    let asked = others
+        .iter()
+        .map(|other| async move { (other, ask(peers, other, &ControlRequest::Describe, REGISTER_TIMEOUT).await) });
+    let mut latest = None;
+    let mut hopeless = None;
+    let mut reached = false;
+    for (other, answer) in join_all(asked).await {
+        match answer {
+            Ok((_, ControlReply::Description { cluster, generation, .. })) => {
+                if registration.cluster.is_some_and(|own| own != cluster) {
+                    let reason = format!(
+                        "it is a node of cluster {}; this node's data directory is one of cluster {}",
+                        hex(&cluster),
+                        hex(&registration.cluster.unwrap_or_default())
+                    );
+                    return Err(ClusterError::NotOurCluster { at: other.clone(), reason });
+                }
+                reached = true;
+                latest = latest.max((generation > mine).then_some(generation));
+            }
+            // Anything may answer at the old address of a node that is gone, so only errors that prove a Larder node
+            // count.
+            Err(error @ (HandshakeError::Secret | HandshakeError::Version(_))) => {
+                hopeless = Some(ClusterError::NotOurCluster { at: other.clone(), reason: error.to_string() });
+            }
+            _ => {}
+        }
+    }
+    match hopeless {
+        Some(hopeless) if !reached => Err(hopeless),
+        _ => Ok(latest),
+    }
+}
+
+/// Waits until the local metadata state satisfies `is_wanted`.
+pub(crate) async fn until_state(
+    metadata: &MetadataGroup,
+    is_wanted: impl Fn(&MetadataState) -> bool,
+) -> Arc<MetadataState> {
+    let mut states = metadata.subscribe();
+    loop {
+        let state = Arc::clone(&states.borrow_and_update());
+        if is_wanted(&state) {
+            return state;
+        }
+        if states.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The handshake keys that nodes use if no cluster secret is configured.
+//!
+//! A process that passes the handshake on the peer port can read and change all data. So if clients have to log in, a
+//! node has to know a password of the user `default` to get in. Members also know the cluster's hash seed, by which
+//! they get back in after the password was changed in their absence.
+
+use crate::metadata::MetadataState;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::NodeNo;
+use larder_peer::{NO_KEY, password_key};
+
+/// The keys that node `me` proves and accepts, in the order in which it tries them. `own` is the digest of the password
+/// that it was started with. `None` as long as `state` is from before the node has joined.
+pub(crate) fn link_keys(state: &MetadataState, me: NodeNo, own: Option<&str>) -> Option<Vec<Vec<u8>>> {
+    let cluster = state.cluster.as_ref().filter(|_| state.nodes.contains_key(&me))?;
+    // The node's own password is valid even before the cluster has recorded it.
+    let unrecorded = own.filter(|own| state.users.password.configured.get(&me).is_none_or(|known| known != own));
+    let mut passwords = state.users.default_passwords().or_else(|| unrecorded.map(|own| vec![own.to_owned()]));
+    if let Some(passwords) = &mut passwords {
+        passwords.sort_by(|one, other| (Some(&one[..]) != own, one).cmp(&(Some(&other[..]) != own, other)));
+        passwords.dedup();
+    }
+    let is_open = passwords.is_none() || state.level < FeatureLevel::ACCESS_CHANGES;
+    let passwords = passwords.into_iter().flatten().map(|digest| password_key(&digest));
+    let member = [b"member:", &cluster.settings.hash_seed[..]].concat();
+    Some(is_open.then_some(NO_KEY).into_iter().chain(passwords).chain([member]).collect())
+}

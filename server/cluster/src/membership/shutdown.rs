@@ -1,0 +1,160 @@
+//! Clean shutdown: the node acquires the stop permit from the metadata group, then transfers its leaderships.
+
+use crate::metadata::{MetadataCommand, NodeRecord};
+use crate::node::ClusterNode;
+use crate::rpc::control::{ControlReply, ControlRequest};
+use futures::future::join_all;
+use larder_base::ids::NodeNo;
+use larder_base::topology::NodeState;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// Minimum time allowed for each step of a shutdown, even past the grace period.
+const ASK_MIN: Duration = Duration::from_secs(1);
+
+impl ClusterNode {
+    /// Acquires the stop permit, then transfers leaderships, within `grace` in total. Logs what it waits for. `saves`
+    /// is set if this node writes a checkpoint before it exits. Returns whether all other nodes are shutting down, too.
+    pub async fn prepare_stop(&self, grace: Duration, saves: bool) -> bool {
+        if self.stopping.swap(true, Ordering::AcqRel) {
+            return false;
+        }
+        // If the caller drops this future while it waits for permission, it may call again later.
+        let mut waiting = StoppingGuard(Some(&self.stopping));
+        let deadline = Instant::now() + grace;
+        let mut told = String::new();
+        loop {
+            let state = self.metadata.state();
+            let alone = !state
+                .nodes
+                .values()
+                .any(|node| node.no != self.no() && !matches!(node.state, NodeState::Down | NodeState::Left));
+            let left = state.nodes.get(&self.no()).is_none_or(|node| node.state == NodeState::Left);
+            if alone || left || self.addresses.removal_reason().is_some() {
+                return false;
+            }
+            // A restarted node may be connected before the metadata group has recorded that its replicas are lost.
+            let is_here = |node: &NodeRecord| {
+                self.peers.start_of(node.no).is_some_and(|(incarnation, _)| incarnation == node.incarnation)
+            };
+            let others = state.nodes.values().filter(|node| node.no != self.no());
+            let unavailable: BTreeSet<NodeNo> =
+                others.filter(|node| !is_here(node) || !state.is_settled(node.no)).map(|node| node.no).collect();
+            let asking = async {
+                // If this shutdown cost the metadata group its quorum, no node could register again.
+                if self.metadata_needs_this_node() {
+                    return Err("the metadata group would lose its majority".to_owned());
+                }
+                let leave = MetadataCommand::AcquireStop { replica: self.member.me, unavailable };
+                self.metadata.propose(leave).await.map_err(|error| error.to_string())
+            };
+            // A metadata group without a quorum is slow to fail, but the grace period must be respected.
+            let until = deadline.max(Instant::now() + ASK_MIN);
+            let asked = tokio::select! {
+                asked = tokio::time::timeout_at(until.into(), asking) => asked.ok(),
+                // The nodes that would answer may have stopped meanwhile.
+                () = self.until_cluster_stops(saves) => None,
+            };
+            match asked {
+                Some(Ok(_)) => break,
+                Some(Err(reason)) if reason != told => {
+                    tracing::warn!(reason, "waiting for the stop permit");
+                    told = reason;
+                }
+                Some(Err(_)) | None => {}
+            }
+            if self.is_cluster_stopping(saves).await {
+                tracing::info!("the whole cluster is being stopped: not waiting for the stop permit");
+                waiting.0 = None;
+                return true;
+            }
+            if Instant::now() >= deadline {
+                tracing::warn!("stopping without permission: the grace period is over");
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        waiting.0 = None;
+        tracing::info!("handing leaderships over");
+        let handing = async {
+            while !self.member.replicas.hand_over().await {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        // An endless script that has written data blocks the transfer indefinitely.
+        let until = deadline.max(Instant::now() + ASK_MIN);
+        let handed = tokio::select! {
+            handed = tokio::time::timeout_at(until.into(), handing) => handed,
+            // The other nodes saw this one shutting down, too, and did not wait for it.
+            () = self.until_cluster_stops(saves) => {
+                tracing::info!("the whole cluster is being stopped: leaderships are not transferred");
+                return true;
+            }
+        };
+        if handed.is_err() {
+            tracing::warn!("some leaderships were not handed over in time: the other nodes elect new leaders");
+        }
+        if self.metadata.leads() {
+            let heir =
+                self.metadata.members().0.into_iter().find(|no| *no != self.no() && self.peers.is_connected(*no));
+            if let Some(heir) = heir {
+                let _ = self.metadata.transfer_leadership(heir).await;
+            }
+        }
+        false
+    }
+
+    /// Cancels the shutdown.
+    pub fn cancel_shutdown(&self) {
+        self.stopping.store(false, Ordering::Release);
+    }
+
+    /// Releases the stop permit after a cancelled shutdown. Until then no other node can get it, and leaderships are
+    /// not balanced.
+    pub async fn release_stop_permit(self: std::sync::Arc<Self>) {
+        let release = MetadataCommand::ReleaseStop { no: self.no(), incarnation: Some(self.member.me.incarnation) };
+        while self.metadata.propose(release.clone()).await.is_err() {
+            tokio::time::sleep(ASK_MIN).await;
+        }
+    }
+
+    async fn until_cluster_stops(&self, saves: bool) {
+        loop {
+            tokio::time::sleep(ASK_MIN / 2).await;
+            if self.is_cluster_stopping(saves).await {
+                return;
+            }
+        }
+    }
+
+    /// Whether all reachable peers are shutting down, too. If none is reachable, this node may hold the last replicas:
+    /// it waits for the others unless it writes a checkpoint.
+    async fn is_cluster_stopping(&self, saves: bool) -> bool {
+        let state = self.metadata.state();
+        // A drained node holds no data, and may keep running indefinitely.
+        let counts = |no: &NodeNo| state.nodes.get(no).is_some_and(|node| node.state != NodeState::Left);
+        let others: Vec<NodeNo> = self.peers.connected().into_iter().filter(counts).collect();
+        let asked = others.iter().map(|no| self.ask(*no, &ControlRequest::IsStopping, ASK_MIN));
+        let answers = join_all(asked).await;
+        if others.is_empty() { saves } else { answers.iter().all(|answer| *answer == Some(ControlReply::Accepted)) }
+    }
+
+    /// Whether the reachable metadata voters would lose their majority without this node.
+    fn metadata_needs_this_node(&self) -> bool {
+        let (voters, _) = self.metadata.members();
+        let others = voters.iter().filter(|no| **no != self.no() && self.is_responsive(**no)).count();
+        voters.contains(&self.no()) && 2 * others <= voters.len()
+    }
+}
+
+/// Clears the flag on drop, unless disarmed.
+struct StoppingGuard<'a>(Option<&'a AtomicBool>);
+
+impl Drop for StoppingGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(flag) = self.0 {
+            flag.store(false, Ordering::Release);
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! Node startup: a node founds a cluster, joins one, or rejoins its own.
+//!
+//! ```text
+//! member:   open metadata -> discover peers (returning) -> answer peers -> register -> follow
+//! new node: join, or found (founding) -> open metadata -> answer peers -> follow
+//! ```
+//! The node serves nothing before the last step.
+
+use super::addresses::{MemberAddress, MemberAddresses, PeerLinks};
+use super::bootstrap::ClusterlessService;
+use super::discovery::Discovery;
+use super::identity::{ClusterMembership, DataDir, DataDirError};
+use super::join::{confirmed, ensure_one_cluster, join, register, until_state};
+use super::link_keys::link_keys;
+use super::startup_status::Stage;
+use crate::health::stats;
+use crate::member::{Member, MemberDependencies};
+use crate::metadata::{MetadataCommand, MetadataGroup, MetadataState, MetadataTiming, Registration, Settings};
+use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataLink, hex};
+use crate::recovery::inspection::{Inspection, OpenParams};
+use crate::replicas::manager::Spawn;
+use crate::rpc::dispatcher::PeerDispatcher;
+use larder_base::env::Env;
+use larder_base::ids::{NodeNo, ReplicaId};
+use larder_base::libraries::Libraries;
+use larder_base::topology::NodeState;
+use larder_base::users::Users;
+use larder_peer::{PeerIdentity, PeerService, Peers};
+use larder_persist::checkpoint::Metadata;
+use parking_lot::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use tokio::net::TcpListener;
+
+/// How the node gets into its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StartKind {
+    /// It was a member when it was stopped.
+    Member,
+    /// It founds the cluster.
+    Founder,
+    /// It has just joined the cluster.
+    Joined,
+}
+
+/// A node that has not joined or registered yet.
+struct Startup {
+    config: ClusterConfig,
+    registration: Registration,
+    peers: Arc<Peers>,
+}
+
+impl ClusterNode {
+    /// Starts a node: it founds a cluster, joins one or comes back to its own. Peers connect to `listeners`. Returns
+    /// once the node's incarnation is registered; before that it must not serve anything.
+    ///
+    /// # Errors
+    /// If the cluster refuses the node, or the data directory fails. A peer that is unreachable is not an error: it is
+    /// asked again.
+    pub async fn start(config: ClusterConfig, listeners: Vec<TcpListener>) -> Result<Arc<Self>, ClusterError> {
+        let waiting = Arc::clone(&config.waiting);
+        tokio::select! {
+            started = Startup::start_node(config, listeners) => started,
+            () = waiting.log_status() => unreachable!("the status is logged until the node has started"),
+        }
+    }
+}
+
+impl Startup {
+    async fn start_node(config: ClusterConfig, listeners: Vec<TcpListener>) -> Result<Arc<ClusterNode>, ClusterError> {
+        let identity = config.data_dir.identity().clone();
+        let mut who = PeerIdentity {
+            cluster: identity.membership.map_or_else(String::new, |membership| hex(&membership.cluster)),
+            no: identity.membership.map_or(NodeNo(0), |membership| membership.no),
+            name: identity.name,
+            incarnation: identity.incarnation,
+            version: env!("CARGO_PKG_VERSION").into(),
+            process: u64::from_le_bytes(random()?),
+        };
+        let cluster = identity.membership.map(|membership| membership.cluster);
+        let disk = Inspection::take(config.data_dir.path(), cluster, who.process, identity.incarnation)?;
+        let registration = Registration {
+            cluster,
+            resumes: disk.resumes(),
+            name: identity.name,
+            incarnation: identity.incarnation,
+            token: who.process,
+            client: config.client.clone(),
+            cluster_address: config.cluster.clone(),
+            peer: config.peer.clone(),
+            weight: config.weight,
+            zone: config.zone.clone(),
+            version: who.version.clone(),
+        };
+        let peers = Peers::new(config.secret.clone(), who.clone());
+        peers.set_certificates(config.certificates.clone());
+        config.waiting.set_peers(&peers);
+        for listener in listeners {
+            tokio::spawn(Arc::clone(&peers).listen(listener));
+        }
+        let mut starting = Self { config, registration, peers };
+        let (origin, membership) = starting.find_cluster(identity.membership).await?;
+        who.cluster = hex(&membership.cluster);
+        who.no = membership.no;
+        starting.peers.set_me(who);
+        let metadata = starting.open_metadata(origin, membership.no).await?;
+        let states = metadata.subscribe();
+        starting.peers.set_cluster_keys(Box::new(move |own| link_keys(&states.borrow(), membership.no, own)));
+        starting.config.waiting.set_metadata(&metadata);
+        let (gate, returning) = starting.connect_and_register(origin, membership, &metadata).await?;
+        starting.config.waiting.enter(Stage::Following);
+        starting.complete((origin, disk), membership, metadata, &gate, returning).await
+    }
+
+    /// The cluster that the node belongs to: its own, one that admits it, or a new one.
+    async fn find_cluster(
+        &self,
+        own: Option<ClusterMembership>,
+    ) -> Result<(StartKind, ClusterMembership), ClusterError> {
+        if let Some(membership) = own {
+            return Ok((StartKind::Member, membership));
+        }
+        let ClusterConfig { join: seeds, waiting, .. } = &self.config;
+        let newcomer = Arc::new(ClusterlessService::default());
+        let joined = match seeds.is_empty() {
+            true => None,
+            false => {
+                self.peers.set_service(Arc::clone(&newcomer) as Arc<dyn PeerService>);
+                join(&self.peers, seeds, &self.registration, waiting, &newcomer).await?
+            }
+        };
+        Ok(match joined {
+            Some(membership) => (StartKind::Joined, membership),
+            None => (StartKind::Founder, ClusterMembership { cluster: random()?, no: NodeNo(1) }),
+        })
+    }
+
+    async fn open_metadata(&mut self, origin: StartKind, me: NodeNo) -> Result<MetadataGroup, ClusterError> {
+        let path = self.config.data_dir.path();
+        match origin {
+            StartKind::Member if !MetadataGroup::is_in(path) => {
+                return Err(DataDirError::MetadataMissing { path: path.to_owned() }.into());
+            }
+            StartKind::Member => {}
+            // Remove the leftovers of an earlier start that ended before the node had joined. That start acknowledged
+            // nothing.
+            StartKind::Founder | StartKind::Joined => MetadataGroup::forget(path)?,
+        }
+        let link = Arc::new(MetadataLink(Arc::clone(&self.peers)));
+        Ok(MetadataGroup::open(path, me, link, MetadataTiming::default()).await?)
+    }
+
+    /// Starts to answer other nodes, and registers this start.
+    async fn connect_and_register(
+        &mut self,
+        origin: StartKind,
+        membership: ClusterMembership,
+        metadata: &MetadataGroup,
+    ) -> Result<(Arc<PeerDispatcher>, Arc<Discovery>), ClusterError> {
+        let Self { config, registration, peers } = self;
+        let addresses = Arc::new(MemberAddresses::new(peers, metadata));
+        let incarnation = registration.incarnation;
+        let place = MemberAddress { no: membership.no, incarnation, peer: config.peer.clone() };
+        let returning = Arc::new(Discovery::new(peers, metadata, &addresses, place, &config.join));
+        match origin {
+            // Must happen before any peer can reach this node, and after the metadata file was created, since a member
+            // without that file is refused.
+            StartKind::Joined => config.data_dir.set_membership(Some(membership))?,
+            StartKind::Founder => {}
+            // Check for a rolled-back disk before this node answers any peer.
+            StartKind::Member => {
+                let confirmed = confirmed(peers, metadata, registration, &config.join, membership.no);
+                let (confirmed, asked) = futures::join!(confirmed, returning.discover());
+                asked?;
+                let last = metadata.opened_at();
+                if last < confirmed {
+                    // The answer may concern a node with the same number in another cluster.
+                    ensure_one_cluster(peers, metadata, registration, &config.join).await?;
+                    let path = config.data_dir.path().to_owned();
+                    return Err(DataDirError::MetadataOutdated { path, last, confirmed }.into());
+                }
+            }
+        }
+        config.waiting.set_member(config.client.clone(), &returning);
+        let gate = Arc::new(PeerDispatcher {
+            metadata: metadata.clone(),
+            peers: Arc::clone(peers),
+            addresses: Arc::clone(&addresses),
+            node: OnceLock::new(),
+        });
+        if origin == StartKind::Founder {
+            let settings = Settings { partitions: config.partitions, replicas: config.replicas, hash_seed: random()? };
+            metadata.bootstrap(membership.cluster, settings).await?;
+            config.data_dir.set_membership(Some(membership))?;
+            // Before any other node can register, so that this one gets number 1.
+            metadata.propose(MetadataCommand::RegisterNode(registration.clone())).await?;
+        }
+        peers.set_service(Arc::clone(&gate) as Arc<dyn PeerService>);
+        addresses.link();
+        if origin == StartKind::Member {
+            config.waiting.enter(Stage::Registering);
+            tokio::select! {
+                registered = register(peers, metadata, registration, &config.join) => registered?,
+                // The others have to learn where this node is now, or there may be no majority that could register it.
+                error = returning.discover_until_refused() => return Err(error),
+            }
+        }
+        Ok((gate, returning))
+    }
+
+    /// Builds the complete node as soon as the cluster's settings are known.
+    async fn complete(
+        self,
+        (origin, disk): (StartKind, Inspection),
+        membership: ClusterMembership,
+        metadata: MetadataGroup,
+        gate: &PeerDispatcher,
+        returning: Arc<Discovery>,
+    ) -> Result<Arc<ClusterNode>, ClusterError> {
+        let Self { config, registration, peers } = self;
+        let me = ReplicaId { node: membership.no, incarnation: registration.incarnation };
+        // Once it has this registration, the local metadata state has everything committed during the node's absence,
+        // such as user changes.
+        let is_registered = |state: &MetadataState| {
+            state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
+        };
+        let state = until_state(&metadata, is_registered).await;
+        let is_alone = !state
+            .nodes
+            .values()
+            .any(|node| node.no != me.node && !matches!(node.state, NodeState::Down | NodeState::Left));
+        let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
+        let kept = tokio::task::spawn_blocking(move || {
+            disk.open(OpenParams { state: &state, me, is_alone, log, env: Env::default(), progress })
+        });
+        let (kept, wal) = kept.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??;
+        if let Some(adopted) = kept.adopted_metadata() {
+            adopt(&metadata, adopted).await?;
+        }
+        let cores =
+            config.cores.into_iter().map(|core| Box::new(move |task| drop(core.spawn(task))) as Spawn).collect();
+        let member = Member::new(
+            me,
+            MemberDependencies {
+                env: Env::default(),
+                metadata: Arc::new(metadata.clone()),
+                links: Arc::clone(&returning.addresses) as Arc<dyn PeerLinks>,
+                forwarder: Arc::new(Arc::clone(&peers)),
+                rpc: Arc::new(GroupLink(Arc::clone(&peers))),
+                cores,
+                machine_bytes: config.machine_bytes,
+            },
+        );
+        let member = member.expect("a registered node has a cluster");
+        if let Some(wal) = &wal {
+            member.room.watch_disk(wal.full_flag());
+            member.room.set_logs_alone(is_alone);
+        }
+        member.replicas.set_kept(Arc::new(kept), wal);
+        let node = Arc::new(ClusterNode {
+            member: Arc::clone(&member),
+            peers,
+            metadata,
+            cluster: membership.cluster,
+            forward: OnceLock::new(),
+            rejoin: OnceLock::new(),
+            stopping: AtomicBool::new(false),
+            addresses: Arc::clone(&returning.addresses),
+            is_new: AtomicBool::new(origin == StartKind::Joined),
+            was_ready: AtomicBool::new(false),
+            in_force: Default::default(),
+            data_dir: config.data_dir.path().to_owned(),
+        });
+        let _ = gate.node.set(Arc::clone(&node));
+        // Leaked on purpose: the data directory stays locked as long as the process lives.
+        let data_dir: &'static Mutex<DataDir> = Box::leak(Box::new(Mutex::new(config.data_dir)));
+        member.run(|| data_dir.lock().take_number().map_err(|error| error.to_string()));
+        tokio::spawn(stop_on_divergence(member));
+        tokio::spawn(stats::run(Arc::clone(&node)));
+        tokio::spawn(Arc::clone(&node).until_ready());
+        tokio::spawn(returning.poll_peers());
+        Ok(node)
+    }
+}
+
+/// Imports the functions and users of another cluster's checkpoint that this cluster started from, unless it has its
+/// own by now.
+async fn adopt(metadata: &MetadataGroup, Metadata { libraries, users }: Metadata) -> Result<(), ClusterError> {
+    if metadata.state().libraries.is_default() && !libraries.is_default() {
+        metadata.propose(MetadataCommand::SetLibraries(Libraries { version: 1, ..libraries })).await?;
+    }
+    if metadata.state().users.is_default() && !users.is_pristine() {
+        metadata.propose(MetadataCommand::SetUsers(Users { version: 1, ..users })).await?;
+        until_state(metadata, |state| !state.users.is_default()).await;
+    }
+    Ok(())
+}
+
+/// Ends the process if a group lacks entries that are committed here.
+async fn stop_on_divergence(member: Arc<Member>) {
+    let partition = member.replicas.diverged().wait().await.0;
+    tracing::error!(
+        partition,
+        "this node has committed writes that the partition's leader lacks, as after another node's disk was rolled back: stopping. \
+         Its files are unchanged; copy them, then empty the data directory to join as a new node"
+    );
+    #[expect(clippy::disallowed_methods, reason = "a clean shutdown would replace the checkpoint")]
+    std::process::exit(1);
+}
+
+fn random<const N: usize>() -> Result<[u8; N], ClusterError> {
+    let mut bytes = [0; N];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+        .map_err(|error| ClusterError::Random(error.into()))?;
+    Ok(bytes)
+}

@@ -1,0 +1,296 @@
+//! The metadata state: the cluster, its nodes, and the placement of partitions.
+
+use super::settings::Declarations;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId, ReplicaId};
+use larder_base::libraries::Libraries;
+use larder_base::map_epoch::KeyPlan;
+use larder_base::topology::{HostPort, NodeState};
+use larder_base::users::Users;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+use std::collections::BTreeMap;
+
+/// A cluster's id, chosen at random when the cluster is created.
+pub type ClusterId = [u8; 20];
+
+/// The replicated state of the metadata group. Only [`MetadataCommand`](super::MetadataCommand)s change it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MetadataState {
+    /// Set once, by the first command.
+    pub cluster: Option<Cluster>,
+    /// The nodes by number. A node that has left stays here until it is forgotten or returns under a new number.
+    pub nodes: BTreeMap<NodeNo, NodeRecord>,
+    /// The highest incarnations of nodes that are not in `nodes` any more, since their data directories may come back.
+    #[serde(with = "departed")]
+    pub departed: BTreeMap<NodeName, Incarnation>,
+    pub partitions: Vec<PartitionRecord>,
+    /// Grows with every change that a client or another node can see.
+    pub epoch: u64,
+    /// Grows with every new target.
+    pub target_epoch: u64,
+    /// The node that has permission to stop, with its incarnation. It keeps the permit until it is back.
+    pub stop_permit: Option<ReplicaId>,
+    /// The last number given to a node.
+    pub last_node: NodeNo,
+    /// The feature level that all nodes support.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub level: FeatureLevel,
+    #[serde(default, skip_serializing_if = "KeyPlan::is_default")]
+    pub keys: KeyPlan,
+    /// The function libraries.
+    #[serde(default, skip_serializing_if = "Libraries::is_default")]
+    pub libraries: Libraries,
+    /// The ACL users.
+    #[serde(default, skip_serializing_if = "Users::is_default")]
+    pub users: Users,
+    /// The settings that all nodes share, by name. For one that is not here, each node uses its own value.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shared_settings: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Declarations::is_default")]
+    pub declarations: Declarations,
+    #[serde(default, skip_serializing_if = "LastChanges::is_default")]
+    pub last_changes: LastChanges,
+}
+
+/// The number of entries in the last change of the libraries and of the users. It distinguishes a retry of that change
+/// from a concurrent change that is a subset of it, whose proposer would assume different contents for this version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LastChanges {
+    pub libraries: usize,
+    pub users: usize,
+}
+
+impl LastChanges {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// What is fixed, or rarely changed, for the whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    pub id: ClusterId,
+    pub settings: Settings,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Number of partitions.
+    pub partitions: u16,
+    /// Replicas of each partition.
+    pub replicas: u8,
+    /// Secret seed of the hash of keys, which also gives the order in which SCAN visits them.
+    pub hash_seed: [u8; 16],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    pub no: NodeNo,
+    pub name: NodeName,
+    /// The latest incarnation of the node. Replicas of earlier ones are dead, unless they have kept their ids.
+    pub incarnation: Incarnation,
+    /// A random number of the process that registered. It distinguishes a repeated registration from a second process
+    /// with the same data directory.
+    pub token: u64,
+    pub state: NodeState,
+    /// Advertised client address.
+    pub client: HostPort,
+    /// Advertised cluster address.
+    pub cluster: HostPort,
+    /// Advertised peer address.
+    pub peer: HostPort,
+    /// Bytes of memory that the node offers: its weight in placement.
+    pub weight: u64,
+    pub zone: Option<String>,
+    pub version: String,
+    /// The node is being drained because another one came to its address while it was unreachable. If it comes back at
+    /// another address, it stays.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaced: bool,
+    /// The node has been unreachable for so long that its replicas are rebuilt on others. It remains a member, and gets
+    /// its fair share of replicas when it returns.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub away: bool,
+    /// Replicas of the node have kept their ids over its last start, and have not all caught up yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resuming: bool,
+}
+
+/// The log id of a membership within a partition's group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct MembershipId {
+    pub term: u64,
+    pub index: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionRecord {
+    /// The generation of the partition's group. Messages of earlier generations are refused.
+    pub generation: u32,
+    /// The voters of the last membership that was reported as committed, with no change in progress. Empty in a
+    /// generation that has not begun.
+    pub voters: Vec<ReplicaId>,
+    /// The log id of that membership.
+    pub membership: MembershipId,
+    /// Voters that the group may have changed to since. They are recorded before the group gets the order.
+    pub planned: Option<Vec<ReplicaId>>,
+    /// The nodes that should hold replicas.
+    pub target: Vec<NodeNo>,
+    /// How often a new generation began that may lack acknowledged writes.
+    pub losses: u32,
+    /// Replica ids that differ from their node's incarnation: later ones if the node had held the partition before,
+    /// earlier ones if they survived a restart. At most one per node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub renewed: Vec<ReplicaId>,
+    /// The generation has too few voters yet to acknowledge a write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebuilding: bool,
+}
+
+impl PartitionRecord {
+    pub(super) fn new() -> Self {
+        Self {
+            generation: 1,
+            voters: Vec::new(),
+            membership: MembershipId::default(),
+            planned: None,
+            target: Vec::new(),
+            losses: 0,
+            renewed: Vec::new(),
+            rebuilding: false,
+        }
+    }
+
+    /// All replicas that may vote in this generation.
+    pub fn replicas(&self) -> impl Iterator<Item = ReplicaId> {
+        self.voters.iter().chain(self.planned.iter().flatten()).copied()
+    }
+}
+
+impl MetadataState {
+    pub fn partition(&self, partition: PartitionId) -> Option<&PartitionRecord> {
+        self.partitions.get(partition.index())
+    }
+
+    /// Grows with every change of the settings, users or libraries.
+    pub fn revision(&self) -> u64 {
+        self.declarations.version + self.users.version + self.libraries.version
+    }
+
+    /// The latest record of a node with this name.
+    pub fn node_named(&self, name: NodeName) -> Option<&NodeRecord> {
+        self.nodes.values().rev().find(|node| node.name == name)
+    }
+
+    /// Whether every member that has not left and is not dead supports `level`.
+    pub fn all_know(&self, level: FeatureLevel) -> bool {
+        self.too_old_for(level).is_none()
+    }
+
+    /// Returns a member that does not support `level`, if there is one.
+    pub fn too_old_for(&self, level: FeatureLevel) -> Option<&NodeRecord> {
+        let mut members = self.nodes.values().filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
+        members.find(|node| FeatureLevel::of_version(&node.version) < level)
+    }
+
+    /// The id of a node's replica of a partition, whether the replica exists already or not.
+    pub fn replica_on(&self, record: &PartitionRecord, no: NodeNo) -> Option<ReplicaId> {
+        let first = ReplicaId { node: no, incarnation: self.nodes.get(&no)?.incarnation };
+        Some(record.renewed.iter().copied().find(|replica| replica.node == no).unwrap_or(first))
+    }
+
+    /// The last number that a node is known to have allocated from its incarnation sequence, for a start or a replica.
+    pub(super) fn last_number(&self, node: &NodeRecord) -> Incarnation {
+        let renewed = self.partitions.iter().flat_map(|record| &record.renewed);
+        let of_replicas = renewed.filter(|replica| replica.node == node.no).map(|replica| replica.incarnation);
+        of_replicas.chain([node.incarnation]).max().unwrap_or_default()
+    }
+
+    /// Whether a replica can never act again: its node has replaced it, or was declared dead. A node that is merely
+    /// unreachable is not dead.
+    pub fn is_dead(&self, record: &PartitionRecord, replica: ReplicaId) -> bool {
+        match self.nodes.get(&replica.node) {
+            // Only nodes without replicas leave or are forgotten.
+            None => true,
+            Some(node) => {
+                matches!(node.state, NodeState::Down | NodeState::Left)
+                    || self.replica_on(record, replica.node).is_some_and(|current| current > replica)
+            }
+        }
+    }
+
+    /// Whether the live replicas among `voters` are too few ever to form a quorum.
+    pub fn has_lost_quorum(&self, record: &PartitionRecord, voters: &[ReplicaId]) -> bool {
+        let living = voters.iter().filter(|replica| !self.is_dead(record, **replica)).count();
+        living < quorum(voters)
+    }
+
+    /// Whether a partition's group may be unable ever to commit again: a majority of its voters is dead, or of its
+    /// planned voters, whose majority is also needed once the change has begun.
+    pub fn may_be_stuck(&self, record: &PartitionRecord) -> bool {
+        self.has_lost_quorum(record, &record.voters)
+            || record.planned.as_ref().is_some_and(|planned| self.has_lost_quorum(record, planned))
+    }
+
+    /// Whether the node has a replica that votes or may come to vote, or should hold one.
+    pub fn holds_replicas(&self, no: NodeNo) -> bool {
+        let holds = |p: &PartitionRecord| p.target.contains(&no) || p.replicas().any(|replica| replica.node == no);
+        self.partitions.iter().any(holds)
+    }
+
+    /// Whether the node's current replicas vote in every partition assigned to it, and no old replica of it remains.
+    /// False while the node is absent, or its replicas are still resuming.
+    pub fn is_settled(&self, no: NodeNo) -> bool {
+        let is_away = self.nodes.get(&no).is_some_and(|node| node.away || node.resuming);
+        !is_away
+            && self.partitions.iter().all(|record| {
+                let Some(current) = self.replica_on(record, no) else { return true };
+                (!record.target.contains(&no) || record.voters.contains(&current))
+                    && record.replicas().all(|replica| replica.node != no || replica == current)
+            })
+    }
+
+    /// A hash by which states can be compared.
+    pub fn digest(&self) -> u64 {
+        SipHasher13::new().hash(&self.encode())
+    }
+
+    /// Encodes the state: one byte for the feature level that it needs, then JSON.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![self.level.0];
+        serde_json::to_writer(&mut bytes, self).expect("a state is maps, numbers and texts, which JSON can write");
+        bytes
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let Some((&level, json)) = bytes.split_first() else { return Err("empty metadata state".to_owned()) };
+        if !(FeatureLevel::FIRST..=FeatureLevel::NEWEST).contains(&FeatureLevel(level)) {
+            return Err(format!(
+                "the metadata state is of feature level {level}, this program knows levels up to {}: start a later \
+                 version of Larder",
+                FeatureLevel::NEWEST
+            ));
+        }
+        serde_json::from_slice(json).map_err(|error| error.to_string())
+    }
+}
+
+/// The number of `voters` that make a majority.
+pub(super) fn quorum(voters: &[ReplicaId]) -> usize {
+    voters.len() / 2 + 1
+}
+
+/// The map is written as pairs, since JSON only allows texts as keys and names are bytes.
+mod departed {
+    use super::*;
+    use serde::{Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(map: &BTreeMap<NodeName, Incarnation>, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_seq(map)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<BTreeMap<NodeName, Incarnation>, D::Error> {
+        Ok(Vec::<(NodeName, Incarnation)>::deserialize(d)?.into_iter().collect())
+    }
+}

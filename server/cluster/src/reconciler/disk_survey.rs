@@ -1,0 +1,198 @@
+//! Chooses the node that restarts a partition with no replica left: the one with the most recent state on disk, if any.
+//! That node also takes precedence over live replicas with older state.
+//!
+//! An older state must not win over a newer one, so every node that should hold a replica is asked, unless it has long
+//! been unreachable. With a write-ahead log, the node is waited for even then if it may have writes that the other
+//! disks lack.
+
+use super::{ReconcilerNode, current_replica, is_here};
+use crate::metadata::{MetadataError, MetadataState, PartitionRecord};
+use crate::replicas::orders::{Order, OrderKind, OrderReply};
+use futures::future::{Either, join_all, select};
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_base::planted::{Bug, planted};
+use larder_base::topology::NodeState;
+use larder_persist::checkpoint::Position;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long nodes may take to answer. A node that is still reading its disk says so immediately.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The partition state on the nodes' disks.
+#[derive(Default)]
+pub(super) struct DiskSurvey {
+    /// Whether all required nodes have answered.
+    is_complete: bool,
+    latest: BTreeMap<PartitionId, (Position, NodeNo)>,
+    /// Replicas whose disks have all that they have acknowledged.
+    logs: BTreeSet<(PartitionId, NodeNo, u32)>,
+    /// Replicas whose state on disk has no gap up to their end, or up to their last sync.
+    unbroken: BTreeSet<(PartitionId, NodeNo, u32)>,
+}
+
+/// Whether a partition without voters had any before.
+fn had_replicas(record: &PartitionRecord) -> bool {
+    record.voters.is_empty() && record.generation > 1
+}
+
+/// Whether acknowledged writes of a partition may exist only on disk: a majority of its replicas is dead, or all others
+/// have long been unreachable.
+pub(super) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, record: &PartitionRecord) -> bool {
+    let is_dead = |replica: &ReplicaId| state.is_dead(record, *replica);
+    let most_are_dead =
+        |voters: &Vec<ReplicaId>| voters.iter().filter(|replica| is_dead(replica)).count() > voters.len() / 2;
+    let is_out = |replica: &ReplicaId| is_dead(replica) || node.away().is_long_absent(node, replica.node);
+    let none_is_left = state.has_lost_quorum(record, &record.voters) && record.voters.iter().all(is_out);
+    let may_lack = most_are_dead(&record.voters) || record.planned.as_ref().is_some_and(most_are_dead);
+    !record.voters.is_empty() && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
+}
+
+/// Whether a majority of the current and of the planned voters still has everything it acknowledged: in memory, or on a
+/// disk listed in `disks`.
+fn has_majority<N: ReconcilerNode>(
+    node: &N,
+    state: &MetadataState,
+    (partition, record): (u16, &PartitionRecord),
+    disks: &BTreeSet<(PartitionId, NodeNo, u32)>,
+) -> bool {
+    let has_all = |replica: &&ReplicaId| match state.is_dead(record, **replica) {
+        true => disks.contains(&(PartitionId(partition), replica.node, record.generation)),
+        false => is_here(node, replica.node),
+    };
+    let has_most = |voters: &Vec<ReplicaId>| voters.iter().filter(has_all).count() > voters.len() / 2;
+    has_most(&record.voters) && record.planned.as_ref().is_none_or(has_most)
+}
+
+fn is_member(state: &MetadataState, no: NodeNo) -> bool {
+    state.nodes.get(&no).is_some_and(|node| !matches!(node.state, NodeState::Down | NodeState::Left))
+}
+
+impl DiskSurvey {
+    /// Queries the nodes' disks, if any partition requires it.
+    pub(super) async fn query<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<Self, MetadataError> {
+        let mut homes = Self { is_complete: true, ..Self::default() };
+        let concerned = |record: &&PartitionRecord| had_replicas(record) || needs_disks(&**node, state, record);
+        if state.level < FeatureLevel::SAVED_ITEMS || !state.partitions.iter().any(|record| concerned(&record)) {
+            return Ok(homes);
+        }
+        let awaited =
+            |no: &NodeNo| is_member(state, *no) && !is_here(&**node, *no) && !node.away().is_long_absent(&**node, *no);
+        let concerned = state.partitions.iter().filter(concerned);
+        // A node that has been away for long is no target any more, but may have held a replica until the others
+        // stopped.
+        let holders = |record: &PartitionRecord| {
+            record.target.iter().copied().chain(record.replicas().map(|replica| replica.node)).collect::<Vec<_>>()
+        };
+        if concerned.flat_map(holders).any(|no| awaited(&no)) {
+            homes.is_complete = false;
+            return Ok(homes);
+        }
+        let metadata_term = node.confirm_leadership().await?;
+        let members = state.nodes.values().filter(|one| !matches!(one.state, NodeState::Down | NodeState::Left));
+        let asked = members.filter(|one| is_here(&**node, one.no)).map(|one| {
+            let order =
+                Order { partition: PartitionId(0), generation: 0, metadata_term, kind: OrderKind::DiskPositions };
+            async move { (one.no, node.send_order(one.no, order).await) }
+        });
+        let Either::Left((answers, _)) = select(pin!(join_all(asked)), pin!((node.env().sleep)(ASK_TIMEOUT))).await
+        else {
+            homes.is_complete = false;
+            return Ok(homes);
+        };
+        for (no, answer) in answers {
+            let OrderReply::DiskPositions(Some(positions)) = answer else {
+                homes.is_complete = false;
+                continue;
+            };
+            // State stored during the generation that is about to start cannot be its initial state.
+            let is_earlier = |(partition, position): &(PartitionId, Position)| {
+                let is_over = |record: &PartitionRecord| !record.voters.is_empty();
+                state.partition(*partition).is_some_and(|one| position.generation < one.generation || is_over(one))
+            };
+            for (partition, position) in &positions {
+                // A sole voter that ended before it had loaded its items still has the last state of the generation
+                // before.
+                let is_sole = |record: &&PartitionRecord| matches!(record.voters[..], [only] if only.node == no);
+                let own =
+                    state.partition(*partition).filter(is_sole).filter(|_| position.is_final || position.is_logged);
+                let replica = (*partition, no, own.map_or(position.generation, |record| record.generation));
+                homes.logs.extend((position.is_final || position.is_logged).then_some(replica));
+                homes.unbroken.extend((!position.has_gap).then_some(replica));
+            }
+            for (partition, position) in positions.into_iter().filter(is_earlier) {
+                let latest = homes.latest.entry(partition).or_insert((position, no));
+                if !planted(Bug::OlderDiskWins) {
+                    *latest = (*latest).max((position, no));
+                }
+            }
+        }
+        Ok(homes)
+    }
+
+    /// Whether a partition that has lost its majority still has every acknowledged write: all its nodes shut down
+    /// cleanly, or a majority is alive or has a complete WAL. `None` if not known yet.
+    pub(super) fn has_all<N: ReconcilerNode>(
+        &self,
+        node: &N,
+        state: &MetadataState,
+        partition: u16,
+        record: &PartitionRecord,
+    ) -> Option<bool> {
+        if state.level < FeatureLevel::SAVED_ITEMS || !needs_disks(node, state, record) {
+            return Some(false);
+        }
+        self.is_complete.then(|| has_majority(node, state, (partition, record), &self.logs))
+    }
+
+    /// An unreachable node whose disk may have acknowledged writes of a partition that no other disk has. A replica
+    /// that has just received a snapshot may vote before it has checkpointed it, so a majority of the voters is not
+    /// always a majority of the disks.
+    pub(super) fn awaited_node<N: ReconcilerNode>(
+        &self,
+        node: &N,
+        state: &MetadataState,
+        partition: u16,
+        record: &PartitionRecord,
+    ) -> Option<NodeNo> {
+        let may_lack = state.level >= FeatureLevel::SAVED_ITEMS
+            && node.has_wal()
+            && needs_disks(node, state, record)
+            && !planted(Bug::LateDiskIsMissed)
+            && !(self.is_complete && has_majority(node, state, (partition, record), &self.unbroken));
+        let mut nodes = record.replicas().map(|replica| replica.node);
+        nodes.find(|no| may_lack && is_member(state, *no) && !is_here(node, *no))
+    }
+
+    /// Whether all required nodes have answered.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// The last entry of the partition's current generation that any disk has.
+    pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
+        let (position, _) = self.latest.get(&PartitionId(partition))?;
+        (position.generation >= record.generation).then_some(position.applied)
+    }
+
+    /// The first replica for a partition without voters. `None` if not known yet.
+    pub(super) fn of<N: ReconcilerNode>(
+        &self,
+        node: &Arc<N>,
+        state: &MetadataState,
+        partition: u16,
+        record: &PartitionRecord,
+    ) -> Option<ReplicaId> {
+        if had_replicas(record) && !self.is_complete {
+            return None;
+        }
+        if let Some((_, no)) = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)) {
+            return current_replica(state, record, *no);
+        }
+        let is_there = |no: &&NodeNo| !node.away().is_long_absent(&**node, **no);
+        record.target.iter().filter(is_there).find_map(|no| current_replica(state, record, *no))
+    }
+}

@@ -1,0 +1,369 @@
+//! Writes the checkpoint of this node's replicas (`saves`).
+
+use super::restart_marker::Marker;
+use crate::metadata::MetadataState;
+use crate::replicas::manager::ReplicaManager;
+use bytes::BytesMut;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::PartitionId;
+use larder_base::planted::{Bug, planted};
+use larder_keyspace::KeyspaceShape;
+use larder_persist::checkpoint::{
+    Adoption, CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME, Metadata, Position, RaftPart, Section,
+    StartupCheckpoint,
+};
+use larder_persist::wal::{Wal, remove, segments};
+use larder_replication::partition::snapshot_reader::SnapshotReader;
+use larder_replication::partition::{CheckpointObstacle, ReaderPurpose};
+use larder_replication::raft::{RaftState, progress};
+use openraft::AsyncRuntime;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Bytes read from a replica per hold of its lock.
+const PIECE_BYTES: usize = 64 * 1024;
+/// Maximum size of the old versions retained for items that change during a checkpoint. Beyond it, the checkpoint
+/// fails.
+const BACKLOG_BYTES_MAX: usize = 1 << 30;
+/// While the retained versions exceed this, the checkpoint is not throttled.
+const BACKLOG_BYTES_GENTLE: usize = 8 << 20;
+/// Ratio of pause to work in a background checkpoint, unless the replica is needed for a snapshot transfer. Time spent
+/// waiting for the disk is added to the pause.
+const RESTS: u32 = 12;
+/// Longest pause. A step that took very long was waiting for the lock, not working.
+const REST_MAX: Duration = Duration::from_millis(100);
+/// Interval at which a busy replica is polled, and how long to wait for it.
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+const BUSY_MAX: Duration = Duration::from_secs(600);
+const BUSY_AT_END_MAX: Duration = Duration::from_secs(2);
+/// How long a background checkpoint waits for a throttled snapshot transfer before it asks the transfer to speed up.
+const GENTLE_WAIT: Duration = Duration::from_secs(60);
+/// Maximum number of attempts if keys are merged or split during the checkpoint.
+const ATTEMPTS: usize = 10;
+
+/// How urgent a checkpoint is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pace {
+    /// Background checkpoint: a pause follows each step, to protect client latency.
+    Gentle,
+    /// A caller waits for the checkpoint: no throttling.
+    Fast,
+    /// The final checkpoint at shutdown: clients are no longer served.
+    Last,
+}
+
+/// The result of checkpointing one partition.
+enum SectionOutcome {
+    /// Written, with this shape.
+    Written(KeyspaceShape),
+    /// Carried over from the previous checkpoint.
+    CarriedOver,
+    /// This node has no data for the partition.
+    Nothing,
+    /// Keys were merged or split meanwhile.
+    Interrupted,
+}
+
+impl<RT: AsyncRuntime> ReplicaManager<RT> {
+    /// Sets the state found on disk at startup, and the write-ahead log for new changes.
+    pub fn set_kept(&self, kept: Arc<StartupCheckpoint>, wal: Option<Arc<Wal>>) {
+        let _ = self.kept.set(kept);
+        if let Some(wal) = wal {
+            self.routes.set_wal(&wal);
+            let _ = self.host.wal.set(wal);
+        }
+    }
+
+    /// This node's write-ahead log, if it has one.
+    pub fn wal(&self) -> Option<&Arc<Wal>> {
+        self.host.wal.get()
+    }
+
+    pub fn kept(&self) -> Option<&Arc<StartupCheckpoint>> {
+        self.kept.get()
+    }
+
+    /// The log position of each partition that this node can load from disk; `None` if not known yet.
+    pub(crate) fn disk_positions(&self) -> Option<Vec<(PartitionId, Position)>> {
+        self.kept.get().map_or(Some(Vec::new()), |kept| kept.positions(self.host.env.work))
+    }
+
+    /// Sets whether nodes write a checkpoint at shutdown. If so, leaders retain the entries that a restarting node
+    /// misses.
+    pub fn set_saves_at_stop(&self, saves: bool) {
+        self.host.saves_at_stop.store(saves, Ordering::Relaxed);
+    }
+
+    /// Sets whether a background checkpoint must abort with [`CheckpointError::Superseded`].
+    pub fn set_aborts_checkpoint(&self, gives_way: bool) {
+        self.aborts_checkpoint.store(gives_way, Ordering::Relaxed);
+    }
+
+    fn check_not_aborted(&self, pace: Pace) -> Result<(), CheckpointError> {
+        if pace == Pace::Gentle && self.aborts_checkpoint.load(Ordering::Relaxed) {
+            Err(CheckpointError::Superseded)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Writes a checkpoint of all replicas into `data_dir`, and returns its size. Blocks, so it must not run on a
+    /// core.
+    pub fn save(&self, data_dir: &Path, state: &MetadataState, pace: Pace) -> Result<u64, CheckpointError> {
+        let path = data_dir.join(FILE_NAME);
+        let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
+        for _ in 0..ATTEMPTS {
+            let mut writer = CheckpointWriter::create(&path, cluster)?;
+            let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.slots.len())).transpose();
+            let changes = changes.map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
+            writer.set_log_from(changes.as_ref().map_or(0, |changes| changes.next));
+            writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.without_password() });
+            if pace == Pace::Gentle {
+                writer.be_gentle();
+            }
+            let Some(is_carried_over) = self.save_all(&mut writer, state, pace)? else {
+                std::thread::sleep(POLL_PERIOD * 10);
+                continue;
+            };
+            // Version 0.2 needs the write-ahead log for entries that are not applied.
+            let has_tails = state.level >= FeatureLevel::RESUMED_REPLICAS;
+            let reach = |section: &Section| {
+                let last = section.raft.filter(|_| has_tails).map_or(section.position.applied, |raft| raft.usable);
+                (section.partition, (section.position.generation, last.2))
+            };
+            let saved = writer.sections().iter().map(reach).collect();
+            let mut bytes = 0;
+            let finish = || {
+                bytes = writer.finish()?;
+                // Partitions that are not loaded yet must be read from the new file from now on.
+                if is_carried_over { CheckpointFile::open(&path) } else { Ok(None) }
+            };
+            match self.kept.get() {
+                Some(kept) => kept.replace(finish)?,
+                None => drop(finish()?),
+            }
+            Adoption::of(data_dir).end();
+            match changes {
+                Some(changes) => changes.forget(&saved, |id| self.partition(id).last_applied().is_none()),
+                // Remove the WAL of an earlier start. If it cannot be listed, the next checkpoint removes it.
+                None => remove(segments(data_dir).unwrap_or_default().into_iter()),
+            }
+            if pace == Pace::Last {
+                let checkpoint = CheckpointFile::open(&path)?.map(|file| file.checksum());
+                let marker = Marker::read(data_dir)?.unwrap_or_default();
+                let last_number = (state.level < FeatureLevel::RESUMED_REPLICAS).then(|| *self.last_number.lock());
+                Marker { checkpoint, is_clean_shutdown: true, last_number, ..marker }.write(data_dir)?;
+            }
+            return Ok(bytes);
+        }
+        let source = std::io::Error::other("keys were merged or split during every attempt");
+        Err(CheckpointError::Io { path, source })
+    }
+
+    /// Writes all partitions. Returns whether any was carried over from the previous checkpoint; `None` if keys were
+    /// merged or split meanwhile, so that a key could be missing or duplicated.
+    fn save_all(
+        &self,
+        writer: &mut CheckpointWriter,
+        state: &MetadataState,
+        pace: Pace,
+    ) -> Result<Option<bool>, CheckpointError> {
+        let (mut shapes, mut is_carried_over) = (Vec::<(PartitionId, KeyspaceShape)>::new(), false);
+        for id in (0..self.slots.len() as u16).map(PartitionId) {
+            match self.save_one(writer, state, id, pace)? {
+                // Replicas that stopped in the middle of a merge or split resume from that point.
+                SectionOutcome::Written(shape)
+                    if pace == Pace::Last || shapes.iter().all(|(_, it)| it.layout == shape.layout) =>
+                {
+                    shapes.push((id, shape));
+                }
+                SectionOutcome::Written(_) | SectionOutcome::Interrupted => return Ok(None),
+                SectionOutcome::CarriedOver => is_carried_over = true,
+                SectionOutcome::Nothing => {}
+            }
+        }
+        let has_changed =
+            |(id, shape): &(PartitionId, KeyspaceShape)| self.partition(*id).lock().keyspace.shape() != *shape;
+        Ok((pace != Pace::Last || !shapes.iter().any(has_changed)).then_some(is_carried_over))
+    }
+
+    fn save_one(
+        &self,
+        writer: &mut CheckpointWriter,
+        state: &MetadataState,
+        id: PartitionId,
+        pace: Pace,
+    ) -> Result<SectionOutcome, CheckpointError> {
+        let begun_at = Instant::now();
+        let busy_max = if pace == Pace::Last { BUSY_AT_END_MAX } else { BUSY_MAX };
+        loop {
+            self.check_not_aborted(pace)?;
+            let begun = *self.slots[id.index()].begun.lock();
+            let (applied, mut view) = match self.partition(id).open_checkpoint_reader(pace == Pace::Last) {
+                Ok(opened) => opened,
+                Err(why)
+                    if (why == CheckpointObstacle::Busy || self.is_beginning(id)) && begun_at.elapsed() < busy_max =>
+                {
+                    if pace != Pace::Gentle || begun_at.elapsed() > GENTLE_WAIT {
+                        self.partition(id).request_reader(ReaderPurpose::Saving);
+                    }
+                    std::thread::sleep(POLL_PERIOD);
+                    continue;
+                }
+                Err(CheckpointObstacle::Busy | CheckpointObstacle::NotHere) => {
+                    return self.carry_over_section(writer, state, id);
+                }
+            };
+            let Some((generation, replica)) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun) else {
+                // The replica was replaced by another one.
+                continue;
+            };
+            self.kept().inspect(|kept| kept.outlive(id));
+            let is_final = pace == Pace::Last;
+            let group = self.group(id).filter(|group| (group.generation(), group.replica()) == (generation, replica));
+            let captured =
+                group.zip(applied).map(|(group, last)| group.capture((last, view.membership().clone()), is_final));
+            // Otherwise a snapshot is about to replace the items, and another checkpoint has to follow.
+            let is_complete = captured.as_ref().is_none_or(Option::is_some);
+            self.wal().filter(|_| !is_complete).inspect(|wal| wal.note_gap(id));
+            let mut raft = captured.flatten();
+            if let Some(raft) = raft.as_mut().filter(|_| is_final && planted(Bug::TailIsNotStored)) {
+                raft.entries.retain(|entry| entry.log_id <= raft.applied);
+            }
+            let position = Position {
+                layout: view.shape().layout,
+                generation,
+                applied: progress(generation, applied).1,
+                saved_ms: self.host.env.unix_ms(),
+                is_final: is_final && is_complete,
+                is_logged: self.wal().is_some() && is_complete,
+                has_gap: !is_complete,
+            };
+            let replica = SectionHeader { id, position, raft: raft.as_ref() };
+            let is_whole = write_replica(writer, replica, &mut view, |work, waited| {
+                if pace == Pace::Gentle
+                    && self.partition(id).lock().keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE
+                {
+                    let rests = if self.partition(id).is_reader_requested(ReaderPurpose::Sending) { 1 } else { RESTS };
+                    std::thread::sleep((work * rests + waited).min(REST_MAX));
+                }
+                self.check_not_aborted(pace)
+            })?;
+            return Ok(if is_whole { SectionOutcome::Written(view.shape()) } else { SectionOutcome::Interrupted });
+        }
+    }
+
+    /// Whether a partition is about to start with items that exist nowhere else.
+    fn is_beginning(&self, id: PartitionId) -> bool {
+        self.kept.get().is_some_and(|kept| kept.is_lent(id))
+    }
+
+    /// Carries over the previous checkpoint's section of a partition that is assigned to this node but has no data in
+    /// memory: it may not be loaded yet.
+    fn carry_over_section(
+        &self,
+        writer: &mut CheckpointWriter,
+        state: &MetadataState,
+        id: PartitionId,
+    ) -> Result<SectionOutcome, CheckpointError> {
+        let me = self.me.node;
+        if self.partition(id).last_applied().is_some() {
+            self.kept().inspect(|kept| kept.outlive(id));
+        }
+        let should_be_here = |record: &crate::metadata::PartitionRecord| {
+            record.voters.is_empty()
+                || record.target.contains(&me)
+                || record.replicas().any(|replica| replica.node == me)
+        };
+        // Reading the stored state may require replaying a long WAL.
+        let kept = self.kept.get().filter(|_| state.partition(id).is_some_and(should_be_here));
+        let earlier = kept.map(|kept| kept.section(id)).transpose()?.flatten();
+        let Some((file, section)) = earlier else { return Ok(SectionOutcome::Nothing) };
+        match writer.copy(&file, &section) {
+            Ok(()) => Ok(SectionOutcome::CarriedOver),
+            Err(CheckpointError::Damaged { .. }) => {
+                writer.take_back();
+                Ok(SectionOutcome::Nothing)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// The contents of a checkpoint section other than its items.
+pub(crate) struct SectionHeader<'a> {
+    pub id: PartitionId,
+    pub position: Position,
+    pub raft: Option<&'a RaftState>,
+}
+
+/// Reads the Raft state of a section, if it has one.
+pub(crate) fn raft_state(file: &CheckpointFile, section: &Section) -> Result<Option<RaftState>, CheckpointError> {
+    let decoded = file.raft_bytes(section)?.map(|bytes| RaftState::decode(bytes.into())).transpose();
+    decoded.map_err(|_| CheckpointError::Damaged {
+        path: file.path().to_owned(),
+        reason: "a Raft log does not decode".into(),
+    })
+}
+
+/// Writes a replica as a checkpoint section, reading its items from `view`. `pause` is called after each part with the
+/// time spent working and waiting for the disk. Returns false if keys were merged or split meanwhile.
+pub(crate) fn write_replica(
+    writer: &mut CheckpointWriter,
+    SectionHeader { id, position, raft }: SectionHeader<'_>,
+    view: &mut SnapshotReader,
+    pause: impl Fn(Duration, Duration) -> Result<(), CheckpointError>,
+) -> Result<bool, CheckpointError> {
+    let mut section = Section::new(id, position, view.clock(), view.shape());
+    section.early = view.early().map(|early| (early.leader_id.term, early.leader_id.node_id, early.seed));
+    writer.begin(section);
+    let mut piece = BytesMut::with_capacity(PIECE_BYTES + 4096);
+    loop {
+        piece.clear();
+        let step = Instant::now();
+        let Some(more) = view.read_at_once(PIECE_BYTES, BACKLOG_BYTES_MAX, &mut piece) else { return Ok(false) };
+        writer.frame(&piece)?;
+        if !more {
+            break;
+        }
+        let waited = writer.take_waited();
+        pause(step.elapsed().saturating_sub(waited), waited)?;
+    }
+    if let Some(raft) = raft {
+        let last = raft.applicable(view.early()).last().map_or(raft.applied, |entry| entry.log_id);
+        let (usable, is_all_usable) = (progress(position.generation, Some(last)).1, last == raft.last());
+        writer.raft(RaftPart { replica: raft.replica, usable, is_all_usable, bytes: 0 }, raft.encode())?;
+    }
+    Ok(true)
+}
+
+/// The write-ahead log up to the start of a checkpoint.
+struct WalPrefix<'a> {
+    wal: &'a Wal,
+    /// The first segment with later changes.
+    next: u64,
+    /// The number of WAL gaps of each partition: times that its items were replaced from another source.
+    gaps: Vec<u64>,
+}
+
+impl<'a> WalPrefix<'a> {
+    fn begin(wal: &'a Wal, partitions: usize) -> std::io::Result<Self> {
+        let gaps = (0..partitions as u16).map(|id| wal.gaps_of(PartitionId(id))).collect();
+        Ok(Self { wal, next: wal.rotate().ok_or(std::io::ErrorKind::StorageFull)?, gaps })
+    }
+
+    /// Truncates the WAL that the checkpoint covers. Records of partitions for which this node has no data are dropped,
+    /// too.
+    fn forget(self, saved: &BTreeMap<PartitionId, (u32, u64)>, has_nothing: impl Fn(PartitionId) -> bool) {
+        for (id, gaps) in (0..).map(PartitionId).zip(self.gaps) {
+            self.wal.close_gaps(id, gaps);
+        }
+        self.wal.forget(self.next, |id, generation, index| match saved.get(&id) {
+            Some(reach) => (generation, index) <= *reach,
+            None => has_nothing(id),
+        });
+    }
+}

@@ -1,0 +1,50 @@
+//! The assignment of a partition to a node: the part of the metadata state that drives the node's replica.
+
+use crate::metadata::MetadataState;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
+
+/// One partition's metadata, from the point of view of one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Assignment {
+    /// The partition's generation. It increases each time the Raft group is recreated.
+    pub generation: u32,
+    /// The id of this node's replica, whether or not it exists yet. A resumed replica has the id of an earlier
+    /// incarnation.
+    pub replica: ReplicaId,
+    /// The cluster's feature level.
+    pub level: FeatureLevel,
+    /// The voters of the last recorded membership.
+    pub voters: Vec<ReplicaId>,
+    /// Whether a majority of the voters is dead, so that the partition needs a new generation.
+    pub is_lost: bool,
+    /// Whether the generation has too few voters yet to acknowledge a write.
+    pub is_rebuilding: bool,
+    /// The planned voters of a membership change in progress. They may be voters already.
+    pub planned: Vec<ReplicaId>,
+    /// The nodes that should hold replicas.
+    pub target: Vec<NodeNo>,
+    /// The latest partition map epoch that all partitions are known to have reached.
+    pub layout: PartitionMapEpoch,
+}
+
+impl Assignment {
+    /// Returns the assignments of all partitions for the incarnation `me`, which must be registered in `state`.
+    pub fn all(state: &MetadataState, me: ReplicaId) -> impl Iterator<Item = (PartitionId, Self)> {
+        state.partitions.iter().enumerate().map(move |(index, record)| {
+            let assignment = Self {
+                generation: record.generation,
+                replica: state.replica_on(record, me.node).unwrap_or(me),
+                level: state.level,
+                voters: record.voters.clone(),
+                is_lost: state.has_lost_quorum(record, &record.voters),
+                is_rebuilding: record.rebuilding,
+                target: record.target.clone(),
+                planned: record.planned.iter().flatten().copied().collect(),
+                layout: state.keys.settled(),
+            };
+            (PartitionId(index as u16), assignment)
+        })
+    }
+}

@@ -1,0 +1,607 @@
+//! The replica manager: starts, stops and reconfigures the replicas of this node.
+//!
+//! [`ReplicaManager::follow`] applies the metadata state; [`ReplicaManager::order`] executes orders of the metadata leader. A partition
+//! is solo (it has no Raft group) while this node is its only voter and it never had another replica. The first order
+//! that adds a second replica turns it into a group. (If every write is synced to disk, it is a group from the start.)
+
+use super::assignment::Assignment;
+use crate::recovery::resume::ResumeState;
+use crate::routing::routes::Routes;
+use bytes::{BufMut, Bytes, BytesMut};
+use futures::future::BoxFuture;
+use larder_base::clock::UnixMs;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, planted};
+use larder_keyspace::{Keyspace, KeyspaceShape};
+use larder_persist::checkpoint::StartupCheckpoint;
+use larder_replication::partition::{Partition, Role};
+use larder_replication::raft::codec::Reader;
+use larder_replication::raft::{AlignedTickRuntime, Group, GroupHost, Origin, Recorder, Start, read_address, refusal};
+use openraft::{AsyncRuntime, Instant};
+use parking_lot::{Mutex, RwLock};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{self, AtomicBool, AtomicU8, AtomicU64};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, SetOnce, oneshot};
+
+/// Sends a message to all peers.
+pub type Broadcast = Arc<dyn Fn(&Bytes) + Send + Sync>;
+
+/// Period of the lease samples.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(25);
+/// Maximum number of recently used items that a node reports to its followers per maintenance period. At a few tenths
+/// of a microsecond per item on both ends, this costs a few percent of a core.
+const RECENCY_ITEMS_MAX: usize = 3072;
+/// Period of the reports of recently used items. Logs are checked four times as often, and leaders are announced again
+/// after about five periods.
+const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
+/// Difference between the boot clock and the monotonic clock, in nanoseconds, that reveals a suspension of the machine.
+const JUMP_NS: u64 = 5_000_000;
+
+/// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
+/// has this number, and nodes at the first feature level stop parsing at it.
+const ALL_KEYS: u16 = u16::MAX;
+
+pub(crate) struct ReplicaCell<RT: AsyncRuntime> {
+    group: RwLock<Option<Arc<Group<RT>>>>,
+    /// Serializes starting, stopping and sealing the replica.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+    generation: AtomicU64,
+    /// The feature level last applied to the partition.
+    level: AtomicU8,
+    /// The generation and id of the last replica that this node started.
+    pub(crate) begun: Mutex<Option<(u32, ReplicaId)>>,
+    /// The generation and id of the replica that is being loaded from disk.
+    pub(crate) loading: Mutex<Option<(u32, ReplicaId)>>,
+    pub(crate) resuming: Mutex<ResumeState>,
+}
+
+/// All replicas that this node holds.
+pub struct ReplicaManager<RT: AsyncRuntime = AlignedTickRuntime> {
+    pub(crate) me: ReplicaId,
+    pub(crate) host: Arc<GroupHost>,
+    pub(crate) routes: Arc<Routes>,
+    pub(crate) slots: Vec<ReplicaCell<RT>>,
+    pub(crate) cores: Vec<Spawn>,
+    /// The state that this node found on disk at startup.
+    pub(crate) kept: OnceLock<Arc<StartupCheckpoint>>,
+    /// Whether a background checkpoint must abort.
+    pub(crate) aborts_checkpoint: AtomicBool,
+    /// Limits the number of partitions that load concurrently.
+    pub(crate) loads: Semaphore,
+    /// The highest metadata term seen in any order. Orders with a lower term are refused.
+    pub(crate) metadata_term: AtomicU64,
+    /// Replicas that have ended although this node should hold their partitions. Each needs a new id before it can
+    /// restart.
+    over: Mutex<BTreeMap<PartitionId, ReplicaId>>,
+    ended_changed: Notify,
+    /// The last number allocated from this node's incarnation sequence.
+    pub(crate) last_number: Mutex<Incarnation>,
+    /// Whether the node is stopping, so that no replica may start.
+    is_stopped: AtomicBool,
+}
+
+/// Spawns a task on a specific core.
+pub type Spawn = Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
+
+impl<RT: AsyncRuntime> ReplicaManager<RT> {
+    /// Creates the manager with no replicas. `me` is this node's incarnation; groups are assigned to `cores`
+    /// round-robin.
+    pub fn new(me: ReplicaId, host: Arc<GroupHost>, routes: Arc<Routes>, cores: Vec<Spawn>) -> Arc<Self> {
+        let slots = routes.partitions().iter().map(|_| ReplicaCell {
+            group: RwLock::new(None),
+            turn: tokio::sync::Mutex::new(()),
+            generation: AtomicU64::new(0),
+            level: AtomicU8::new(FeatureLevel::FIRST.0),
+            begun: Mutex::default(),
+            loading: Mutex::default(),
+            resuming: Mutex::default(),
+        });
+        let slots = slots.collect();
+        let (metadata_term, over, ended_changed) = (AtomicU64::new(0), Mutex::default(), Notify::new());
+        let loads = Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
+        let (kept, aborts_checkpoint) = (OnceLock::new(), AtomicBool::new(false));
+        Arc::new(Self {
+            me,
+            host,
+            routes,
+            slots,
+            cores,
+            kept,
+            aborts_checkpoint,
+            loads,
+            metadata_term,
+            over,
+            ended_changed,
+            last_number: Mutex::new(me.incarnation),
+            is_stopped: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) fn partition(&self, id: PartitionId) -> &Arc<Partition> {
+        &self.routes.partitions()[id.index()]
+    }
+
+    pub(crate) fn core_of(&self, id: PartitionId) -> usize {
+        id.index() % self.cores.len()
+    }
+
+    /// Runs `work` on the partition's core, where its group's tasks live. `None` if the task did not finish.
+    pub(crate) async fn on_core<T: Send + 'static>(
+        &self,
+        id: PartitionId,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let (done, result) = oneshot::channel();
+        (self.cores[self.core_of(id)])(Box::pin(async move {
+            let _ = done.send(work.await);
+        }));
+        result.await.ok()
+    }
+
+    /// The partition's Raft group, if this node holds a replica that belongs to one.
+    pub fn group(&self, id: PartitionId) -> Option<Arc<Group<RT>>> {
+        self.slots.get(id.index())?.group.read().clone()
+    }
+
+    pub fn groups(&self) -> Vec<Arc<Group<RT>>> {
+        self.slots.iter().filter_map(|slot| slot.group.read().clone()).collect()
+    }
+
+    /// Reconciles this node's replica of one partition with its assignment.
+    pub async fn follow(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
+        let slot = &self.slots[id.index()];
+        let _turn = slot.turn.lock().await;
+        if self.is_stopped() {
+            return;
+        }
+        let known = slot.generation.swap(u64::from(assignment.generation), atomic::Ordering::AcqRel);
+        if known > u64::from(assignment.generation) {
+            // Stale metadata state.
+            slot.generation.store(known, atomic::Ordering::Release);
+            return;
+        }
+        let begun_anew = known != 0 && known < u64::from(assignment.generation);
+        if begun_anew {
+            self.routes.forget_leader(id);
+            self.cancel_loading(id);
+        }
+        if assignment.voters.is_empty() {
+            // The partition's first replica has not been chosen yet.
+            return;
+        }
+        self.configure(id, assignment);
+        let replica = assignment.replica;
+        self.over.lock().retain(|over, old| *over != id || *old == replica);
+        let alone = assignment.voters == [replica];
+        let wanted = assignment.target.contains(&replica.node)
+            || assignment.voters.contains(&replica)
+            || assignment.planned.contains(&replica);
+        let group = self.group(id);
+        if !wanted {
+            self.cancel_loading(id);
+            self.over.lock().remove(&id);
+            if group.is_some() || self.partition(id).role() == Role::Solo {
+                tracing::debug!(partition = id.0, "replica is no longer assigned to this node");
+                self.stop(id, true).await;
+            }
+            return;
+        }
+        match group {
+            // Nothing to do, even if the group has ended by a fault or because the node is stopping.
+            Some(group)
+                if group.generation() == assignment.generation
+                    && group.replica() == replica
+                    && (!planted(Bug::EndedReplicaBeginsAgain) || group.is_running() || group.is_sealed()) => {}
+            Some(old) => {
+                // Either the partition has a new generation, whose sole survivor keeps its items, or this replica was
+                // replaced. Compare the group's own generation, not `slot.generation`, which may have risen before the
+                // first replica was chosen.
+                let survivor = (alone && old.replica() == replica).then_some(old);
+                self.stop(id, survivor.is_none()).await;
+                match survivor {
+                    Some(survivor) => {
+                        survivor.apply_rest().await;
+                        let last = self.partition(id).last_applied();
+                        let mut origin = match self.partition(id).locked().await.has_uncommitted() {
+                            // The script's effects are not in any log entry.
+                            true => Origin::Elsewhere,
+                            false => Origin::earlier(survivor.generation(), last),
+                        };
+                        if last.is_none() {
+                            // The survivor has not applied any entry.
+                            let shape = self.shape(id, assignment);
+                            if self.load(id, assignment, shape) {
+                                return;
+                            }
+                            self.partition(id).locked().await.begin_with(shape);
+                            origin = Origin::Empty(shape);
+                        }
+                        self.begin_group(id, assignment.generation, replica, origin).await;
+                    }
+                    None if alone => {
+                        let shape = self.shape(id, assignment);
+                        if !self.load(id, assignment, shape) {
+                            self.partition(id).locked().await.begin_with(shape);
+                            self.begin_group(id, assignment.generation, replica, Origin::Empty(shape)).await;
+                        }
+                    }
+                    None if planted(Bug::EndedReplicaBeginsAgain) => {
+                        self.start(id, assignment.generation, replica, Start::Empty).await;
+                    }
+                    None => self.begin_empty(id, assignment).await,
+                }
+            }
+            None if self.partition(id).role() == Role::Solo => {}
+            // A replica with the id of an earlier incarnation either resumes or does not run at all.
+            None if replica < self.me => self.request_new_id(id, replica),
+            None if alone => {
+                *slot.begun.lock() = Some((assignment.generation, replica));
+                let shape = self.shape(id, assignment);
+                if !self.load(id, assignment, shape) {
+                    self.begin_first(id, (assignment.generation, replica), shape, None).await;
+                }
+            }
+            // This generation is about to end, and the next one creates its own replicas. A replica started now would
+            // be replaced immediately.
+            None if assignment.is_lost
+                && !assignment.voters.contains(&replica)
+                && !assignment.planned.contains(&replica) =>
+            {
+                *slot.resuming.lock() = ResumeState::Over;
+            }
+            None if self.resume(id, assignment) => {}
+            None => self.begin_empty(id, assignment).await,
+        }
+    }
+
+    /// Applies the feature level to a partition, and sets whether it may acknowledge writes.
+    pub(crate) fn configure(&self, id: PartitionId, assignment: &Assignment) {
+        let (partition, level) = (self.partition(id), assignment.level);
+        partition.set_rebuilding(assignment.is_rebuilding);
+        if self.slots[id.index()].level.swap(level.0, atomic::Ordering::Relaxed) != level.0 {
+            partition.run_or_defer(move |state| {
+                state.level = level;
+                let limits = state.keyspace.limits().at(level);
+                state.keyspace.set_limits(limits);
+            });
+        }
+    }
+
+    /// Starts a partition with this node as its only replica. `items` is the initial keyspace with its clock and
+    /// origin.
+    pub(crate) async fn begin_first(
+        &self,
+        id: PartitionId,
+        (generation, replica): (u32, ReplicaId),
+        shape: KeyspaceShape,
+        items: Option<(Keyspace, UnixMs, Origin)>,
+    ) {
+        // Only a group can hold writes back until it has more voters.
+        let is_group = self.partition(id).is_rebuilding();
+        {
+            let mut state = self.partition(id).locked().await;
+            let origin = match items {
+                Some((keyspace, clock, origin)) => {
+                    state.begin_with_items(keyspace, clock);
+                    origin
+                }
+                None => {
+                    state.begin_with(shape);
+                    Origin::Empty(shape)
+                }
+            };
+            state.role = if is_group { Role::Follower(None) } else { Role::Solo };
+            if let Some(wal) = self.host.wal.get() {
+                let (first, log) = Recorder::new(Arc::clone(wal), id, generation, replica).begin_solo(origin);
+                (state.applied, state.solo_log) = (Some(first), Some(log));
+            }
+        }
+        if is_group {
+            return self.start(id, generation, replica, Start::Alone).await;
+        }
+        self.kept().inspect(|kept| kept.outlive(id));
+        self.routes.observe_leader(id, 0, Some(self.me.node));
+        tracing::debug!(partition = id.0, generation, "solo");
+    }
+
+    /// The key range of a partition that starts empty.
+    fn shape(&self, id: PartitionId, assignment: &Assignment) -> KeyspaceShape {
+        let layout = assignment.layout.max(self.routes.layout());
+        KeyspaceShape::of(layout, id == PartitionId(0), self.slots.len() as u16)
+    }
+
+    /// Starts an empty replica, unless this node has used the same id before. Without its predecessor's vote and log,
+    /// the new replica could vote twice in one term, for a candidate that lacks entries the predecessor had
+    /// acknowledged.
+    pub(crate) async fn begin_empty(&self, id: PartitionId, assignment: &Assignment) {
+        let renewable = assignment.level >= FeatureLevel::RENEWED_REPLICAS;
+        let before = *self.slots[id.index()].begun.lock();
+        // Below that feature level a node has no other id. A different generation then suffices, since messages of
+        // other generations are refused.
+        let was_here = before.is_some_and(|(generation, replica)| match assignment.replica.cmp(&replica) {
+            Ordering::Less => true,
+            Ordering::Equal => generation == assignment.generation || renewable,
+            Ordering::Greater => false,
+        });
+        if was_here && !planted(Bug::ReplicaBeginsUnderItsOldId) {
+            if self.over.lock().insert(id, assignment.replica).is_none() && !renewable {
+                tracing::warn!(
+                    partition = id.0,
+                    "this node dropped its replica of the partition earlier: it can hold a new one after a restart, \
+                     or once the cluster's upgrade is finished"
+                );
+            }
+            self.ended_changed.notify_one();
+            return;
+        }
+        self.start(id, assignment.generation, assignment.replica, Start::Empty).await;
+    }
+
+    /// The id of this node's replica of a partition, or of the last replica that it had.
+    pub fn replica(&self, id: PartitionId) -> ReplicaId {
+        self.slots[id.index()].begun.lock().map_or(self.me, |(_, replica)| replica)
+    }
+
+    /// Replicas that have ended although their partitions are still assigned to this node.
+    pub fn over(&self) -> Vec<(PartitionId, ReplicaId)> {
+        self.over.lock().iter().map(|(id, replica)| (*id, *replica)).collect()
+    }
+
+    /// Requests a new id for a replica whose id the metadata group has kept, but whose state is not on this disk.
+    pub(crate) fn request_new_id(&self, id: PartitionId, replica: ReplicaId) {
+        self.over.lock().insert(id, replica);
+        self.ended_changed.notify_one();
+    }
+
+    /// Resolves when there may be more replicas in [`ReplicaManager::over`].
+    pub async fn until_ended(&self) {
+        self.ended_changed.notified().await;
+    }
+
+    /// Adds the replicas that have failed to `over`.
+    fn collect_failed(&self) {
+        if planted(Bug::EndedReplicaBeginsAgain) {
+            return;
+        }
+        for group in self.groups().into_iter().filter(|group| group.has_failed()) {
+            let id = group.partition().id();
+            if self.over.lock().insert(id, group.replica()).is_none() {
+                self.ended_changed.notify_one();
+            }
+        }
+    }
+
+    /// Starts a new generation from the current contents of this node's replica, whose provenance is `origin`.
+    async fn begin_group(&self, id: PartitionId, generation: u32, replica: ReplicaId, origin: Origin) {
+        if let Some(wal) = self.host.wal.get() {
+            Recorder::new(Arc::clone(wal), id, generation, replica).begin(origin);
+        }
+        self.start(id, generation, replica, Start::Alone).await;
+    }
+
+    pub(crate) async fn start(&self, id: PartitionId, generation: u32, replica: ReplicaId, start: Start) {
+        *self.slots[id.index()].begun.lock() = Some((generation, replica));
+        let is_empty = matches!(start, Start::Empty);
+        self.kept().filter(|_| !is_empty).inspect(|kept| kept.outlive(id));
+        let begun =
+            Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, replica, start);
+        // On the partition's core, since the group's tasks stay where they are started.
+        match self.on_core(id, begun).await {
+            Some(Ok(group)) => {
+                tracing::debug!(partition = id.0, generation, is_empty, "replica started");
+                *self.slots[id.index()].group.write() = Some(group);
+            }
+            Some(Err(error)) => tracing::error!(partition = id.0, generation, error, "replica cannot be started"),
+            None => tracing::error!(partition = id.0, generation, "replica cannot be started: its task has failed"),
+        }
+    }
+
+    /// Stops all replicas permanently. They keep their items and logs for the final checkpoint.
+    pub async fn stop_all(&self) {
+        self.is_stopped.store(true, atomic::Ordering::SeqCst);
+        for (slot, partition) in self.slots.iter().zip(self.routes.partitions().iter()) {
+            let _turn = slot.turn.lock().await;
+            // A script that never ends must not hold up the shutdown.
+            partition.run_or_defer(|state| state.stop_solo());
+            let group = slot.group.read().clone();
+            if let Some(group) = group {
+                group.stop().await;
+            }
+        }
+        for group in self.groups() {
+            group.until_machine_ends().await;
+        }
+    }
+
+    /// Whether [`ReplicaManager::stop_all`] was called.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.load(atomic::Ordering::SeqCst)
+    }
+
+    /// Set once a group lacks entries that this node has committed: see [`GroupHost::diverged`].
+    pub fn diverged(&self) -> &SetOnce<PartitionId> {
+        &self.host.diverged
+    }
+
+    async fn stop(&self, id: PartitionId, clear: bool) {
+        let group = self.slots[id.index()].group.write().take();
+        if let Some(group) = group {
+            group.stop().await;
+        }
+        let partition = self.partition(id);
+        let cleared = {
+            let mut state = partition.locked().await;
+            (state.role, state.solo_log) = (Role::Absent, None);
+            clear.then(|| state.reset())
+        };
+        if let Some(cleared) = cleared {
+            // Dropping a large keyspace takes long, so it must not block this core.
+            (self.host.env.work)(Box::new(move || drop(cleared)));
+        }
+    }
+
+    /// Answers a Raft message of another replica.
+    pub async fn handle(&self, body: Bytes) -> Bytes {
+        let mut reader = Reader(body);
+        let Ok((id, generation, from, to, kind)) = read_address(&mut reader) else { return refusal() };
+        match self.group(id) {
+            Some(group) if group.generation() == generation && group.replica() == to => {
+                group.handle(kind, from, reader).await
+            }
+            _ => refusal(),
+        }
+    }
+
+    /// Spawns the background tasks: lease sampling, log compaction and leader announcements. `hint` broadcasts a
+    /// message to all peers.
+    pub fn run(self: &Arc<Self>, hint: Broadcast) {
+        for (core, spawn) in self.cores.iter().enumerate() {
+            let replicas = Arc::clone(self);
+            spawn(Box::pin(async move { replicas.sample_leases(core).await }));
+        }
+        let replicas = Arc::clone(self);
+        (self.cores[0])(Box::pin(async move { replicas.announce_leaders(hint).await }));
+        let replicas = Arc::clone(self);
+        (self.cores[0])(Box::pin(async move {
+            for turn in 0u64.. {
+                RT::sleep((replicas.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4)).await;
+                let groups = replicas.groups();
+                for group in &groups {
+                    group.run_housekeeping().await;
+                }
+                replicas.collect_failed();
+                if turn.is_multiple_of(4) {
+                    // Rotate the first group, so that none is starved.
+                    let first = (turn / 4) as usize % groups.len().max(1);
+                    let mut left = RECENCY_ITEMS_MAX;
+                    for group in groups[first..].iter().chain(&groups[..first]) {
+                        left -= group.send_accesses(left);
+                    }
+                }
+            }
+        }));
+    }
+
+    /// Announces the partitions that this node leads to all peers, and updates the local routes. Until a peer learns of
+    /// a new leader, its forwarded requests carry a stale term and are refused. Changes are therefore announced
+    /// immediately, and repeated periodically for peers that missed a message.
+    async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
+        let mut last = Bytes::new();
+        let mut told = RT::Instant::now();
+        loop {
+            let beat = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
+            let _ = RT::timeout(beat, self.host.roles_changed.notified()).await;
+            let leader_announcement = self.leader_announcement();
+            if leader_announcement != last || told.elapsed() > MAINTENANCE_PERIOD * 5 {
+                if !leader_announcement.is_empty() {
+                    hint(&leader_announcement);
+                }
+                last = leader_announcement;
+                told = RT::Instant::now();
+            }
+        }
+    }
+
+    async fn sample_leases(self: Arc<Self>, core: usize) {
+        let mut base = (RT::Instant::now(), (self.host.env.boot_ns)());
+        loop {
+            RT::sleep((self.host.env.until_timer_tick)(SAMPLE_PERIOD)).await;
+            let (now, boot_ns) = (RT::Instant::now(), (self.host.env.boot_ns)());
+            let drift = (boot_ns - base.1).abs_diff((now - base.0).as_nanos() as u64);
+            let jumped = drift > JUMP_NS;
+            if jumped {
+                base = (now, boot_ns);
+            }
+            for (index, slot) in self.slots.iter().enumerate() {
+                if self.core_of(PartitionId(index as u16)) == core
+                    && let Some(group) = slot.group.read().clone()
+                {
+                    group.sample_lease(boot_ns, jumped);
+                }
+            }
+        }
+    }
+
+    /// Encodes the partitions that this node leads as `generation: u32, partition: u16, term: u32` each. If keys have
+    /// ever been merged, an entry for [`ALL_KEYS`] follows. Also updates the local routes.
+    fn leader_announcement(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        for (index, slot) in self.slots.iter().enumerate() {
+            let id = PartitionId(index as u16);
+            let role = self.partition(id).role();
+            let group = slot.group.read().clone();
+            let term = group.as_ref().map_or(0, |group| group.term() as u32);
+            let generation = slot.generation.load(atomic::Ordering::Acquire) as u32;
+            // A replica of the previous generation lives until the next one starts. Its term would outrank the new
+            // leader's.
+            if group.is_some_and(|group| group.generation() < generation) {
+                continue;
+            }
+            match role {
+                Role::Solo | Role::Leader => {
+                    self.routes.observe_leader(id, term, Some(self.me.node));
+                    out.put_u32_le(generation);
+                    out.put_u16_le(id.0);
+                    out.put_u32_le(term);
+                }
+                // An empty replica that waits to be added must not erase the route to the partition's solo leader.
+                Role::Follower(None) if term == 0 => {}
+                Role::Follower(leader) => {
+                    self.routes.observe_leader(id, term, leader);
+                }
+                Role::Absent => {}
+            }
+        }
+        // Only the leader announces the partition map epoch. Followers may have moved keys slightly earlier, and
+        // clients must not be routed there too soon.
+        let leads = |first: &&Arc<Partition>| matches!(first.role(), Role::Solo | Role::Leader);
+        let layout =
+            self.routes.partitions().first().filter(leads).map_or(PartitionMapEpoch::default(), |first| first.layout());
+        if !layout.is_first() {
+            self.routes.observe_layout(layout, (self.host.env.boot_ns)());
+            out.put_u32_le(0);
+            out.put_u16_le(ALL_KEYS);
+            out.put_u32_le(layout.0);
+        }
+        out.freeze()
+    }
+
+    /// Applies another node's leader announcement to the local routes.
+    pub fn on_message(&self, from: NodeNo, body: Bytes) {
+        let mut reader = Reader(body);
+        while let (Ok(generation), Ok(partition), Ok(term)) = (reader.u32(), reader.u16(), reader.u32()) {
+            if partition == ALL_KEYS {
+                self.routes.observe_layout(PartitionMapEpoch(term), (self.host.env.boot_ns)());
+                return;
+            }
+            let Some(slot) = self.slots.get(usize::from(partition)) else { return };
+            if u64::from(generation) >= slot.generation.load(atomic::Ordering::Acquire) {
+                self.routes.observe_leader(PartitionId(partition), term, Some(from));
+            }
+        }
+    }
+
+    /// Transfers every leadership that another voter can take. Returns true once no such leadership is left.
+    pub async fn hand_over(&self) -> bool {
+        let mut done = true;
+        for group in self.groups().into_iter().filter(|group| group.leads()) {
+            if group.voters().0.len() > 1 {
+                done = false;
+                group.hand_over().await;
+            }
+        }
+        done
+    }
+
+    /// Transfers leaderships to replicas outside the `avoided` nodes, where possible.
+    pub async fn hand_over_avoiding(&self, avoided: &BTreeSet<NodeNo>) {
+        for group in self.groups().into_iter().filter(|group| group.leads()) {
+            group.hand_over_avoiding(avoided).await;
+        }
+    }
+}

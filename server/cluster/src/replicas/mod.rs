@@ -1,0 +1,7 @@
+//! The replicas of this node: their assignments, their lifecycle, and the orders that change their groups.
+
+pub(crate) mod assignment;
+pub mod manager;
+pub(crate) mod order_handling;
+pub mod orders;
+pub(crate) mod renewal;

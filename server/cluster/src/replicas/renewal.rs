@@ -1,0 +1,64 @@
+//! Replica renewal: replaces replicas that have ended with new ones under fresh ids.
+//!
+//! Raft is safe only while a replica keeps its log and vote. So a replica gets a never used id if the node is assigned
+//! a partition that it dropped before, if the replica has failed, or if it cannot resume after a restart. The node
+//! allocates the next number of its incarnation sequence, which is durable before any peer sees it, and the metadata
+//! group records which replicas use that number.
+
+use crate::member::Member;
+use crate::metadata::{MetadataCommand, MetadataError};
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{Incarnation, PartitionId, ReplicaId};
+use openraft::AsyncRuntime;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// First and longest pause between two attempts. It protects the disk if a replica fails again and again, or if the
+/// others cannot do without the old one yet.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// Runs for the life of the node. `take_number` allocates the next number of the incarnation sequence.
+pub(crate) async fn run<RT: AsyncRuntime>(
+    member: Arc<Member<RT>>,
+    take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static,
+) {
+    let Member { replicas, metadata, env, .. } = &*member;
+    loop {
+        replicas.until_ended().await;
+        let mut pause = PAUSE.0;
+        // Repeat until the metadata group's next state has reached all of these replicas.
+        while !replicas.over().is_empty() && !replicas.is_stopped() {
+            let state = metadata.state();
+            if state.level < FeatureLevel::RENEWED_REPLICAS {
+                env.timeout(PAUSE.1, metadata.changed(&state)).await;
+                continue;
+            }
+            renew(&member, &take_number).await;
+            (env.sleep)(pause).await;
+            pause = (pause * 2).min(PAUSE.1);
+        }
+    }
+}
+
+async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -> Result<Incarnation, String> + Sync)) {
+    let number = match take_number() {
+        Ok(number) => number,
+        Err(error) => {
+            return tracing::warn!(
+                error,
+                "replicas cannot be recreated: a new id cannot be stored in the data directory"
+            );
+        }
+    };
+    *member.replicas.last_number.lock() = number;
+    let over: Vec<_> = member.replicas.over().into_iter().map(|(id, replica)| (id.0, replica)).collect();
+    let partitions = over.len();
+    let is_lost =
+        |(id, replica): &&(u16, ReplicaId)| *replica < member.me && member.replicas.group(PartitionId(*id)).is_none();
+    let lost = over.iter().filter(is_lost).map(|(id, _)| *id).collect();
+    match member.metadata.propose(MetadataCommand::RenewReplicas { number, over, lost }).await {
+        Ok(_) => tracing::info!(partitions, number = number.0, "replicas are recreated under a new id"),
+        Err(MetadataError::Refused(reason)) => tracing::warn!(%reason, "replicas cannot be recreated yet"),
+        Err(error) => tracing::debug!(%error, "replicas cannot be recreated yet"),
+    }
+}

@@ -1,0 +1,53 @@
+//! The cluster's topology as clients see it, derived from the metadata state.
+
+use crate::metadata::MetadataState;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::text::printable;
+use larder_base::topology::{NodeInfo, NodeState, Owners, Topology};
+
+/// How messages name a node: by the beginning of its id, as `larder status` shows it, and its client address.
+pub(crate) fn label(state: &MetadataState, no: NodeNo) -> String {
+    match state.nodes.get(&no) {
+        Some(node) => format!("{:.8} ({})", node.name.to_string(), node.client),
+        None => no.to_string(),
+    }
+}
+
+/// Builds the topology. `leader` gives a partition's leader, `connected` whether a node is reachable; `together` is set
+/// if keys are merged.
+pub fn topology(
+    state: &MetadataState,
+    me: NodeNo,
+    leader: &dyn Fn(PartitionId) -> Option<NodeNo>,
+    connected: &dyn Fn(NodeNo) -> bool,
+    together: bool,
+) -> Topology {
+    let nodes = state.nodes.values().filter(|node| node.state != NodeState::Left || node.no == me);
+    let nodes: Vec<NodeInfo> = nodes
+        .map(|node| NodeInfo {
+            no: node.no,
+            name: node.name,
+            incarnation: node.incarnation,
+            version: node.version.clone(),
+            client: node.client.clone(),
+            cluster: node.cluster.clone(),
+            peer: node.peer.clone(),
+            state: node.state,
+            zone: node.zone.as_deref().map(|zone| printable(zone).into_owned()),
+            connected: node.no == me || connected(node.no),
+        })
+        .collect();
+    let owners = (0..state.partitions.len()).map(|index| {
+        // While keys are merged, the first partition holds all of them.
+        let index = if together { 0 } else { index };
+        let record = &state.partitions[index];
+        let mut replicas: Vec<NodeNo> = record.voters.iter().map(|replica| replica.node).collect();
+        replicas.retain(|no| nodes.iter().any(|node| node.no == *no));
+        if replicas.is_empty() {
+            replicas.extend(record.target.first());
+        }
+        Owners { leader: leader(PartitionId(index as u16)), replicas }
+    });
+    let owners = owners.collect();
+    Topology { epoch: state.epoch, me, nodes, owners }
+}

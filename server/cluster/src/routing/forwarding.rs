@@ -1,0 +1,466 @@
+//! Forwarding of sub-batches, and the wire format of requests and outcomes. A sub-batch is the commands of one
+//! connection's batch for one partition; it is forwarded to the partition's leader.
+
+use super::hang_detector;
+use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, Reads};
+use crate::rpc::service;
+use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_engine::exec::encoded_batch;
+use larder_engine::internal::request_id::Answer;
+use larder_peer::{CallError, Peers};
+use larder_replication::partition::{Lookups, Refusal, Replies, SubBatchOutcome};
+use larder_replication::raft::AlignedTickRuntime;
+use larder_replication::raft::codec::{Malformed, Reader, WriteMessage};
+use openraft::AsyncRuntime;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Upper bound of the size of an encoded request without its commands.
+const REQUEST_BYTES: usize = 80;
+/// Maximum size of the replies in one response, unless the first reply alone is larger. The requesting node retries
+/// those that do not fit, one by one.
+const TOGETHER_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+pub fn encode_request(request: &Forward) -> Bytes {
+    let mut out = BytesMut::with_capacity(request.block.len() + REQUEST_BYTES);
+    put_request(&mut out, request);
+    out.freeze()
+}
+
+pub fn encode_requests<'a>(requests: impl ExactSizeIterator<Item = &'a Forward> + Clone) -> Bytes {
+    let blocks: usize = requests.clone().map(|request| request.block.len()).sum();
+    let mut out = BytesMut::with_capacity(blocks + requests.len() * REQUEST_BYTES + 4);
+    out.put_u32_le(requests.len() as u32);
+    requests.for_each(|request| put_request(&mut out, request));
+    out.freeze()
+}
+
+fn put_request(out: &mut BytesMut, request: &Forward) {
+    out.put_u16_le(request.partition.0);
+    let (kind, session) = match request.kind {
+        // Version 0.1 does not know these four.
+        ForwardKind::Fence { last, .. } => (10, last),
+        ForwardKind::Run if request.request_id.is_some() => (7, request.by),
+        ForwardKind::Exec { session } if request.request_id.is_some() => (8, session),
+        ForwardKind::Wait { session, .. } if request.request_id.is_some() => (9, session),
+        ForwardKind::Run => (0, request.by),
+        ForwardKind::Watch { session } => (1, session),
+        ForwardKind::Unwatch { session } => (2, session),
+        ForwardKind::Exec { session } => (3, session),
+        ForwardKind::Wait { session, .. } => (4, session),
+        ForwardKind::Unwait { session } => (5, session),
+        ForwardKind::ReplicaManager { session, .. } => (6, session),
+    };
+    out.put_u8(kind);
+    out.put_u64_le(session);
+    if let ForwardKind::ReplicaManager { replicas, .. } = request.kind {
+        out.put_u32_le(replicas);
+    }
+    if let ForwardKind::Fence { first, .. } = request.kind {
+        out.put_u64_le(first);
+    }
+    if let ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } = request.kind {
+        out.put_u64_le(timeout_ms.unwrap_or(u64::MAX));
+    }
+    out.put_u32_le(request.count);
+    out.put_u32_le(request.term_max);
+    let Some(request_id) = request.request_id else { return out.put_bytes_value(&request.block) };
+    // The request id is encoded as the first command of the batch, but is not included in `count`.
+    let start = out.len();
+    out.put_u32_le(0);
+    request_id.encode(out, encoded_batch::scope(&request.block), Answer::Follows);
+    out.put_slice(&request.block);
+    let length = (out.len() - start - 4) as u32;
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+/// Whether a message is a request that carries a request id.
+pub fn has_request_id(service: u8, body: &[u8]) -> bool {
+    matches!(service, service::FORWARD | service::WAIT) && matches!(body.get(2), Some(7..=9))
+}
+
+pub fn decode_request(body: Bytes) -> Result<Forward, Malformed> {
+    let mut reader = Reader(body);
+    let request = read_request(&mut reader)?;
+    reader.end()?;
+    Ok(request)
+}
+
+pub fn decode_requests(body: Bytes) -> Result<Vec<Forward>, Malformed> {
+    /// Size of the shortest request.
+    const SHORTEST: usize = 2 + 1 + 8 + 4 + 4 + 4;
+    let mut reader = Reader(body);
+    let count = reader.count(SHORTEST)?;
+    let requests = (0..count).map(|_| read_request(&mut reader)).collect::<Result<_, _>>()?;
+    reader.end()?;
+    Ok(requests)
+}
+
+fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
+    let partition = PartitionId(reader.u16()?);
+    let kind = reader.u8()?;
+    let session = reader.u64()?;
+    let by = if matches!(kind, 0 | 3 | 7 | 8) { session } else { 0 };
+    let kind = match kind {
+        0 | 7 => ForwardKind::Run,
+        1 => ForwardKind::Watch { session },
+        2 => ForwardKind::Unwatch { session },
+        3 | 8 => ForwardKind::Exec { session },
+        4 | 9 => ForwardKind::Wait { session, timeout_ms: timeout(reader)? },
+        5 => ForwardKind::Unwait { session },
+        6 => ForwardKind::ReplicaManager { session, replicas: reader.u32()?, timeout_ms: timeout(reader)? },
+        10 => ForwardKind::Fence { first: reader.u64()?, last: session },
+        _ => return Err(Malformed),
+    };
+    let count = reader.u32()?;
+    let term_max = reader.u32()?;
+    let block = reader.bytes()?;
+    Ok(Forward { partition, kind, block, count, by, term_max, request_id: None })
+}
+
+/// A timeout in milliseconds; `None` if there is no limit.
+fn timeout(reader: &mut Reader) -> Result<Option<u64>, Malformed> {
+    Ok(Some(reader.u64()?).filter(|ms| *ms != u64::MAX))
+}
+
+pub fn encode_outcome(outcome: &SubBatchOutcome) -> Bytes {
+    let mut out = BytesMut::with_capacity(64);
+    put_outcome(&mut out, outcome);
+    put_trailer(&mut out, outcome);
+    out.freeze()
+}
+
+/// The outcomes of a message are followed by trailer records of a tag (u32) and a value (u64). Any tag other than these
+/// three is the position of a slow command, and its value the duration in microseconds.
+///
+/// The value is the hits, then the misses.
+const LOOKUPS: u32 = u32::MAX;
+/// The value is the position of a script, then the length of one of its calls, which follows.
+const CALL: u32 = u32::MAX - 1;
+/// The records that follow are about the outcome at this position, rather than the first one.
+const OUTCOME: u32 = u32::MAX - 2;
+
+fn put_record(out: &mut BytesMut, tag: u32, value: u64) {
+    out.put_u32_le(tag);
+    out.put_u64_le(value);
+}
+
+fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
+    let SubBatchOutcome::Applied(Replies { slow, lookups, calls, .. }) = outcome else { return };
+    let pair = |high: u32, low: u32| u64::from(high) << 32 | u64::from(low);
+    slow.iter().flat_map(|slow| slow.iter()).for_each(|(at, us)| put_record(out, *at, *us));
+    if *lookups != Lookups::default() {
+        put_record(out, LOOKUPS, pair(lookups.hits, lookups.misses));
+    }
+    for (at, call) in calls.iter().flat_map(|calls| calls.iter()) {
+        put_record(out, CALL, pair(*at, call.len() as u32));
+        out.put_slice(call);
+    }
+}
+
+fn read_trailer(reader: &mut Reader, outcomes: &mut [SubBatchOutcome]) {
+    let mut number = 0;
+    while let (Ok(tag), Ok(value)) = (reader.u32(), reader.u64()) {
+        let (high, low) = ((value >> 32) as u32, value as u32);
+        let call = reader.0.split_to(if tag == CALL { reader.0.len().min(low as usize) } else { 0 });
+        match (tag, outcomes.get_mut(number)) {
+            (OUTCOME, _) => number = low as usize,
+            (LOOKUPS, Some(SubBatchOutcome::Applied(replies))) => replies.lookups = Lookups { hits: high, misses: low },
+            (CALL, Some(SubBatchOutcome::Applied(replies))) => replies.calls.get_or_insert_default().push((high, call)),
+            (at, Some(SubBatchOutcome::Applied(replies))) => replies.slow.get_or_insert_default().push((at, value)),
+            _ => {}
+        }
+    }
+}
+
+/// Encodes the outcomes of several read-only requests, in their order.
+pub fn encode_outcomes(outcomes: &[SubBatchOutcome]) -> Bytes {
+    let mut out = BytesMut::with_capacity(64 * outcomes.len());
+    out.put_u32_le(outcomes.len() as u32);
+    for outcome in outcomes {
+        match outcome {
+            // The forwarding node then retries this request on its own.
+            SubBatchOutcome::Applied(replies)
+                if out.len() > 4 && out.len().saturating_add(replies.bytes.len()) > TOGETHER_BYTES_MAX =>
+            {
+                put_outcome(&mut out, &SubBatchOutcome::Refused(Refusal::Unreachable));
+            }
+            outcome => put_outcome(&mut out, outcome),
+        }
+    }
+    for (number, outcome) in outcomes.iter().enumerate() {
+        let start = out.len();
+        put_record(&mut out, OUTCOME, number as u64);
+        let empty = out.len();
+        put_trailer(&mut out, outcome);
+        if out.len() == empty {
+            out.truncate(start);
+        }
+    }
+    out.freeze()
+}
+
+fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
+    match outcome {
+        SubBatchOutcome::Applied(replies) => {
+            out.put_u8(0);
+            out.put_u32_le(replies.len() as u32);
+            replies.ends.iter().for_each(|end| out.put_u32_le(*end));
+            out.put_bytes_value(&replies.bytes);
+        }
+        SubBatchOutcome::Dirty => out.put_u8(1),
+        SubBatchOutcome::Uncertain => out.put_u8(2),
+        SubBatchOutcome::Refused(Refusal::NotLeader(leader)) => {
+            out.put_u8(3);
+            out.put_u32_le(leader.map_or(0, |node| node.0));
+        }
+        SubBatchOutcome::Refused(Refusal::OutOfMemory) => out.put_u8(4),
+        SubBatchOutcome::Refused(Refusal::NoReplica) => out.put_u8(5),
+        SubBatchOutcome::Refused(Refusal::Unreachable) => out.put_u8(6),
+        SubBatchOutcome::Refused(Refusal::DiskFull) => out.put_u8(7),
+    }
+}
+
+/// Decodes an outcome. Malformed bytes count as `Uncertain`: the commands may have run or not.
+pub fn decode_outcome(body: Bytes) -> SubBatchOutcome {
+    let mut reader = Reader(body);
+    let mut outcome = read_outcome(&mut reader).unwrap_or(SubBatchOutcome::Uncertain);
+    read_trailer(&mut reader, std::slice::from_mut(&mut outcome));
+    outcome
+}
+
+pub fn decode_outcomes(body: Bytes) -> Result<Vec<SubBatchOutcome>, Malformed> {
+    let mut reader = Reader(body);
+    let count = reader.count(1)?;
+    let mut outcomes = (0..count).map(|_| read_outcome(&mut reader)).collect::<Result<Vec<_>, _>>()?;
+    read_trailer(&mut reader, &mut outcomes);
+    Ok(outcomes)
+}
+
+fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
+    Ok(match reader.u8()? {
+        0 => {
+            let count = reader.count(4)?;
+            let ends = (0..count).map(|_| reader.u32()).collect::<Result<smallvec::SmallVec<[u32; 4]>, _>>()?;
+            let bytes = reader.bytes()?;
+            if !ends.is_sorted() || ends.last().is_some_and(|end| *end as usize > bytes.len()) {
+                return Err(Malformed);
+            }
+            SubBatchOutcome::Applied(Replies { bytes, ends, ..Replies::default() })
+        }
+        1 => SubBatchOutcome::Dirty,
+        2 => SubBatchOutcome::Uncertain,
+        3 => {
+            let leader = reader.u32()?;
+            SubBatchOutcome::Refused(Refusal::NotLeader((leader != 0).then_some(NodeNo(leader))))
+        }
+        4 => SubBatchOutcome::Refused(Refusal::OutOfMemory),
+        5 => SubBatchOutcome::Refused(Refusal::NoReplica),
+        6 => SubBatchOutcome::Refused(Refusal::Unreachable),
+        7 => SubBatchOutcome::Refused(Refusal::DiskFull),
+        _ => return Err(Malformed),
+    })
+}
+
+/// The links that forwarded requests travel on.
+pub trait ForwardLinks: Clone + Send + Sync + 'static {
+    type Runtime: AsyncRuntime;
+
+    /// Sends a request to a node and waits for the reply.
+    fn call(
+        &self,
+        to: NodeNo,
+        service: u8,
+        body: Bytes,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Bytes, CallError>> + Send;
+
+    /// Starts a task.
+    fn spawn(task: impl Future<Output = ()> + Send + 'static);
+}
+
+impl ForwardLinks for Arc<Peers> {
+    type Runtime = AlignedTickRuntime;
+
+    fn call(
+        &self,
+        to: NodeNo,
+        service: u8,
+        body: Bytes,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Bytes, CallError>> + Send {
+        Peers::call(self, to, service, body, timeout)
+    }
+
+    fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(task);
+    }
+}
+
+impl<L: ForwardLinks> Forwarder for L {
+    fn forward(
+        &self,
+        to: NodeNo,
+        request: Forward,
+        timeout: Duration,
+        leader_change: LeaderChange,
+        done: oneshot::Sender<SubBatchOutcome>,
+    ) {
+        let links = self.clone();
+        let service = match request.kind {
+            ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. } | ForwardKind::Unwait { .. } => service::WAIT,
+            _ => service::FORWARD,
+        };
+        L::spawn(async move {
+            // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
+            let waits = matches!(request.kind, ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. });
+            let answer = tokio::select! {
+                biased;
+                answer = links.call(to, service, encode_request(&request), timeout) => answer,
+                () = leader_change.until_superseded::<L::Runtime>() => Err(CallError::Lost),
+                () = hang_detector::until_hung(&links, to, &leader_change.silent), if !waits => Err(CallError::Lost),
+            };
+            let _ = done.send(match answer {
+                Ok(body) => decode_outcome(body),
+                Err(CallError::NotSent) => SubBatchOutcome::Refused(Refusal::Unreachable),
+                Err(CallError::Lost | CallError::Timeout) => SubBatchOutcome::Uncertain,
+            });
+        });
+    }
+
+    fn forward_reads(&self, to: NodeNo, reads: Reads, timeout: Duration) {
+        let links = self.clone();
+        L::spawn(async move {
+            let Reads { requests, leader_changes, done } = reads;
+            let Some(LeaderChange { silent, .. }) = leader_changes.first() else { return };
+            let answer = tokio::select! {
+                biased;
+                answer = links.call(to, service::READS, encode_requests(requests.iter()), timeout) => answer,
+                () = LeaderChange::until_any_superseded::<L::Runtime>(&leader_changes) => Err(CallError::Lost),
+                () = hang_detector::until_hung(&links, to, silent) => Err(CallError::Lost),
+            };
+            Reads::deliver(
+                done,
+                match answer {
+                    Ok(body) => Ok(body),
+                    Err(CallError::NotSent) => Err(Refusal::Unreachable),
+                    Err(CallError::Lost | CallError::Timeout) => Ok(Bytes::new()),
+                },
+            );
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn requests_and_outcomes_round_trip() {
+        for kind in [
+            ForwardKind::Run,
+            ForwardKind::Watch { session: 1 },
+            ForwardKind::Exec { session: u64::MAX },
+            ForwardKind::Wait { session: 2, timeout_ms: None },
+            ForwardKind::Wait { session: 3, timeout_ms: Some(0) },
+            ForwardKind::Unwait { session: 3 },
+            ForwardKind::ReplicaManager { session: 3, replicas: 2, timeout_ms: Some(7) },
+            ForwardKind::Fence { first: 4, last: 1 << 60 },
+        ] {
+            let request = Forward {
+                partition: PartitionId(7),
+                kind,
+                block: Bytes::from_static(b"xyz"),
+                count: 3,
+                by: 0,
+                term_max: 9,
+                request_id: None,
+            };
+            let back = decode_request(encode_request(&request)).unwrap();
+            assert_eq!(
+                (back.partition, back.kind, &back.block[..], back.count, back.term_max),
+                (PartitionId(7), kind, &b"xyz"[..], 3, 9)
+            );
+        }
+        let request = |partition| Forward {
+            partition: PartitionId(partition),
+            kind: ForwardKind::Run,
+            block: Bytes::from_static(b"xyz"),
+            count: 3,
+            by: 5,
+            term_max: 9,
+            request_id: None,
+        };
+        let all: Vec<Forward> = (0..3).map(request).collect();
+        let back = decode_requests(encode_requests(all.iter())).unwrap();
+        assert_eq!(back.iter().map(|request| request.partition.0).collect::<Vec<_>>(), [0, 1, 2]);
+        assert!(back.iter().all(|request| &request.block[..] == b"xyz" && request.term_max == 9));
+        let replies = Replies {
+            bytes: Bytes::from_static(b"+OK\r\n:1\r\n"),
+            ends: smallvec::smallvec![5, 9],
+            ..Replies::default()
+        };
+        let SubBatchOutcome::Applied(back) = decode_outcome(encode_outcome(&SubBatchOutcome::Applied(replies))) else {
+            panic!("another outcome");
+        };
+        assert_eq!((back.get(0), back.get(1)), (&b"+OK\r\n"[..], &b":1\r\n"[..]));
+    }
+
+    #[test]
+    fn times_lookups_and_calls_stay_with_their_replies() {
+        let replies = Replies {
+            slow: Some(Box::new(vec![(1, 5000)])),
+            lookups: Lookups { hits: 2, misses: 3 },
+            calls: Some(Box::new(vec![(0, Bytes::from_static(b"one")), (1, Bytes::from_static(b"two"))])),
+            ..Replies::default()
+        };
+        let outcomes =
+            [SubBatchOutcome::Dirty, SubBatchOutcome::Applied(Replies::default()), SubBatchOutcome::Applied(replies)];
+        assert_eq!(format!("{:?}", decode_outcomes(encode_outcomes(&outcomes)).unwrap()), format!("{outcomes:?}"));
+        assert_eq!(format!("{:?}", decode_outcome(encode_outcome(&outcomes[2]))), format!("{:?}", outcomes[2]));
+    }
+
+    #[test]
+    fn long_replies_are_not_batched() {
+        let applied = |length: usize| {
+            let replies = Replies {
+                bytes: vec![b'x'; length].into(),
+                ends: smallvec::smallvec![length as u32],
+                ..Replies::default()
+            };
+            SubBatchOutcome::Applied(replies)
+        };
+        let outcomes = [
+            applied(TOGETHER_BYTES_MAX),
+            applied(5),
+            SubBatchOutcome::Refused(Refusal::NoReplica),
+            SubBatchOutcome::Uncertain,
+        ];
+        let back = decode_outcomes(encode_outcomes(&outcomes)).unwrap();
+        assert!(matches!(
+            &back[..],
+            [
+                SubBatchOutcome::Applied(_),
+                SubBatchOutcome::Refused(Refusal::Unreachable),
+                SubBatchOutcome::Refused(Refusal::NoReplica),
+                SubBatchOutcome::Uncertain
+            ]
+        ));
+        let short = decode_outcomes(encode_outcomes(&[applied(5), applied(6)])).unwrap();
+        assert!(short.iter().all(|outcome| matches!(outcome, SubBatchOutcome::Applied(_))));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let bytes = Bytes::from(bytes);
+            let _ = decode_request(bytes.clone());
+            let _ = decode_requests(bytes.clone());
+            let _ = decode_outcomes(bytes.clone());
+            let _ = decode_outcome(bytes);
+        }
+    }
+}

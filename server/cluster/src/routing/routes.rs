@@ -1,0 +1,383 @@
+//! Finds the node that leads a key's partition, and forwards requests to it.
+
+use super::forwarding;
+use super::hang_detector::HungNodes;
+use bytes::Bytes;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::topology::Topology;
+use larder_engine::internal::request_id::RequestId;
+use larder_persist::wal::Wal;
+use larder_replication::partition::{Partition, Refusal, SubBatchOutcome};
+use openraft::AsyncRuntime;
+use parking_lot::RwLock;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// How long a forwarded request may take before its outcome counts as unknown.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a pending request checks whether its target still leads the partition. A deposed leader has one to
+/// two intervals left to answer. A leader that transfers leadership answers its pending requests at once.
+const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// Longer than any node runs.
+const FOR_EVER: Duration = Duration::from_secs(20 * 365 * 86_400);
+
+/// A request to another node's replica of a partition.
+#[derive(Debug)]
+pub struct Forward {
+    /// The partition. The other node is believed to lead it.
+    pub partition: PartitionId,
+    pub kind: ForwardKind,
+    /// The commands, as `commands::block` encodes them.
+    pub block: Bytes,
+    /// The number of commands.
+    pub count: u32,
+    /// The id of the client connection that sent them; 0 if irrelevant.
+    pub by: u64,
+    /// The last term in which the receiver may execute this; [`Routes::forward`] caps it at the current term. Once
+    /// another node leads in a later term, the sender stops waiting and may have sent newer commands there. This
+    /// request must not run after those.
+    pub term_max: u32,
+    /// The request id, if the sender can use it for outcome recovery.
+    pub request_id: Option<RequestId>,
+}
+
+impl Forward {
+    /// Creates a request that is for the current term.
+    pub fn new(partition: PartitionId, kind: ForwardKind, block: Bytes, count: u32) -> Self {
+        Self { partition, kind, block, count, by: 0, term_max: u32::MAX, request_id: None }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForwardKind {
+    /// Execute the commands in order, atomically.
+    Run,
+    /// Watch the keys in the arguments of the batch's only command, for the connection `session` of the requesting
+    /// node.
+    Watch {
+        /// Unique among the connections of the requesting node.
+        session: u64,
+    },
+    /// Forget what `session` watches.
+    Unwatch {
+        /// As in `Watch`.
+        session: u64,
+    },
+    /// Attempt the batch's only command. If it cannot be served yet, as BLPOP on an empty list, block until it can.
+    Wait {
+        /// Unique among the waits of the requesting node.
+        session: u64,
+        /// Upper bound of the wait; `None` for no limit.
+        timeout_ms: Option<u64>,
+    },
+    /// Wait until `replicas` followers have the partition's entire log, then return how many do (the WAIT command).
+    ReplicaManager {
+        /// As in `Wait`.
+        session: u64,
+        /// The number of followers to wait for.
+        replicas: u32,
+        /// After this time the number reached so far is returned; `None` for no limit.
+        timeout_ms: Option<u64>,
+    },
+    /// End a wait. Its reply is null, unless the command is being served already.
+    Unwait {
+        /// As in `Wait`.
+        session: u64,
+    },
+    /// Fence off a range of the sender's request ids: none of them may enter the log from now on. The reply is the last
+    /// entry that may contain one.
+    Fence {
+        /// The first request id that the node has used.
+        first: u64,
+        /// The last request id that it has abandoned.
+        last: u64,
+    },
+    /// Run the commands if no key that `session` watches has changed, and forget what it watches.
+    Exec {
+        /// As in `Watch`.
+        session: u64,
+    },
+}
+
+/// The last known leader of a partition. This is soft state.
+#[derive(Debug, Default)]
+struct Leader {
+    /// The term is in the upper half, the leader's number in the lower half (0 if unknown). A later generation of the
+    /// partition counts its terms from the beginning, so it resets this.
+    hint: AtomicU64,
+}
+
+impl Leader {
+    fn read(&self) -> (u32, Option<NodeNo>) {
+        let hint = self.hint.load(Ordering::Acquire);
+        ((hint >> 32) as u32, (hint as u32 != 0).then_some(NodeNo(hint as u32)))
+    }
+}
+
+/// Detects that another node has taken over the partition since a request was sent, so that the sender can stop
+/// waiting.
+pub struct LeaderChange {
+    /// See [`HungNodes`].
+    pub(crate) silent: Arc<HungNodes>,
+    leaders: Arc<[Leader]>,
+    partition: PartitionId,
+    to: NodeNo,
+    term: u32,
+}
+
+impl LeaderChange {
+    /// Whether another node than the one that was asked leads now, in a later term.
+    pub fn has_happened(&self) -> bool {
+        let (term, leader) = self.leaders[self.partition.index()].read();
+        term > self.term && leader.is_some_and(|leader| leader != self.to)
+    }
+
+    /// Resolves when another node has taken over, and the old leader's grace period for answering has passed.
+    pub(crate) async fn until_superseded<RT: AsyncRuntime>(&self) {
+        Self::until_any_superseded::<RT>(std::slice::from_ref(self)).await;
+    }
+
+    /// Like [`LeaderChange::until_superseded`], for the first of several.
+    pub(crate) async fn until_any_superseded<RT: AsyncRuntime>(all: &[Self]) {
+        let mut seen = false;
+        loop {
+            RT::sleep(LEADER_CHECK_PERIOD).await;
+            match all.iter().any(Self::has_happened) {
+                true if seen => return,
+                now => seen = now,
+            }
+        }
+    }
+}
+
+/// The routing table: this node's partitions, their leaders, the cluster topology and the forwarder.
+pub struct Routes {
+    partitions: Arc<[Arc<Partition>]>,
+    leaders: Arc<[Leader]>,
+    topology: RwLock<Arc<Topology>>,
+    /// The latest [`PartitionMapEpoch`] known to this node, and the boot time at which it was learned.
+    layout: AtomicU32,
+    layout_since_ns: AtomicU64,
+    forwarder: Option<Arc<dyn Forwarder>>,
+    silent: Arc<HungNodes>,
+    /// The write-ahead log, if this node has one.
+    wal: OnceLock<Arc<Wal>>,
+}
+
+/// Carries requests to other nodes' replicas.
+pub trait Forwarder: Send + Sync + 'static {
+    /// Sends a request and passes the outcome to `done`: refused as unreachable if the request was certainly not sent,
+    /// uncertain if it may have arrived. Once `leader_change` is settled, `to` need not be waited for any more.
+    fn forward(
+        &self,
+        to: NodeNo,
+        request: Forward,
+        timeout: Duration,
+        leader_change: LeaderChange,
+        done: oneshot::Sender<SubBatchOutcome>,
+    );
+
+    /// Sends several read-only requests to one node, possibly in one message. If the leader changes for any of them,
+    /// all outcomes are unknown and the caller retries.
+    fn forward_reads(&self, to: NodeNo, reads: Reads, timeout: Duration);
+}
+
+/// Read-only requests, in order, each with a succession and a sender as in [`Forwarder::forward`].
+#[derive(Default)]
+pub struct Reads {
+    pub requests: Vec<Forward>,
+    pub leader_changes: Vec<LeaderChange>,
+    pub done: Vec<oneshot::Sender<SubBatchOutcome>>,
+}
+
+impl Reads {
+    /// Passes the outcomes in `answer` to `done`.
+    pub(crate) fn deliver(done: Vec<oneshot::Sender<SubBatchOutcome>>, answer: Result<Bytes, Refusal>) {
+        let outcomes = match answer {
+            Ok(body) => forwarding::decode_outcomes(body).unwrap_or_default(),
+            Err(refusal) => done.iter().map(|_| SubBatchOutcome::Refused(refusal)).collect(),
+        };
+        // Requests without an outcome have their senders dropped, which means that the outcome is unknown.
+        for (done, outcome) in done.into_iter().zip(outcomes) {
+            let _ = done.send(outcome);
+        }
+    }
+}
+
+impl Routes {
+    /// Creates the routes of a node with these partitions, in order.
+    ///
+    /// # Panics
+    /// If the topology has another number of partitions.
+    pub fn new(partitions: impl Into<Arc<[Arc<Partition>]>>, topology: Topology) -> Self {
+        let partitions = partitions.into();
+        assert_eq!(partitions.len(), topology.owners.len(), "one partition an owner");
+        partitions.iter().for_each(|partition| partition.set_siblings(&partitions));
+        let leaders = partitions.iter().map(|_| Leader::default()).collect();
+        Self {
+            partitions,
+            leaders,
+            topology: RwLock::new(Arc::new(topology)),
+            layout: AtomicU32::new(0),
+            layout_since_ns: AtomicU64::new(0),
+            forwarder: None,
+            silent: Arc::default(),
+            wal: OnceLock::new(),
+        }
+    }
+
+    /// Sets the forwarder for requests to other nodes.
+    #[must_use]
+    pub fn with_forwarder(mut self, forwarder: Arc<dyn Forwarder>) -> Self {
+        self.forwarder = Some(forwarder);
+        self
+    }
+
+    /// Sets the write-ahead log of solo partitions.
+    pub(crate) fn set_wal(&self, wal: &Arc<Wal>) {
+        let _ = self.wal.set(Arc::clone(wal));
+    }
+
+    /// Resolves when the WAL has all writes executed on this node. No reply may be sent earlier, except to commands
+    /// that changed nothing while the disk is full.
+    #[inline]
+    pub async fn until_logged(&self, has_changed: bool) {
+        if let Some(written) = self.wal.get().and_then(|wal| wal.settle(has_changed)) {
+            let _ = written.await;
+        }
+    }
+
+    /// All partitions, in order.
+    pub fn partitions(&self) -> &Arc<[Arc<Partition>]> {
+        &self.partitions
+    }
+
+    /// The partition that holds the keys of a slot, as far as this node knows.
+    pub fn partition_of(&self, slot: u16) -> &Arc<Partition> {
+        self.partition_for(slot, self.is_merged())
+    }
+
+    /// Like [`Routes::partition_of`], for a caller that already knows whether keys are merged.
+    #[inline]
+    pub fn partition_for(&self, slot: u16, together: bool) -> &Arc<Partition> {
+        let index = if together { 0 } else { PartitionId::of_slot(slot, self.partitions.len() as u16).index() };
+        &self.partitions[index]
+    }
+
+    /// Whether keys are merged into the first partition, as far as this node knows.
+    #[inline]
+    pub fn is_merged(&self) -> bool {
+        self.layout().is_merged()
+    }
+
+    /// The latest partition map epoch known to this node.
+    #[inline]
+    pub fn layout(&self) -> PartitionMapEpoch {
+        PartitionMapEpoch(self.layout.load(Ordering::Acquire))
+    }
+
+    /// The boot time at which this node learned of the current partition map epoch.
+    pub fn layout_since_ns(&self) -> u64 {
+        self.layout_since_ns.load(Ordering::Acquire)
+    }
+
+    /// Records a partition map epoch at boot time `now_ns`. An older epoch is ignored.
+    pub fn observe_layout(&self, layout: PartitionMapEpoch, now_ns: u64) {
+        if layout > self.layout() {
+            // Store the time first, so that no reader sees a new epoch with an old timestamp.
+            self.layout_since_ns.fetch_max(now_ns, Ordering::AcqRel);
+            self.layout.fetch_max(layout.0, Ordering::AcqRel);
+        }
+    }
+
+    /// The cluster as last seen.
+    pub fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.topology.read())
+    }
+
+    pub fn set_topology(&self, topology: Topology) {
+        *self.topology.write() = Arc::new(topology);
+    }
+
+    /// The last known leader of a partition.
+    pub fn leader(&self, partition: PartitionId) -> Option<NodeNo> {
+        self.leaders[partition.index()].read().1
+    }
+
+    /// The term in which that node leads.
+    pub fn term(&self, partition: PartitionId) -> u32 {
+        self.leaders[partition.index()].read().0
+    }
+
+    /// Records the leader of a partition, unless the term is stale. Returns whether anything changed.
+    pub fn observe_leader(&self, partition: PartitionId, term: u32, node: Option<NodeNo>) -> bool {
+        let Some(leader) = self.leaders.get(partition.index()) else { return false };
+        let hint = u64::from(term) << 32 | u64::from(node.map_or(0, |node| node.0));
+        let heard = leader.hint.fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| {
+            let newer = (old >> 32) as u32 <= term && (node.is_some() || (old >> 32) as u32 == term);
+            (newer && old != hint).then_some(hint)
+        });
+        heard.is_ok()
+    }
+
+    /// A fingerprint of all leaders and terms. It changes when any partition gets a new leader or term.
+    pub fn leader_fingerprint(&self) -> u64 {
+        let hints = self.leaders.iter().map(|leader| leader.hint.load(Ordering::Acquire));
+        hints.fold(1, |sum: u64, hint| (sum ^ hint).wrapping_mul(0x100_0000_01b3).rotate_left(23))
+    }
+
+    /// Forgets who leads, whatever the term, since a new generation has begun.
+    pub fn forget_leader(&self, partition: PartitionId) {
+        self.leaders[partition.index()].hint.store(0, Ordering::Release);
+    }
+
+    fn leader_change(&self, partition: PartitionId, to: NodeNo) -> LeaderChange {
+        let term = self.leaders[partition.index()].read().0;
+        LeaderChange { silent: Arc::clone(&self.silent), leaders: Arc::clone(&self.leaders), partition, to, term }
+    }
+
+    /// Sends commands to the leader of their partition. The receiver yields the outcome; a dropped sender means
+    /// [`SubBatchOutcome::Uncertain`]. A blocking request yields its outcome when it ends. A hung node is not waited for,
+    /// and is sent nothing until it responds again.
+    pub fn forward(&self, to: NodeNo, mut request: Forward) -> oneshot::Receiver<SubBatchOutcome> {
+        let timeout = match request.kind {
+            ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } => {
+                timeout_ms.map_or(FOR_EVER, Duration::from_millis).min(FOR_EVER) + FORWARD_TIMEOUT
+            }
+            _ => FORWARD_TIMEOUT,
+        };
+        let (done, outcome) = oneshot::channel();
+        let leader_change = self.leader_change(request.partition, to);
+        request.term_max = request.term_max.min(leader_change.term);
+        // Requests that release state on the peer must be sent even if it hangs.
+        let ends = matches!(request.kind, ForwardKind::Unwait { .. } | ForwardKind::Unwatch { .. });
+        match self.forwarder.as_ref().filter(|_| ends || !self.silent.has(to)) {
+            Some(forwarder) => forwarder.forward(to, request, timeout, leader_change, done),
+            None => drop(done.send(SubBatchOutcome::Refused(Refusal::Unreachable))),
+        }
+        outcome
+    }
+
+    /// Like [`Routes::forward`], for several read-only requests to one node: they share a message, and so do their
+    /// outcomes.
+    pub fn forward_reads(&self, to: NodeNo, requests: Vec<Forward>) -> Vec<oneshot::Receiver<SubBatchOutcome>> {
+        let mut reads = Reads { requests, ..Reads::default() };
+        let mut outcomes = Vec::with_capacity(reads.requests.len());
+        for request in &mut reads.requests {
+            let (done, outcome) = oneshot::channel();
+            let leader_change = self.leader_change(request.partition, to);
+            request.term_max = request.term_max.min(leader_change.term);
+            reads.leader_changes.push(leader_change);
+            reads.done.push(done);
+            outcomes.push(outcome);
+        }
+        match self.forwarder.as_ref().filter(|_| !self.silent.has(to)) {
+            Some(forwarder) => forwarder.forward_reads(to, reads, FORWARD_TIMEOUT),
+            None => Reads::deliver(reads.done, Err(Refusal::Unreachable)),
+        }
+        outcomes
+    }
+}

@@ -1,0 +1,90 @@
+//! Messages of the control service, the only service that also answers non-members, for instance to let them join.
+//!
+//! Renamed requests keep their old names on the wire, for compatibility between versions.
+
+use crate::health::stats::PeerStats;
+use crate::membership::addresses::MemberAddress;
+use crate::metadata::{ClusterId, Generation, Registration, Settings};
+use larder_base::ids::NodeNo;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ControlRequest {
+    /// Registers a new node, or a new incarnation of a known one.
+    Register(Registration),
+    /// Asks whether the node holds data, and which cluster it belongs to.
+    Describe,
+    /// Asks for the last metadata log entry that node `no` has acknowledged to the receiver.
+    Recall { no: NodeNo },
+    /// Asks the receiver to join the cluster of the node at this peer address: the other half of CLUSTER MEET.
+    Join(larder_base::topology::HostPort),
+    /// Announces a restarted member's current address, and asks for the addresses of all other members. The handshake
+    /// identifies the sender except for its node number, which the request carries.
+    #[serde(rename = "Back")]
+    Returned(MemberAddress),
+    /// Asks a member to write a checkpoint. With `wait`, the reply comes when it is complete.
+    Save { wait: bool },
+    /// Asks a member for its stats. Known from [`Level::REPAIRS`](larder_base::feature_level::Level::REPAIRS) on.
+    #[serde(rename = "Figures")]
+    PeerStats,
+    /// Asks a member to reply once it has applied this metadata revision. Requires feature level 3.
+    AwaitRevision(u64),
+    /// Asks a member whether it is shutting down.
+    #[serde(rename = "DoYouStop")]
+    IsStopping,
+    /// Asks whether the receiver, too, has no cluster yet.
+    #[serde(rename = "HaveYouNone")]
+    HasNoCluster,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ControlReply {
+    /// The node is a member now.
+    Registered { cluster: ClusterId, no: NodeNo, settings: Settings },
+    /// Answers `Describe`.
+    Description {
+        cluster: ClusterId,
+        /// Number of nodes in that cluster.
+        nodes: usize,
+        has_data: bool,
+        /// The generation of the metadata group that the node follows.
+        #[serde(default)]
+        generation: Generation,
+        /// Term and index of the last entry in the node's metadata log.
+        #[serde(default)]
+        last_log: (u64, u64),
+        /// The other nodes that it reaches.
+        #[serde(default)]
+        hears: BTreeSet<NodeNo>,
+    },
+    /// Answers `Recall`.
+    Recalled {
+        /// Index of the last committed metadata log entry that the node has acknowledged; 0 if unknown.
+        confirmed: u64,
+    },
+    /// Answers `Returned`: the addresses of all members that the node knows.
+    Members {
+        places: Vec<MemberAddress>,
+        /// The other nodes that it reaches.
+        hears: BTreeSet<NodeNo>,
+    },
+    /// Answers `Returned` if the member already runs at another address: its data directory was cloned.
+    Running { at: larder_base::topology::HostPort },
+    /// Answers `Returned` if that node has left the cluster or was removed from it.
+    Gone(String),
+    /// Answers `HasNoCluster`: the node has no cluster.
+    None {
+        /// Whether the node is the first in its own list of nodes to join.
+        is_first: bool,
+    },
+    /// Answers `PeerStats`.
+    #[serde(rename = "Figures")]
+    PeerStats(Box<PeerStats>),
+    /// The request was accepted.
+    Accepted,
+    /// Permanent failure: do not retry.
+    Refused(String),
+    /// Temporary failure: retry later.
+    Later(String),
+}

@@ -1,0 +1,22 @@
+//! Numbers of the services that nodes offer each other over peer links.
+
+/// Messages of the partitions' Raft groups.
+pub const GROUP: u8 = 1;
+/// Messages of the metadata group.
+pub const METADATA: u8 = 2;
+/// Forwarded commands.
+pub const FORWARD: u8 = 3;
+/// One-way announcements of partition leaders.
+pub const LEADERS: u8 = 4;
+/// Orders of the metadata leader to nodes that hold replicas.
+pub const ORDER: u8 = 5;
+/// Reads a node's clock, and which nodes it does not reach.
+pub const CLOCK: u8 = 7;
+/// Blocking commands. Their requests keep the order in which they were sent, and their replies may take long.
+pub const WAIT: u8 = 8;
+/// Forwarded read-only commands of several partitions, in one message.
+pub const READS: u8 = 9;
+/// The cluster bus: pub/sub messages and subscriptions.
+pub const MESSAGES: u8 = 10;
+/// Joining, and other requests of nodes that are not members yet.
+pub const CONTROL: u8 = 6;

@@ -1,0 +1,150 @@
+//! Tests with two nodes whose batches are transferred by hand.
+
+use bytes::Bytes;
+use larder_base::ids::NodeNo;
+use larder_engine::bus::peers::BusPeer;
+use larder_engine::bus::send_queue::Backpressure;
+use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use std::sync::Arc;
+
+use crate::stub_node::StubNode;
+use futures::FutureExt;
+use larder_engine::bus::receiver::*;
+use larder_engine::client::session::{PortKind, Session};
+use larder_engine::pubsub::delivery;
+use larder_engine::pubsub::subscriptions::Topic;
+use larder_protocol::ReplyBuffer;
+use proptest::prelude::*;
+
+struct Pair {
+    nodes: [Arc<StubNode>; 2],
+    /// Each node's state for the other one.
+    peers: [Arc<BusPeer>; 2],
+}
+
+/// The number of the node that is not the one at `at`.
+fn other(at: usize) -> NodeNo {
+    NodeNo(2 - at as u32)
+}
+
+impl Pair {
+    fn new() -> Self {
+        Self::linked([StubNode::new(), StubNode::new()])
+    }
+
+    fn linked(nodes: [Arc<StubNode>; 2]) -> Self {
+        Self { peers: [0, 1].map(|at| link_made(nodes[at].clients(), other(at))), nodes }
+    }
+
+    /// Transfers batches both ways until none is left, and returns their total size.
+    fn carry(&self) -> usize {
+        let next = || (0..2).find_map(|from| Some((1 - from, self.peers[from].send_queue.take()?)));
+        let carry = |(to, (batch, done)): (usize, (Bytes, Option<futures::channel::oneshot::Sender<()>>))| {
+            receive(&*self.nodes[to], (other(to), &self.peers[to]), &batch).now_or_never().unwrap();
+            done.into_iter().for_each(|done| _ = done.send(()));
+            batch.len()
+        };
+        std::iter::from_fn(next).map(carry).sum()
+    }
+
+    /// Runs a command on the second node and transfers the resulting batches.
+    fn run(&self, session: &mut Session, line: &str) {
+        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let node = Arc::clone(&self.nodes[1]) as Arc<dyn NodePort>;
+        let flow =
+            StubNode::begin(&mut ConnectionContext { session, node: &node }, &words, &mut ReplyBuffer::default());
+        self.carry();
+        if let Flow::Wait(reply) = flow {
+            assert!(reply.now_or_never().is_some(), "{line}");
+        }
+    }
+
+    /// Publishes on the first node and returns its receiver count.
+    fn publish(&self, topic: Topic, channel: &str) -> u64 {
+        drop(delivery::send(&*self.nodes[0], (topic, channel.as_bytes(), b"hello"), Backpressure::NoWait));
+        self.nodes[0].clients().other_nodes.receivers(topic, channel.as_bytes()).unwrap_or(0)
+    }
+}
+
+fn waiting(session: &Session) -> usize {
+    session.client.inbox().map_or(0, |inbox| inbox.len())
+}
+
+#[test]
+fn messages_go_to_peers_with_subscribers_or_an_incomplete_table() {
+    let pair = Pair::new();
+    let mut subscriber = pair.nodes[1].connect(PortKind::Client);
+    pair.run(&mut subscriber, "SUBSCRIBE news");
+    assert_eq!((pair.publish(Topic::Channel, "other"), pair.carry()), (0, 0));
+    assert_eq!((pair.publish(Topic::ShardChannel, "news"), pair.carry()), (0, 0));
+    assert!(!pair.nodes[0].clients().other_nodes.want_key_events());
+    let pair = Pair::linked(pair.nodes);
+    assert!(pair.nodes[0].clients().other_nodes.want_key_events());
+    pair.publish(Topic::Channel, "news");
+    pair.carry();
+    assert_eq!(waiting(&subscriber), 1);
+}
+
+#[test]
+fn only_some_names_may_get_key_events() {
+    for (line, wanted) in [
+        ("SUBSCRIBE __keyevent@0__:expired", true),
+        ("PSUBSCRIBE *", true),
+        ("PSUBSCRIBE __key*__:*", true),
+        ("PSUBSCRIBE _[_]k*", true),
+        ("PSUBSCRIBE \\__key*", true),
+        ("PSUBSCRIBE socket.io#*", false),
+        ("SUBSCRIBE __redis__:invalidate", false),
+        ("SSUBSCRIBE __keyevent@0__:expired", false),
+    ] {
+        let pair = Pair::new();
+        let mut subscriber = pair.nodes[1].connect(PortKind::Client);
+        let (there, here) = (&pair.nodes[0].clients().other_nodes, &pair.nodes[1].clients().subscriptions);
+        pair.run(&mut subscriber, line);
+        assert_eq!((there.want_key_events(), here.want_key_events()), (wanted, wanted), "{line}");
+        pair.run(&mut subscriber, "RESET");
+        assert!(!there.want_key_events() && !here.want_key_events() && there.bytes() == 0, "{line}");
+    }
+}
+
+#[test]
+fn commands_are_forwarded_to_monitors_on_the_client_port() {
+    let pair = Pair::new();
+    let is_watched = || pair.nodes[0].clients().monitors.any();
+    let [mut all, mut own] = [PortKind::Client, PortKind::Cluster].map(|port| pair.nodes[1].connect(port));
+    pair.run(&mut own, "MONITOR");
+    assert!(!is_watched());
+    pair.run(&mut all, "MONITOR");
+    assert!(is_watched());
+    pair.nodes[0].clients().other_nodes.show(b"+1.0 [0 lua] \"PING\"\r\n");
+    pair.carry();
+    assert_eq!((waiting(&all), waiting(&own)), (1, 0));
+    link_lost(pair.nodes[0].clients(), other(0));
+    assert!(!is_watched());
+}
+
+proptest! {
+    /// The publisher's node counts the receivers exactly, across any sequence of subscriptions and reconnects.
+    #[test]
+    fn receivers_are_counted_where_the_message_is_published(steps in prop::collection::vec((0..9usize, 0..3usize, 0..4usize), 0..40)) {
+        const NAMES: [&str; 4] = ["a", "ab", "a*", "?"];
+        const WORDS: [&str; 6] = ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE"];
+        let mut pair = Pair::new();
+        let mut sessions = [(); 3].map(|()| pair.nodes[1].connect(PortKind::Client));
+        for (step, client, name) in steps {
+            match step {
+                0..6 => pair.run(&mut sessions[client], &format!("{} {}", WORDS[step], NAMES[name])),
+                6 => pair.run(&mut sessions[client], "RESET"),
+                7 => pair = Pair::linked(pair.nodes),
+                _ => ask_for_table(&pair.peers[0]),
+            }
+            pair.carry();
+            for (topic, channel) in [Topic::Channel, Topic::ShardChannel].into_iter().flat_map(|topic| NAMES.map(|name| (topic, name))) {
+                let before: usize = sessions.iter().map(waiting).sum();
+                let expected = pair.publish(topic, channel);
+                prop_assert_eq!(pair.carry() > 0, expected > 0);
+                prop_assert_eq!(sessions.iter().map(waiting).sum::<usize>() - before, expected as usize);
+            }
+        }
+    }
+}

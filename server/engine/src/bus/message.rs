@@ -1,0 +1,168 @@
+//! Bus messages and their encoding: the one-way traffic between nodes for pub/sub, MONITOR and client-side caching.
+//!
+//! A *batch* is a peer request with any number of bus messages ([`BusMessage`]). A name or payload is `length: u32, bytes`.
+//!
+//! ```text
+//! batch          12, bus message ...                    -> 1
+//! message         0, topic, channel, payload
+//! subscribers     1, topic, name, number: u32
+//! monitors        2, number: u32
+//! table begins    3
+//! table ends      4
+//! send table      5
+//! command         6, line
+//! invalidate      7, client: u64, key
+//! invalidate all  8, client: u64
+//! gone            9, client: u64
+//! notifications  10, events as `key_events` encodes them
+//! ```
+
+use super::exchange::KEY_EVENTS;
+use crate::pubsub::subscriptions::Topic;
+use bytes::{Buf, BufMut, BytesMut};
+
+/// The first byte of a batch.
+pub const BATCH: u8 = 12;
+
+/// A bus message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BusMessage<'a> {
+    /// A published message.
+    Message { topic: Topic, channel: &'a [u8], payload: &'a [u8] },
+    /// The sender's current subscriber count for a name.
+    Subscribers { topic: Topic, name: &'a [u8], number: u32 },
+    /// The sender's current number of clients in MONITOR.
+    Monitors(u32),
+    /// Discards all counts received from the sender. Its full table follows.
+    TableBegins,
+    /// Ends the full table.
+    TableEnds,
+    /// Requests the receiver's full table.
+    SendTable,
+    /// A line for clients in MONITOR.
+    Command(&'a [u8]),
+    /// Invalidates a key, or all keys, for `client`, which is the target of CLIENT TRACKING REDIRECT.
+    Invalidate { client: u64, key: Option<&'a [u8]> },
+    /// The response to an invalidation whose client has disconnected.
+    Gone { client: u64 },
+    /// Encoded keyspace notifications.
+    KeyEvents(&'a [u8]),
+    /// The same for a cluster below feature level 3, where keyspace notifications are a request of their own.
+    LegacyKeyEvents(&'a [u8]),
+    /// Encodes to nothing: the batch only checks whether the peer responds.
+    Probe,
+}
+
+impl<'a> BusMessage<'a> {
+    /// The first byte of the request that carries it.
+    pub fn request(self) -> u8 {
+        if matches!(self, Self::LegacyKeyEvents(_)) { KEY_EVENTS } else { BATCH }
+    }
+
+    /// Appends it to a batch.
+    pub fn write(self, out: &mut BytesMut) {
+        let put = |out: &mut BytesMut, bytes: &[u8]| {
+            out.put_u32_le(bytes.len() as u32);
+            out.put_slice(bytes);
+        };
+        match self {
+            Self::Message { topic, channel, payload } => {
+                out.reserve(10 + channel.len() + payload.len());
+                out.put_slice(&[0, topic as u8]);
+                put(out, channel);
+                put(out, payload);
+            }
+            Self::Subscribers { topic, name, number } => {
+                out.put_slice(&[1, topic as u8]);
+                put(out, name);
+                out.put_u32_le(number);
+            }
+            Self::Monitors(number) => {
+                out.put_u8(2);
+                out.put_u32_le(number);
+            }
+            Self::TableBegins => out.put_u8(3),
+            Self::TableEnds => out.put_u8(4),
+            Self::SendTable => out.put_u8(5),
+            Self::Command(line) => {
+                out.put_u8(6);
+                put(out, line);
+            }
+            Self::Invalidate { client, key } => {
+                out.put_u8(if key.is_some() { 7 } else { 8 });
+                out.put_u64_le(client);
+                key.into_iter().for_each(|key| put(out, key));
+            }
+            Self::Gone { client } => {
+                out.put_u8(9);
+                out.put_u64_le(client);
+            }
+            Self::KeyEvents(events) => {
+                out.put_u8(10);
+                put(out, events);
+            }
+            Self::LegacyKeyEvents(events) => out.put_slice(events),
+            Self::Probe => {}
+        }
+    }
+
+    /// Decodes the next message of `from`; `None` at the end, or if the bytes are malformed.
+    pub fn read(from: &mut &'a [u8]) -> Option<Self> {
+        let take = |from: &mut &'a [u8]| {
+            let length = from.try_get_u32_le().ok()? as usize;
+            from.split_off(..length)
+        };
+        let topic = |from: &mut &[u8]| Topic::ALL.get(usize::from(from.try_get_u8().ok()?)).copied();
+        Some(match from.try_get_u8().ok()? {
+            0 => Self::Message { topic: topic(from)?, channel: take(from)?, payload: take(from)? },
+            1 => Self::Subscribers { topic: topic(from)?, name: take(from)?, number: from.try_get_u32_le().ok()? },
+            2 => Self::Monitors(from.try_get_u32_le().ok()?),
+            3 => Self::TableBegins,
+            4 => Self::TableEnds,
+            5 => Self::SendTable,
+            6 => Self::Command(take(from)?),
+            7 => Self::Invalidate { client: from.try_get_u64_le().ok()?, key: Some(take(from)?) },
+            8 => Self::Invalidate { client: from.try_get_u64_le().ok()?, key: None },
+            9 => Self::Gone { client: from.try_get_u64_le().ok()? },
+            10 => Self::KeyEvents(take(from)?),
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: [BusMessage<'static>; 12] = [
+        BusMessage::Message { topic: Topic::ShardChannel, channel: b"news", payload: b"\r\nhello" },
+        BusMessage::Message { topic: Topic::Channel, channel: b"", payload: b"" },
+        BusMessage::Subscribers { topic: Topic::Pattern, name: b"n*", number: 70_000 },
+        BusMessage::Monitors(2),
+        BusMessage::TableBegins,
+        BusMessage::TableEnds,
+        BusMessage::SendTable,
+        BusMessage::Command(b"+1.0 [0 lua] \"GET\"\r\n"),
+        BusMessage::Invalidate { client: 1 << 41, key: Some(b"") },
+        BusMessage::Invalidate { client: 7, key: None },
+        BusMessage::Gone { client: 7 },
+        BusMessage::KeyEvents(b"events"),
+    ];
+
+    #[test]
+    fn bus_messages_round_trip_and_truncated_ones_are_rejected() {
+        let mut batch = BytesMut::new();
+        let ends = ALL.map(|bus_message| {
+            bus_message.write(&mut batch);
+            batch.len()
+        });
+        for length in 0..=batch.len() {
+            let mut rest = &batch[..length];
+            let read: Vec<_> = std::iter::from_fn(|| BusMessage::read(&mut rest)).collect();
+            assert_eq!(read, ALL[..ends.iter().filter(|end| **end <= length).count()], "{length} bytes");
+        }
+        for mut odd in [&[77, 1][..], &[0, 3, 0, 0, 0, 0, 0, 0, 0, 0], &[6, 255, 255, 255, 255, 1]] {
+            assert_eq!(BusMessage::read(&mut odd), None);
+        }
+    }
+}

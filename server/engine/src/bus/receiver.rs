@@ -1,0 +1,102 @@
+//! The bus receiver: processes incoming bus messages, and resets a peer's state when its link is established or lost.
+
+use super::exchange::deliver;
+use super::message::{BATCH, BusMessage};
+use super::peers::BusPeer;
+use super::remote_subscriptions::RemoteSubscriptions;
+use super::send_queue::Backpressure;
+use crate::client::session::Clients;
+use crate::node::NodePort;
+use crate::pubsub::key_events;
+use crate::pubsub::subscriptions::Message;
+use bytes::Bytes;
+use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
+use std::sync::Arc;
+
+/// Shorter payloads are copied out of their batch, so that a queued message does not pin the whole batch in memory.
+const OWN_BUFFER_BYTES: usize = 128 * 1024;
+/// Deliveries after which the task yields to others on its core: a few milliseconds of work.
+const RECEIVERS_AT_ONCE: u64 = 200_000;
+
+/// Creates fresh state for a newly linked peer. The caller transmits its send queue.
+pub fn link_made(clients: &Clients, node: NodeNo) -> Arc<BusPeer> {
+    let peer = Arc::<BusPeer>::default();
+    clients.other_nodes.replace(node, Some(Arc::clone(&peer)));
+    refresh_summary(clients);
+    if !planted(Bug::SubscriptionsAreNotSent) {
+        send_table(clients, &peer);
+    }
+    peer
+}
+
+/// Drops the state of a peer whose link was lost.
+pub fn link_lost(clients: &Clients, node: NodeNo) {
+    clients.other_nodes.replace(node, None);
+    refresh_summary(clients);
+}
+
+/// Sends a peer this node's full table of subscriptions and monitors.
+pub fn send_table(clients: &Clients, peer: &BusPeer) {
+    let notify = |bus_message: BusMessage<'_>| drop(peer.send_queue.add(bus_message, Backpressure::NoWait));
+    clients.subscriptions.notify_all(notify);
+    clients.monitors.notify(notify);
+}
+
+/// Requests a peer's full table.
+pub fn ask_for_table(peer: &BusPeer) {
+    peer.send_queue.add(BusMessage::SendTable, Backpressure::NoWait);
+}
+
+fn refresh_summary(clients: &Clients) {
+    clients.monitors.set_elsewhere(clients.other_nodes.refresh_summary());
+}
+
+/// Whether a peer request is a batch of bus messages.
+pub fn is_batch(request: &[u8]) -> bool {
+    request.first() == Some(&BATCH)
+}
+
+/// Processes a batch from `peer`, which is node `from`. On return, its messages are in the inboxes of all subscribers.
+pub async fn receive(node: &dyn NodePort, (from, peer): (NodeNo, &BusPeer), batch: &Bytes) {
+    let clients = node.clients();
+    let mut rest = batch.get(1..).unwrap_or_default();
+    let (mut receivers, mut has_changed) = (0, false);
+    while let Some(bus_message) = BusMessage::read(&mut rest) {
+        let mut change = |change: &dyn Fn(&mut RemoteSubscriptions)| {
+            change(&mut peer.remote_subscriptions.write());
+            has_changed = true;
+        };
+        match bus_message {
+            BusMessage::Message { topic, channel, payload } => {
+                let buffer = (payload.len() >= OWN_BUFFER_BYTES).then_some(batch);
+                receivers += deliver(node, Message { topic, channel, payload, remote_partition: None, buffer });
+            }
+            BusMessage::Subscribers { topic, name, number } => {
+                change(&|remote_subscriptions| remote_subscriptions.set(topic, name, number))
+            }
+            BusMessage::Monitors(number) => change(&|remote_subscriptions| remote_subscriptions.monitors = number),
+            BusMessage::TableBegins => {
+                change(&|remote_subscriptions| *remote_subscriptions = RemoteSubscriptions::default())
+            }
+            BusMessage::TableEnds => change(&|remote_subscriptions| remote_subscriptions.is_complete = true),
+            BusMessage::SendTable => send_table(clients, peer),
+            BusMessage::Command(line) => clients.monitors.show_here(node, &Bytes::copy_from_slice(line), true),
+            BusMessage::Invalidate { client, key } => {
+                if !clients.tracking.pass_on(clients, client, key) {
+                    clients.other_nodes.notify(from, BusMessage::Gone { client });
+                }
+            }
+            BusMessage::Gone { client } => clients.tracking.lose_target(client),
+            BusMessage::KeyEvents(events) | BusMessage::LegacyKeyEvents(events) => key_events::receive(node, events),
+            BusMessage::Probe => {}
+        }
+        if receivers > RECEIVERS_AT_ONCE {
+            receivers = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+    if has_changed {
+        refresh_summary(clients);
+    }
+}

@@ -1,0 +1,302 @@
+//! Encoded batches: the binary form of commands in Raft entries and forwarded requests.
+//!
+//! An encoded batch is a sequence of commands. Each consists of `id: u16`, `flags: u8`, `database: varint`, `databases:
+//! varint` and `user: varint` if the flags announce them, `argc: varint`, and `argc` times `length: varint, bytes`.
+//! Integers are little endian, varints are LEB128. The name (argument 0) is left out, since the id implies it; an
+//! encoded subcommand includes the argument that names the subcommand.
+
+use crate::spec::{CommandSpec, table};
+use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::ids::{DatabaseNo, UserNo};
+use larder_base::limits::DATABASES_DEFAULT;
+use larder_keyspace::Scope;
+use larder_protocol::{Args, ProtocolVersion};
+use smallvec::SmallVec;
+
+/// The reply is encoded in RESP3.
+const RESP3: u8 = 1;
+/// The command does not renew recency (CLIENT NO-TOUCH).
+const NO_TOUCH: u8 = 2;
+/// The command works on another database than 0; its number follows.
+const DATABASE: u8 = 4;
+/// The command may need keys of other partitions than its own ([`Scope::All`]).
+const ALL_KEYS: u8 = 16;
+/// The command is for exactly the partition's own keys ([`Scope::OwnOnly`]). With both, it needs none
+/// ([`Scope::Nothing`]).
+const OWN_KEYS_ONLY: u8 = 32;
+/// The memory limit is reached ([`CommandOptions::full`]).
+const FULL: u8 = 64;
+/// The same bit for commands other than scripts: see [`BatchCommand::continues`]. Version 0.2 ignores it there.
+const CONTINUES: u8 = FULL;
+/// The command runs a script for a user with restricted permissions; the user's number follows.
+const USER: u8 = 128;
+/// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
+const DATABASES: u8 = 8;
+
+/// Returns a copy of the batch in which all commands have `scope`.
+///
+/// # Errors
+/// If the batch does not decode.
+pub fn with_scope(block: &[u8], scope: Scope) -> Result<Bytes, BatchError> {
+    let mut bytes = BytesMut::from(block);
+    let (mut reader, mut start) = (BatchReader::new(block), 0);
+    while let Some(command) = reader.next_command()? {
+        let flags = CommandOptions { scope, ..CommandOptions::default() }.flags();
+        bytes[start + 2] = bytes[start + 2] & !(ALL_KEYS | OWN_KEYS_ONLY) | flags & (ALL_KEYS | OWN_KEYS_ONLY);
+        start += command.bytes;
+    }
+    Ok(bytes.freeze())
+}
+
+/// The options that are encoded with a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandOptions {
+    /// Protocol version of the reply.
+    pub version: ProtocolVersion,
+    pub no_touch: bool,
+    pub database: DatabaseNo,
+    /// Number of databases on the node that received the command, so that its arguments are checked alike everywhere.
+    /// Encoded only for commands that name databases.
+    pub databases: u16,
+    /// The keys that the executing partition must hold. The same for all commands of a batch.
+    pub scope: Scope,
+    /// Whether the memory limit was reached when the command arrived. Only scripts use this.
+    pub full: bool,
+    /// The user whose permissions apply to scripts. The default number means unrestricted.
+    pub user: UserNo,
+}
+
+impl Default for CommandOptions {
+    fn default() -> Self {
+        Self {
+            version: ProtocolVersion::default(),
+            no_touch: false,
+            database: DatabaseNo::FIRST,
+            databases: DATABASES_DEFAULT,
+            scope: Scope::Own,
+            full: false,
+            user: UserNo::default(),
+        }
+    }
+}
+
+impl CommandOptions {
+    fn flags(&self) -> u8 {
+        let resp3 = if self.version == ProtocolVersion::Resp3 { RESP3 } else { 0 };
+        let no_touch = if self.no_touch { NO_TOUCH } else { 0 };
+        let scope = match self.scope {
+            Scope::Own => 0,
+            Scope::All => ALL_KEYS,
+            Scope::OwnOnly => OWN_KEYS_ONLY,
+            Scope::Nothing => ALL_KEYS | OWN_KEYS_ONLY,
+        };
+        resp3 | no_touch | scope | if self.full { FULL } else { 0 }
+    }
+}
+
+fn scope_of_flags(flags: u8) -> Scope {
+    match flags & (ALL_KEYS | OWN_KEYS_ONLY) {
+        0 => Scope::Own,
+        ALL_KEYS => Scope::All,
+        OWN_KEYS_ONLY => Scope::OwnOnly,
+        _ => Scope::Nothing,
+    }
+}
+
+/// The scope of the commands in an encoded batch.
+#[inline]
+pub fn scope(block: &[u8]) -> Scope {
+    block.get(2).map_or(Scope::Own, |flags| scope_of_flags(*flags))
+}
+
+/// Appends one command to an encoded batch.
+pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
+    debug_assert_ne!(spec.id, 0, "{} does not travel", spec.name);
+    let user = if spec.runs_scripts { options.user } else { UserNo::default() };
+    let options = CommandOptions { full: options.full && spec.runs_scripts, user, ..options };
+    out.reserve(16 + args.iter().map(|arg| arg.len() + 5).sum::<usize>());
+    out.put_u16_le(spec.id);
+    if options.database == DatabaseNo::FIRST
+        && options.databases == DATABASES_DEFAULT
+        && options.user == UserNo::default()
+    {
+        out.put_u8(options.flags());
+    } else {
+        put_optional(out, spec, options);
+    }
+    put_varint(out, args.len().saturating_sub(1));
+    for arg in args.iter().skip(1) {
+        put_varint(out, arg.len());
+        out.put_slice(arg);
+    }
+}
+
+/// [`encode`] for a command that belongs to the transaction of the command before it.
+pub fn encode_continued(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
+    let start = out.len();
+    encode(out, spec, options, args);
+    if !spec.runs_scripts {
+        out[start + 2] |= CONTINUES;
+    }
+}
+
+/// Writes the flags and the optional fields that they announce.
+fn put_optional(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions) {
+    let database = options.database != DatabaseNo::FIRST;
+    let databases = options.databases != DATABASES_DEFAULT && spec.names_databases();
+    let user = options.user != UserNo::default();
+    let announced = [(database, DATABASE), (databases, DATABASES), (user, USER)];
+    out.put_u8(announced.iter().filter(|(is_set, _)| *is_set).fold(options.flags(), |flags, (_, flag)| flags | flag));
+    if database {
+        put_varint(out, usize::from(options.database.0));
+    }
+    if databases {
+        put_varint(out, usize::from(options.databases));
+    }
+    if user {
+        put_varint(out, options.user.0 as usize);
+    }
+}
+
+/// A command decoded from a batch.
+pub struct BatchCommand<'a> {
+    /// Its row in the command table.
+    pub spec: &'static CommandSpec,
+    pub options: CommandOptions,
+    /// The arguments; argument 0, the name, is empty.
+    pub args: Args<'a>,
+    /// Whether it belongs to the transaction of the command before it. Always false for scripts.
+    pub continues: bool,
+    /// Encoded length of the command.
+    pub bytes: usize,
+}
+
+/// Why an encoded batch cannot be decoded or applied.
+#[derive(Debug, thiserror::Error, PartialEq, Eq, Clone, Copy)]
+pub enum BatchError {
+    /// It ends in the middle of a command, or a length does not fit.
+    #[error("malformed encoded batch")]
+    Malformed,
+    /// A command that this version does not know: the sender is newer.
+    #[error("unknown command id {0}")]
+    UnknownCommand(u16),
+    /// The batch is valid, but this replica's items differ from those of the other replicas.
+    #[error("this replica lacks the items that the log entry refers to")]
+    OtherItems,
+}
+
+/// Decodes the commands of a batch in order.
+pub struct BatchReader<'a> {
+    block: &'a [u8],
+    at: usize,
+    ranges: SmallVec<[(u32, u32); 8]>,
+}
+
+impl<'a> BatchReader<'a> {
+    /// Reads `block` from its start.
+    pub fn new(block: &'a [u8]) -> Self {
+        Self { block, at: 0, ranges: SmallVec::new() }
+    }
+
+    /// Reads `block` from byte `at` on, where a command must begin.
+    pub fn starting_at(block: &'a [u8], at: usize) -> Self {
+        Self { at, ..Self::new(block) }
+    }
+
+    /// Whether there is nothing left to read.
+    pub fn is_at_end(&self) -> bool {
+        self.at == self.block.len()
+    }
+
+    /// An independent reader that starts at the current position.
+    pub fn ahead(&self) -> Self {
+        Self { block: self.block, at: self.at, ranges: SmallVec::new() }
+    }
+
+    /// Skips a command and returns its key, if it has exactly one at a fixed position. The outer `None` means the end
+    /// of the batch.
+    ///
+    /// # Errors
+    /// As [`BatchReader::next_command`].
+    pub fn next_key(&mut self) -> Result<Option<Option<&'a [u8]>>, BatchError> {
+        let block = self.block;
+        let Some(command) = self.next_command()? else { return Ok(None) };
+        let at = command.spec.keys.single();
+        let key = self.ranges.get(at).filter(|_| at != 0);
+        Ok(Some(key.map(|(start, end)| &block[*start as usize..*end as usize])))
+    }
+
+    /// The next command, or `None` at the end.
+    ///
+    /// # Errors
+    /// If the bytes are malformed or the command is unknown. No input makes this panic.
+    pub fn next_command(&mut self) -> Result<Option<BatchCommand<'_>>, BatchError> {
+        if self.at == self.block.len() {
+            return Ok(None);
+        }
+        let start = self.at;
+        let header = self.block.get(self.at..self.at + 3).ok_or(BatchError::Malformed)?;
+        let id = u16::from_le_bytes([header[0], header[1]]);
+        let flags = header[2];
+        self.at += 3;
+        let mut options = CommandOptions {
+            version: if flags & RESP3 != 0 { ProtocolVersion::Resp3 } else { ProtocolVersion::Resp2 },
+            no_touch: flags & NO_TOUCH != 0,
+            scope: scope_of_flags(flags),
+            ..CommandOptions::default()
+        };
+        if flags & DATABASE != 0 {
+            options.database = DatabaseNo(u16::try_from(self.varint()?).map_err(|_| BatchError::Malformed)?);
+        }
+        if flags & DATABASES != 0 {
+            options.databases = u16::try_from(self.varint()?).map_err(|_| BatchError::Malformed)?;
+        }
+        if flags & USER != 0 {
+            options.user = UserNo(u32::try_from(self.varint()?).map_err(|_| BatchError::Malformed)?);
+        }
+        let argc = self.varint()?;
+        self.ranges.clear();
+        self.ranges.push((0, 0));
+        for _ in 0..argc {
+            let length = self.varint()?;
+            let end =
+                self.at.checked_add(length).filter(|end| *end <= self.block.len()).ok_or(BatchError::Malformed)?;
+            self.ranges.push((self.at as u32, end as u32));
+            self.at = end;
+        }
+        let spec = table::by_id(id).ok_or(BatchError::UnknownCommand(id))?;
+        if !spec.arity.allows(argc + 1) {
+            return Err(BatchError::Malformed);
+        }
+        options.full = flags & FULL != 0 && spec.runs_scripts;
+        let continues = flags & CONTINUES != 0 && !spec.runs_scripts;
+        Ok(Some(BatchCommand {
+            spec,
+            options,
+            args: Args::new(self.block, &self.ranges),
+            continues,
+            bytes: self.at - start,
+        }))
+    }
+
+    fn varint(&mut self) -> Result<usize, BatchError> {
+        let mut value = 0usize;
+        for shift in (0..35).step_by(7) {
+            let byte = *self.block.get(self.at).ok_or(BatchError::Malformed)?;
+            self.at += 1;
+            value |= usize::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Ok(value);
+            }
+        }
+        Err(BatchError::Malformed)
+    }
+}
+
+fn put_varint(out: &mut BytesMut, mut value: usize) {
+    while value >= 0x80 {
+        out.put_u8(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.put_u8(value as u8);
+}

@@ -1,0 +1,42 @@
+//! ARRANGE: merges the keys of all partitions into the first one, or splits them again. Its argument is the new
+//! [`PartitionMapEpoch`].
+//!
+//! ```text
+//!             log of each other partition             log of the first partition
+//! merge:      ARRANGE: closes it                      then ARRANGE: takes over the keys of the closed partitions
+//! split:      then ARRANGE: opens it                  ARRANGE: gives each partition its keys back
+//! ```
+//! Each replica exchanges keys with its siblings on the same node. Any node may send this command, and it is
+//! idempotent.
+
+use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+
+/// ARRANGE
+pub static ARRANGE: CommandSpec = CommandSpec {
+    name: "arrange",
+    id: 0xFF04,
+    arity: Arity::Exactly(2),
+    usage: "layout",
+    flags: Flags::WRITE,
+    keys: KeySpec::None,
+    family: Family::Generic,
+    since: "internal",
+    summary: "Merge the keys of all partitions, or split them again.",
+    handler: Handler::Write(arranged),
+    ..CommandSpec::BASE
+};
+
+/// The partition map epoch that a command orders, if it is ARRANGE. It is always alone in its log entry.
+pub fn layout_of(spec: &CommandSpec, args: Args<'_>) -> Option<PartitionMapEpoch> {
+    let digits = args.get(1).filter(|_| spec.id == ARRANGE.id)?;
+    std::str::from_utf8(digits).ok()?.parse().ok().map(PartitionMapEpoch)
+}
+
+/// Does nothing: the replica has exchanged its keys before it applies the entry, since that may have to wait for other
+/// partitions.
+fn arranged(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    reply.ok();
+    Ok(())
+}

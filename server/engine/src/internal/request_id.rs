@@ -1,0 +1,114 @@
+//! RECEIPT: the request id at the start of a forwarded sub-batch, by which the origin node recovers the outcome if the
+//! leader is lost before it responds.
+//!
+//! That node's replica of the partition watches for it (`partition::request_ids`). For a script the log holds only its
+//! effects, so its replies are stored with the request id.
+
+use crate::exec::encoded_batch;
+use crate::exec::encoded_batch::CommandOptions;
+use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use bytes::BytesMut;
+use larder_keyspace::Scope;
+use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+
+/// RECEIPT by number [ends replies]
+pub static REQUEST_ID: CommandSpec = CommandSpec {
+    name: "receipt",
+    id: 0xFF05,
+    arity: Arity::AtLeast(3),
+    flags: Flags::READONLY,
+    keys: KeySpec::None,
+    family: Family::Generic,
+    since: "internal",
+    summary: "Give the following commands a request id.",
+    handler: Handler::Read(named),
+    ..CommandSpec::BASE
+};
+
+/// A request id. It covers the commands up to the next request id, or to the end of the encoded batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RequestId {
+    /// The id of the sending connection, unique in the cluster; 0 if the outcome is not tracked.
+    pub by: u64,
+    /// Unique on the connection's node.
+    pub number: u64,
+}
+
+/// The replies to a sub-batch, as stored with its request id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Answer<'a> {
+    /// The replies are those of the commands that follow.
+    Follows,
+    /// The replies were too long to be stored.
+    Lost,
+    /// Where each reply ends, as `u32` in little endian, and the replies.
+    Given(&'a [u8], &'a [u8]),
+}
+
+impl RequestId {
+    /// The untracked id, which ends the scope of the previous one.
+    pub const UNTRACKED: Self = Self { by: 0, number: 0 };
+
+    /// Appends the command to an encoded batch with this key scope.
+    pub fn encode(self, out: &mut BytesMut, scope: Scope, answer: Answer<'_>) {
+        let (mut bytes, mut ranges) = (Vec::with_capacity(24), Vec::with_capacity(5));
+        let mut put = |argument: &[u8]| {
+            let start = bytes.len() as u32;
+            bytes.extend_from_slice(argument);
+            ranges.push((start, bytes.len() as u32));
+        };
+        put(b"");
+        put(&self.by.to_le_bytes());
+        put(&self.number.to_le_bytes());
+        match answer {
+            Answer::Follows => {}
+            Answer::Lost => put(b""),
+            Answer::Given(ends, replies) => {
+                put(ends);
+                put(replies);
+            }
+        }
+        let options = CommandOptions { scope, ..CommandOptions::default() };
+        encoded_batch::encode(out, &REQUEST_ID, options, Args::new(&bytes, &ranges));
+    }
+
+    /// Reads a command, if it is a request id.
+    #[inline]
+    pub fn read<'a>(spec: &CommandSpec, args: Args<'a>) -> Option<(Self, Answer<'a>)> {
+        if spec.id != REQUEST_ID.id {
+            return None;
+        }
+        let number = |at: usize| args.get(at)?.try_into().ok().map(u64::from_le_bytes);
+        let answer = match (args.get(3), args.get(4)) {
+            (Some(ends), Some(replies)) => Answer::Given(ends, replies),
+            (Some(_), None) => Answer::Lost,
+            (None, _) => Answer::Follows,
+        };
+        Some((Self { by: number(1)?, number: number(2)? }, answer))
+    }
+}
+
+/// Never called: the code that applies a sub-batch reads the request id itself.
+fn named(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    reply.ok();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exec::encoded_batch::BatchReader;
+
+    #[test]
+    fn request_ids_round_trip() {
+        let request_id = RequestId { by: 3 << 40 | 7, number: u64::MAX };
+        for answer in [Answer::Follows, Answer::Lost, Answer::Given(b"1234", b"+OK\r\n")] {
+            let mut out = BytesMut::new();
+            request_id.encode(&mut out, Scope::All, answer);
+            assert_eq!(encoded_batch::scope(&out), Scope::All);
+            let mut reader = BatchReader::new(&out);
+            let command = reader.next_command().unwrap().unwrap();
+            assert_eq!(RequestId::read(command.spec, command.args), Some((request_id, answer)));
+        }
+    }
+}

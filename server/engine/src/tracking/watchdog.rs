@@ -1,0 +1,172 @@
+//! The invalidation watchdog: flushes client-side caches whenever this node may have missed a change.
+//!
+//! While any client uses tracking, the node polls all peers. A poll renews their obligation to report changes, and each
+//! replies with a token that stays the same as long as it has lost no report. All caches are flushed if the tokens
+//! differ from the last round, a link was established or lost, the poll took longer than a lease, or a partition has a
+//! new leader. An unresponsive peer is ignored after a second, provided that it leads no partition.
+
+use crate::bus::peers::BusPeer;
+use crate::node::NodePort;
+use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::env::Env;
+use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
+use larder_base::topology::NodeState;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// Opcode of the poll.
+pub const ASK: u8 = 10;
+/// Interval between polls.
+const PERIOD: Duration = Duration::from_millis(100);
+/// If a round takes longer, changes may have been missed.
+const LEASE: Duration = Duration::from_millis(500);
+/// Longest time that a client may cache a value whose change was missed. The change may be missed just after a round
+/// starts, which takes up to a lease to succeed. The next round starts a period later and takes up to a lease to fail.
+pub const STALE_MAX: Duration = LEASE.saturating_mul(2).saturating_add(PERIOD);
+/// How long a node keeps reporting changes after the last poll.
+const REPORT_DURATION: Duration = Duration::from_secs(60);
+
+/// Whether other nodes have tracking clients.
+#[derive(Debug, Default)]
+pub struct RemoteTracking {
+    /// Boot time in milliseconds until which changes are reported.
+    until_ms: AtomicU64,
+}
+
+impl RemoteTracking {
+    /// Whether every changed key must be reported to the other nodes.
+    pub fn holds(&self, env: Env) -> bool {
+        let until_ms = self.until_ms.load(Ordering::Relaxed);
+        until_ms > 0 && until_ms > boot_ms(env)
+    }
+}
+
+fn boot_ms(env: Env) -> u64 {
+    (env.boot_ns)() / 1_000_000
+}
+
+/// Answers a poll of `peer` with this node's token, which begins with its node number, and starts reporting changes.
+pub fn answer(node: &dyn NodePort, peer: &BusPeer) -> Bytes {
+    let (interest, env) = (&node.clients().interest, node.env());
+    let had = interest.holds(env);
+    interest.until_ms.store(boot_ms(env) + REPORT_DURATION.as_millis() as u64, Ordering::Relaxed);
+    if !had {
+        node.settings_changed();
+    }
+    let mut token = BytesMut::from(&node.topology().me.0.to_le_bytes()[..]);
+    token.put_slice(node.facts().run_id.as_bytes());
+    token.put_u64_le(peer.send_queue.losses((env.boot_ns)()));
+    token.freeze()
+}
+
+/// Polls the other nodes for their tokens; `None` on timeout.
+async fn ask(node: &Arc<dyn NodePort>) -> Option<BTreeSet<Bytes>> {
+    let Some(mut replies) = node.ask_other_nodes(Bytes::from_static(&[ASK])) else { return Some(BTreeSet::new()) };
+    let tokens = node.env().timeout(LEASE, &mut replies).await;
+    if tokens.is_none() {
+        // The request has to time out for the node to count as unresponsive, or every later round would wait for it,
+        // too.
+        (node.env().spawn)(Box::pin(async move { drop(replies.await) }));
+    }
+    tokens.map(|tokens| tokens.into_iter().collect())
+}
+
+/// Makes all reachable nodes report changes. Must be awaited before a client may cache anything.
+pub async fn begin(node: &Arc<dyn NodePort>) {
+    node.settings_changed();
+    ask(node).await;
+}
+
+/// The state observed in one round. While it is unchanged, the node has received every change.
+#[derive(Debug, PartialEq, Eq)]
+struct RoundState {
+    /// The tokens of all responding peers. A new peer may not have reported changes yet, although its values were
+    /// readable.
+    tokens: BTreeSet<Bytes>,
+    /// Link change counter. Messages in flight are lost with a link, even if it is re-established at once.
+    links: u64,
+    /// Leader change counter. A new leader may not know which changes its predecessor reported.
+    leaders: u64,
+}
+
+/// Runs one round; `None` on timeout, or if a linked node that leads a partition has not responded.
+async fn poll_round(node: &Arc<dyn NodePort>) -> Option<RoundState> {
+    // Read before the poll, so that a change during the poll is noticed in the next round.
+    let (links, leaders) = (node.link_changes(), node.leader_fingerprint());
+    let (tokens, topology) = (ask(node).await?, node.topology());
+    let is_linked = |leader: NodeNo| node.clients().other_nodes.get(leader).is_some();
+    let mut leading = topology.owners.iter().filter_map(|owners| owners.leader);
+    let is_complete = leading.all(|leader| !is_linked(leader) || has_answered(&tokens, leader));
+    is_complete.then_some(RoundState { tokens, links, leaders })
+}
+
+fn has_answered(tokens: &BTreeSet<Bytes>, node: NodeNo) -> bool {
+    tokens.iter().any(|token| token.starts_with(&node.0.to_le_bytes()))
+}
+
+/// Whether changes may have been missed between two rounds.
+fn may_have_missed(before: Option<&RoundState>, now: Option<&RoundState>) -> bool {
+    let (Some(before), Some(now)) = (before, now) else { return true };
+    let has_new_link = before.links != now.links && !planted(Bug::LostLinkIsIgnored);
+    before.tokens != now.tokens || has_new_link || before.leaders != now.leaders
+}
+
+/// Runs the watchdog until the node shuts down.
+pub async fn run(node: Weak<dyn NodePort>) {
+    while let Some(tracking) = node.upgrade().map(|node| Arc::clone(&node.clients().tracking)) {
+        if tracking.any() {
+            watch_while_tracking(&node).await;
+        } else {
+            tracking.wake.notified().await;
+        }
+    }
+}
+
+/// Polls until no client uses tracking any more.
+async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
+    let mut last: Option<(Option<RoundState>, Duration)> = None;
+    while let Some(here) = node.upgrade().filter(|node| node.clients().tracking.any()) {
+        let (env, clients) = (here.env(), here.clients());
+        let seen = poll_round(&here).await;
+        let now = Duration::from_nanos((env.boot_ns)());
+        let is_broken = last
+            .is_some_and(|(before, at)| may_have_missed(before.as_ref(), seen.as_ref()) || now - at > PERIOD + LEASE);
+        if is_broken && !planted(Bug::MissedChangesAreIgnored) {
+            clients.tracking.forget_all(clients);
+        }
+        clients.tracking.trim(clients, here.settings().live().tracked_keys_max());
+        let has_responded = |node: NodeNo| seen.as_ref().is_some_and(|seen| has_answered(&seen.tokens, node));
+        let is_member = |node| here.topology().node(node).is_some_and(|node| node.state != NodeState::Left);
+        clients.tracking.warn_targets(|node| is_broken || !has_responded(node) && is_member(node));
+        last = Some((seen, now));
+        drop(here);
+        (env.sleep)(PERIOD).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whatever_breaks_continuity_is_noticed() {
+        let seen = |tokens: &[&'static str], links, leaders| {
+            Some(RoundState {
+                tokens: tokens.iter().map(|token| Bytes::from_static(token.as_bytes())).collect(),
+                links,
+                leaders,
+            })
+        };
+        let before = seen(&["a", "b"], 1, 1);
+        let lacks = |now: Option<RoundState>| may_have_missed(before.as_ref(), now.as_ref());
+        assert!(!lacks(seen(&["a", "b"], 1, 1)));
+        assert!(lacks(None) && may_have_missed(None, before.as_ref()), "a round took too long");
+        assert!(lacks(seen(&["a"], 1, 1)), "a node is missing");
+        assert!(lacks(seen(&["a", "b", "c"], 1, 1)), "a node could be read from that did not tell yet");
+        assert!(lacks(seen(&["a", "b"], 3, 1)), "a link was lost and made again");
+        assert!(lacks(seen(&["a", "b"], 1, 2)), "another copy leads");
+    }
+}

@@ -1,0 +1,322 @@
+//! The snapshot loader: builds a keyspace from the snapshot parts that a snapshot reader has written.
+
+use super::arena::CHUNK_BYTES_MAX;
+use super::collections::StoredCollection;
+use super::collections::decoding::{Decoder, decode};
+use super::store::Region;
+use super::{Deadline, DetachedCollection, HashSeed, Keyspace};
+use crate::snapshot_part::{PartItem, PartReader};
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_protocol::slot_of;
+use std::collections::HashMap;
+
+/// A snapshot part cannot be decoded, or is inconsistent with the preceding parts.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error("malformed snapshot part")]
+pub struct MalformedPart;
+
+/// A keyspace being loaded from a snapshot: the complete items, and the values of which only some fragments have
+/// arrived.
+pub struct SnapshotLoader {
+    keyspace: Keyspace,
+    /// If set, only the keys of this partition are stored. The second element is the number of partitions.
+    only: Option<(PartitionId, u16)>,
+    begun: HashMap<(DatabaseNo, Vec<u8>), PartialItem>,
+}
+
+/// An item whose value is still missing fragments.
+struct PartialItem {
+    value: Value,
+    deadline: Option<UnixMs>,
+    last_access: Tick,
+}
+
+enum Value {
+    String(Vec<u8>),
+    Collection(Box<Decoder>),
+}
+
+impl Value {
+    fn of(item: &PartItem<'_>, seed: HashSeed) -> Self {
+        if item.collection { Self::Collection(Box::new(Decoder::new(seed))) } else { Self::String(Vec::new()) }
+    }
+
+    /// Appends the next fragment.
+    fn feed(&mut self, item: &PartItem<'_>) -> Result<(), MalformedPart> {
+        match self {
+            Self::String(bytes) if !item.collection => bytes.extend_from_slice(item.value),
+            Self::Collection(decoder) if item.collection => decoder.feed(item.value).ok_or(MalformedPart)?,
+            _ => return Err(MalformedPart),
+        }
+        Ok(())
+    }
+}
+
+impl SnapshotLoader {
+    /// Creates a loader. `seed` must be the hash seed of the source keyspace.
+    pub fn new(seed: HashSeed) -> Self {
+        Self::into(Keyspace::new(seed))
+    }
+
+    /// Creates a loader that fills an empty `keyspace`, which may have any extent.
+    pub fn into(keyspace: Keyspace) -> Self {
+        Self { keyspace, only: None, begun: HashMap::new() }
+    }
+
+    /// Creates a loader that keeps only the keys of `partition`, from a snapshot with the keys of all `partitions`.
+    pub fn only(keyspace: Keyspace, partition: PartitionId, partitions: u16) -> Self {
+        Self { only: Some((partition, partitions)), ..Self::into(keyspace) }
+    }
+
+    /// Memory of the items that are complete.
+    pub fn memory_bytes(&self) -> usize {
+        self.keyspace.memory_bytes()
+    }
+
+    /// Stores the items of the next snapshot part. Their last access times are capped at `tick`.
+    ///
+    /// # Errors
+    /// If the bytes are not a valid snapshot part; the loader must then be discarded. Never panics on any input, and
+    /// never uses more memory than a small multiple of the input's length (plus, for each database, one page per size
+    /// class).
+    pub fn load(&mut self, snapshot_part: &[u8], tick: Tick) -> Result<(), MalformedPart> {
+        let reader = PartReader::new(snapshot_part)?;
+        let database = reader.database;
+        self.keyspace.select(database);
+        self.keyspace.advance_tick(tick);
+        let only = self.only;
+        let is_wanted = |item: &PartItem<'_>| {
+            only.is_none_or(|(wanted, partitions)| PartitionId::of_slot(slot_of(item.key), partitions) == wanted)
+        };
+        for item in reader {
+            let item = item?;
+            if is_wanted(&item) {
+                self.take(database, &item, tick)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, database: DatabaseNo, item: &PartItem<'_>, tick: Tick) -> Result<(), MalformedPart> {
+        let deadline_of = |deadline: Option<UnixMs>| deadline.map_or(Deadline::Clear, Deadline::At);
+        if !item.continued && !item.unfinished && self.begun.is_empty() {
+            let deadline = deadline_of(item.deadline);
+            if item.collection {
+                let stored = decode(item.value, self.keyspace.seed()).ok_or(MalformedPart)?;
+                self.keyspace.store_collection(item.key, DetachedCollection(stored), deadline, None);
+            } else {
+                self.keyspace.set_string(item.key, item.value, deadline, None);
+            }
+            self.keyspace.set_last_access(item.key, item.last_access.min(tick));
+            return Ok(());
+        }
+        let name = (database, item.key.to_vec());
+        let mut begun = match (self.begun.remove(&name), item.continued) {
+            (Some(begun), true) => begun,
+            (None, false) => PartialItem {
+                value: Value::of(item, self.keyspace.seed()),
+                deadline: item.deadline,
+                last_access: item.last_access,
+            },
+            _ => return Err(MalformedPart),
+        };
+        begun.value.feed(item)?;
+        if item.unfinished {
+            self.begun.insert(name, begun);
+            return Ok(());
+        }
+        let deadline = deadline_of(begun.deadline);
+        match begun.value {
+            Value::String(value) => self.keyspace.of_mut(item.key).set_owned(item.key, value, deadline),
+            Value::Collection(decoder) => {
+                let stored = decoder.finish().ok_or(MalformedPart)?;
+                self.keyspace.store_collection(item.key, DetachedCollection(stored), deadline, None);
+            }
+        }
+        self.keyspace.set_last_access(item.key, begun.last_access.min(tick));
+        Ok(())
+    }
+
+    /// Returns the keyspace after all snapshot parts have been loaded.
+    ///
+    /// # Errors
+    /// If fragments of a value are missing.
+    pub fn finish(self) -> Result<Keyspace, MalformedPart> {
+        if self.begun.is_empty() { Ok(self.keyspace) } else { Err(MalformedPart) }
+    }
+}
+
+impl Region {
+    /// Stores a string that was assembled from fragments, without copying a long one again.
+    fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, deadline: Deadline) {
+        // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
+        let Some(beginning) = value.get(..=CHUNK_BYTES_MAX) else {
+            return self.set_string(key, &value, deadline, None);
+        };
+        self.set_string(key, beginning, deadline, None);
+        if let Some((_, at)) = self.items.find(self.hash(key), key) {
+            value.shrink_to_fit();
+            self.items.give_back(at, StoredCollection::Compact(value));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::collections::CollectionKind;
+    use crate::collections::encoding::Position;
+    use crate::collections::hash::HashMut;
+    use crate::collections::list::{End, ListMut};
+    use crate::collections::set::SetMut;
+    use crate::collections::sorted_set::SortedSetMut;
+    use crate::collections::stream::{StreamId, StreamMut};
+    use crate::snapshot_part;
+    use bytes::BytesMut;
+
+    const SEED: HashSeed = HashSeed([9; 16]);
+    const COUNT: u64 = 3000;
+
+    /// A large value of every type, with all optional features in use, among short ones.
+    fn filled() -> Keyspace {
+        macro_rules! edit {
+            ($keyspace:ident, $kind:ident, $key:literal, $edit:ident => $body:expr) => {
+                $keyspace
+                    .edit_collection($key, 0, CollectionKind::$kind, true, Some(5), |$edit| $body)
+                    .expect("there was none")
+                    .expect("it is made")
+            };
+        }
+        let mut keyspace = Keyspace::new(SEED);
+        let name = |number: u64| format!("element:{number}").into_bytes();
+        edit!(keyspace, Set, b"set", edit => (0..COUNT).for_each(|n| assert!(SetMut(edit).add(&name(n)))));
+        edit!(keyspace, Hash, b"hash", edit => (0..COUNT).for_each(|n| {
+            let mut hash = HashMut(edit);
+            assert!(hash.set(&name(n), &vec![b'v'; n as usize % 300]));
+            assert!(n % 3 > 0 || hash.set_deadline(&name(n), Some(1_000_000 + n)));
+        }));
+        edit!(keyspace, SortedSet, b"sorted", edit => (0..COUNT).for_each(|n| {
+            SortedSetMut(edit).set(&name(n), (n * 7919 % COUNT) as f64);
+        }));
+        edit!(keyspace, List, b"list", edit => (0..COUNT).for_each(|n| ListMut(edit).push(End::Left, &name(n))));
+        edit!(keyspace, Stream, b"stream", edit => {
+            let mut stream = StreamMut(edit);
+            (1..COUNT).for_each(|n| stream.push(StreamId::new(n, 0), &[(b"field", &name(n))]));
+            for group in ["one", "other"] {
+                assert!(stream.create_group(group.as_bytes(), StreamId::new(7, 0), None));
+                stream.edit_group(group.as_bytes(), |group, _| (1..COUNT).for_each(|n| {
+                    let consumer = group.get_or_create_consumer(&name(n % 200), 4);
+                    group.assign(StreamId::new(n, 0), consumer, n.cast_signed(), n);
+                }));
+            }
+        });
+        let long: Vec<u8> = (0..100_000u32).map(|n| n as u8).collect();
+        keyspace.set_string(b"string", &long, Deadline::At(77), Some(6));
+        (0..COUNT).for_each(|n| keyspace.set_string(&name(n), b"short", Deadline::Clear, Some(7)));
+        keyspace.set_deadline(b"set", Some(88));
+        keyspace
+    }
+
+    fn facts(keyspace: &Keyspace, key: &[u8]) -> Option<(Tick, Option<UnixMs>)> {
+        keyspace.peek(key, 0).map(|item| (item.last_access, item.deadline))
+    }
+
+    #[test]
+    fn long_values_are_fragmented_and_parts_stay_small() {
+        const PART_BYTES: usize = 2000;
+        // 0: no concurrent changes; 1: large values change while they are being read; 2: everything is deleted.
+        for changes in 0..3 {
+            let mut keyspace = filled();
+            let (digest, len) = (keyspace.digest(), keyspace.len());
+            let all = |keyspace: &Keyspace| [b"string", &b"set"[..], b"stream"].map(|key| facts(keyspace, key));
+            let before = all(&keyspace);
+            let (mut arriving, mut pieces, mut parts) = (SnapshotLoader::new(SEED), 0, 0);
+            keyspace.open_snapshot();
+            loop {
+                let mut snapshot_part = BytesMut::new();
+                let more = keyspace.read_snapshot_part(PART_BYTES, &mut snapshot_part);
+                // A block of the backlog is never split.
+                assert!(snapshot_part.len() < PART_BYTES + 1000, "{} bytes", snapshot_part.len());
+                parts +=
+                    PartReader::new(&snapshot_part).unwrap().filter(|item| item.as_ref().unwrap().continued).count();
+                arriving.load(&snapshot_part, 100).unwrap();
+                if !more {
+                    break;
+                }
+                pieces += 1;
+                if changes == 1 && pieces % 20 == 0 {
+                    for key in [&b"set"[..], b"hash", b"sorted", b"list", b"stream", b"string"] {
+                        keyspace.set_deadline(key, Some(pieces));
+                    }
+                    keyspace.check_invariants();
+                }
+                if changes == 2 && pieces == 50 {
+                    drop(keyspace.clear());
+                    keyspace.check_invariants();
+                }
+            }
+            drop(keyspace.close_snapshot());
+            let mut copy = arriving.finish().unwrap();
+            assert!(parts > 300, "{parts} parts");
+            assert_eq!((copy.digest(), copy.len()), (digest, len));
+            copy.check_invariants();
+            assert_eq!(all(&copy), before);
+            assert!(before.iter().all(|facts| facts.is_some_and(|(last_access, _)| last_access < 100)));
+            assert_eq!(copy.next_deadline(), Some(77));
+        }
+    }
+
+    /// The fragments of a value, each encoded as an item of a snapshot part.
+    fn parts_of(keyspace: &Keyspace, key: &[u8], name: &[u8]) -> Vec<Vec<u8>> {
+        let (mut parts, mut position, mut more) = (Vec::new(), Position::default(), true);
+        while more {
+            let mut part = Vec::new();
+            let item = keyspace.peek(key, 0).expect("it is there");
+            more = snapshot_part::write_item(&mut part, name, item, &mut position, 5000);
+            parts.push(part);
+        }
+        assert!(parts.len() > 5);
+        parts
+    }
+
+    fn load(parts: &[&[u8]]) -> Result<Keyspace, MalformedPart> {
+        let mut arriving = SnapshotLoader::new(SEED);
+        for part in parts {
+            arriving.load(&[&[snapshot_part::VERSION], *part].concat(), 100)?;
+        }
+        arriving.finish()
+    }
+
+    #[test]
+    fn inconsistent_fragments_are_refused() {
+        let keyspace = filled();
+        for key in [&b"set"[..], b"hash", b"sorted", b"list", b"stream", b"string"] {
+            let parts = parts_of(&keyspace, key, b"key");
+            let all: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
+            let whole = load(&all).unwrap();
+            let facts =
+                [whole.peek(b"key", 0), keyspace.peek(key, 0)].map(|item| item.map(|item| (item.value, item.deadline)));
+            assert!(facts[0] == facts[1], "{}", key.escape_ascii());
+            // All fragments in one snapshot part, then interleaved with other items.
+            assert_eq!(load(&[&all.concat()]).map(|one| one.digest()), Ok(whole.digest()));
+            let other = parts_of(&keyspace, b"string", b"other");
+            let mixed: Vec<&[u8]> = (0..all.len().max(other.len()))
+                .flat_map(|at| [all.get(at).copied(), other.get(at).map(Vec::as_slice)].into_iter().flatten())
+                .collect();
+            assert_eq!(load(&mixed).map(|both| both.len()), Ok(2));
+            let last = all.len() - 1;
+            assert!(load(&all[..last]).is_err(), "the end is missing");
+            assert!(load(&all[1..]).is_err(), "the beginning is missing");
+            assert!(load(&[&all[..1], &all[..]].concat()).is_err(), "it begins twice");
+            assert!(load(&[&all[..], &all[last..]].concat()).is_err(), "it goes on after the end");
+            let stranger = parts_of(&keyspace, if key == b"string" { b"set" } else { b"string" }, b"key");
+            assert!(load(&[&all[..1], &[&stranger[1]]].concat()).is_err(), "it goes on as another type");
+            if key != b"string" {
+                assert!(load(&[&all[..2], &all[3..]].concat()).is_err(), "the middle is missing");
+                let more = [&all[..last], &all[last - 1..]].concat();
+                assert!(load(&more).is_err(), "a part comes twice");
+            }
+        }
+    }
+}

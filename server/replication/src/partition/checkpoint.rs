@@ -1,0 +1,105 @@
+//! Opens snapshot readers for the thread that writes checkpoints.
+
+use super::entry::LogId;
+use super::guarded::{Partition, Role};
+use super::snapshot_reader::SnapshotReader;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Why a replica cannot be checkpointed now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckpointObstacle {
+    /// This node has no replica, or the replica has received nothing yet.
+    NotHere,
+    /// A snapshot is being sent, a merge or split is in progress, or there are uncommitted effects. This is temporary.
+    Busy,
+}
+
+/// The purpose of a snapshot reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReaderPurpose {
+    Saving,
+    Sending,
+}
+
+impl Partition {
+    /// Opens a snapshot reader, and returns it with the last applied entry (`None` if the replica has no log).
+    /// `is_last` marks the final checkpoint: the replica has stopped, and will not learn whether its last changes were
+    /// committed.
+    pub fn open_checkpoint_reader(
+        self: &Arc<Self>,
+        is_last: bool,
+    ) -> Result<(Option<LogId>, SnapshotReader), CheckpointObstacle> {
+        let mut state = self.lock();
+        let is_here = match state.role {
+            Role::Absent => state.is_stopped_solo,
+            Role::Solo => true,
+            Role::Leader | Role::Follower(_) => state.applied.is_some(),
+        };
+        if !is_here {
+            return Err(CheckpointObstacle::NotHere);
+        }
+        if state.keyspace.extent().is_in_transit() && !is_last || state.reader_index.is_some() {
+            return Err(CheckpointObstacle::Busy);
+        }
+        match state.speculative_entry() {
+            None => {}
+            // The items have diverged from the log.
+            Some(early) if is_last && early.leader_id.term == 0 && !state.is_sole_replica() => {
+                return Err(CheckpointObstacle::NotHere);
+            }
+            Some(_) if is_last => {}
+            Some(_) => return Err(CheckpointObstacle::Busy),
+        }
+        let logs = !matches!(state.role, Role::Solo | Role::Absent) || state.logs_alone();
+        let applied = state.applied.filter(|_| logs);
+        Ok((applied, SnapshotReader::open(self, &mut state)))
+    }
+
+    /// Records that a task waits for the open snapshot reader, since there is only one at a time. Opening the next one
+    /// clears this.
+    pub fn request_reader(&self, purpose: ReaderPurpose) {
+        self.reader_requested[purpose as usize].store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a task waits for the open snapshot reader. Its holder should then finish as fast as it can.
+    pub fn is_reader_requested(&self, purpose: ReaderPurpose) -> bool {
+        self.reader_requested[purpose as usize].load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::testing::partition;
+    use bytes::BytesMut;
+    use larder_keyspace::Deadline;
+
+    #[test]
+    fn a_replica_is_saved_as_it_was_when_the_view_was_opened() {
+        let solo = partition(Role::Solo);
+        solo.lock().keyspace.set_string(b"k", b"old", Deadline::Clear, None);
+        let (applied, mut view) = solo.open_checkpoint_reader(false).unwrap();
+        assert_eq!(applied, None);
+        assert_eq!(
+            solo.open_checkpoint_reader(false).err(),
+            Some(CheckpointObstacle::Busy),
+            "one snapshot reader at a time"
+        );
+        solo.request_reader(ReaderPurpose::Saving);
+        assert!(solo.is_reader_requested(ReaderPurpose::Saving) && !solo.is_reader_requested(ReaderPurpose::Sending));
+        solo.lock().keyspace.set_string(b"k", b"new", Deadline::Clear, None);
+        let mut piece = BytesMut::new();
+        assert_eq!(view.read_at_once(1000, usize::MAX, &mut piece), Some(false));
+        assert!(piece.ends_with(b"kold"));
+        drop(view);
+        assert!(solo.open_checkpoint_reader(true).is_ok() && !solo.is_reader_requested(ReaderPurpose::Saving));
+    }
+
+    #[test]
+    fn an_absent_replica_is_not_checkpointed() {
+        for role in [Role::Absent, Role::Follower(None)] {
+            assert_eq!(partition(role).open_checkpoint_reader(true).err(), Some(CheckpointObstacle::NotHere));
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! Chooses eviction victims, and evicts them.
+
+use super::rank::{EvictionBatch, EvictionCandidates, Rank, first_rank};
+use super::{Maintenance, SLICE_ITEMS};
+use crate::partition::memory::budget::reserve_of;
+use crate::partition::memory::quota::DatabaseQuota;
+use crate::partition::{PartitionState, Role};
+use larder_base::ids::DatabaseNo;
+use larder_base::planted::{Bug, planted};
+use larder_engine::internal;
+use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, Victim};
+use smallvec::SmallVec;
+use std::sync::atomic::Ordering;
+
+/// Most items that one entry evicts. A partition has one such entry in flight, so it evicts this many per round trip,
+/// and writes wait for one such entry at most.
+const ENTRY_EVICTIONS_MAX: usize = 256;
+
+/// Evictions free at least this many bytes, so that not all partitions are searched for every single item.
+const EVICTED_MIN_BYTES: usize = 2048;
+
+/// How exactly the order of items is known between partitions if another node evicts from one of them, or an eviction
+/// is in flight. (Reads at another node become known by hints, which leave every 100 ms.)
+const ORDER_SLACK_MS: u64 = 100;
+
+/// The limit that eviction has to restore.
+#[derive(Clone, Copy)]
+pub(crate) enum Shortage<'a> {
+    /// The limit of this node, or of a node with a peer replica.
+    Node,
+    /// A database's quota, and the bytes that a command needs in it.
+    Database(&'a DatabaseQuota, usize),
+}
+
+/// The result of evictions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EvictionProgress {
+    /// Enough memory is free.
+    Done,
+    /// Evictions are in flight, or left to other nodes.
+    Pending,
+    /// Memory is short, and nothing is left to evict.
+    Nothing,
+}
+
+impl Maintenance {
+    /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
+    /// waiting entry fits.
+    pub(crate) fn evict(&self) -> EvictionProgress {
+        for policy in self.policies_in_turn() {
+            let progress = self.evict_from_lot(EvictionGroup::Under(policy), policy, Shortage::Node);
+            if progress != EvictionProgress::Nothing {
+                return progress;
+            }
+        }
+        self.room.found_nothing((self.env.boot_ns)());
+        EvictionProgress::Nothing
+    }
+
+    /// The policies that evict, in the order in which they are tried. Databases with an `allkeys` policy go first: they
+    /// are caches.
+    pub(super) fn policies_in_turn(&self) -> SmallVec<[EvictionPolicy; 4]> {
+        let mut policies: SmallVec<[EvictionPolicy; 4]> = SmallVec::new();
+        let own = self.room.database_quotas.all();
+        for policy in std::iter::once(self.policy()).chain(own.iter().map(|one| one.quota.policy)) {
+            if policy != EvictionPolicy::NoEviction && !policies.contains(&policy) {
+                policies.push(policy);
+            }
+        }
+        policies.sort_by_key(|policy| policy.is_volatile());
+        policies
+    }
+
+    pub(super) fn evict_from_lot(
+        &self,
+        lot: EvictionGroup,
+        policy: EvictionPolicy,
+        short: Shortage<'_>,
+    ) -> EvictionProgress {
+        match policy.order() {
+            None => EvictionProgress::Nothing,
+            Some(_) if self.is_eviction_paused() => EvictionProgress::Pending,
+            Some(EvictionOrder::Recency | EvictionOrder::Deadline) => self.evict_in_order((lot, policy), short),
+            Some(_) => self.evict_samples((lot, policy), short),
+        }
+    }
+
+    pub(in crate::partition) fn shortfall_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
+        match short {
+            Shortage::Node => self.room.shortfall_bytes(now_ns),
+            Shortage::Database(own, demand) => {
+                let reserve = reserve_of(own.quota.limit_bytes, self.room.is_alone());
+                own.short_of(if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) })
+            }
+        }
+    }
+
+    fn urgent_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
+        match short {
+            Shortage::Node => self.room.urgent_bytes(now_ns),
+            Shortage::Database(own, _) => own.short_of(reserve_of(own.quota.limit_bytes, self.room.is_alone()) / 2),
+        }
+    }
+
+    /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
+    fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy) -> EvictionProgress {
+        let mut others = self.partitions.iter().filter(|partition| {
+            // The offloaded work will end, and may free memory.
+            let Some(mut state) = partition.enter() else { return true };
+            !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some()
+        });
+        if others.next().is_some() { EvictionProgress::Pending } else { EvictionProgress::Nothing }
+    }
+
+    /// For the policies that compare samples (random, LFU): evicts from partitions chosen at random, weighted by size.
+    /// Items are spread over partitions by their hash, so the worst item in a sample of one partition is as good a
+    /// choice as that of all. If a partition is chosen that another node leads, eviction is left to its leader, unless
+    /// it is urgent.
+    fn evict_samples(&self, (lot, policy): (EvictionGroup, EvictionPolicy), short: Shortage<'_>) -> EvictionProgress {
+        let mut pending = (0..self.partitions.len()).any(|index| self.is_busy(index));
+        // Bytes that entries in flight and other nodes are going to free.
+        let mut expected = 0;
+        let mut weights: Vec<usize> = (0..self.partitions.len()).map(|index| self.held_bytes(index, short)).collect();
+        loop {
+            let now_ns = (self.env.boot_ns)();
+            let missing = self.shortfall_bytes(short, now_ns).saturating_sub(expected);
+            let total: usize = weights.iter().sum();
+            match (missing, total) {
+                (0, _) => return if pending { EvictionProgress::Pending } else { EvictionProgress::Done },
+                (_, 0) => {
+                    return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy) };
+                }
+                _ => {}
+            }
+            let urgent = self.urgent_bytes(short, now_ns) > expected;
+            let mut chosen = random_below(total, self.rng_seed.fetch_add(1, Ordering::Relaxed));
+            let index = weights.iter().position(|weight| {
+                let here = chosen < *weight;
+                chosen = chosen.saturating_sub(*weight);
+                here
+            });
+            let index = index.expect("it is below the sum");
+            if self.is_busy(index) {
+                weights[index] = 0;
+                continue;
+            }
+            let elsewhere = {
+                let Some(state) = self.partitions[index].enter() else {
+                    pending = true;
+                    weights[index] = 0;
+                    continue;
+                };
+                (!evicts_here(state.role)).then_some(average_bytes(&state, lot).max(1) * SLICE_ITEMS)
+            };
+            match elsewhere {
+                Some(slice) if !urgent => {
+                    pending = true;
+                    expected += slice.min(missing);
+                }
+                Some(_) => weights[index] = 0,
+                None => {
+                    let Evicted { keys, in_flight } =
+                        self.evict_from(index, (lot, policy), (usize::MAX, missing), None);
+                    pending |= in_flight > 0;
+                    expected += in_flight;
+                    if keys == 0 {
+                        weights[index] = 0;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Evicts the first items in order across all replicas on this node. Items in partitions that other nodes lead are
+    /// left to their leaders, which learn this node's free memory from acknowledgements. If eviction is urgent, those
+    /// items are skipped.
+    fn evict_in_order(&self, (lot, policy): (EvictionGroup, EvictionPolicy), short: Shortage<'_>) -> EvictionProgress {
+        // A proposed eviction frees memory only when it is applied.
+        let (mut proposed, mut pending) = (0, false);
+        loop {
+            let now_ns = (self.env.boot_ns)();
+            let missing = self.shortfall_bytes(short, now_ns).saturating_sub(proposed);
+            if missing == 0 {
+                return if pending { EvictionProgress::Pending } else { EvictionProgress::Done };
+            }
+            let urgent = self.urgent_bytes(short, now_ns) > proposed;
+            let wanted = missing.max(EVICTED_MIN_BYTES);
+            // Examine twice each partition's average part of the bytes wanted. A partition with more victims is
+            // examined again in the next round.
+            let part = (2 * wanted / self.partitions.len().max(1)).max(1);
+            let mut survey = EvictionCandidates::default();
+            for (index, partition) in self.partitions.iter().enumerate() {
+                if self.is_busy(index) {
+                    pending = true;
+                    survey.elsewhere(self.in_flight[index].next(now_ns));
+                    continue;
+                }
+                let Some(mut state) = partition.enter() else {
+                    pending = true;
+                    continue;
+                };
+                if evicts_here(state.role) {
+                    add_candidates(&mut survey, index, &mut state, (lot, policy), part);
+                } else if !urgent {
+                    survey.elsewhere(first_rank(&mut state, lot, policy));
+                }
+            }
+            let portion = self.portion_of(wanted, short).max(EVICTED_MIN_BYTES);
+            let Some(turns) = survey.turns(wanted, portion, ORDER_SLACK_MS) else { return EvictionProgress::Pending };
+            if turns.is_empty() {
+                return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy) };
+            }
+            for EvictionBatch { index, keys, until } in turns {
+                let Evicted { in_flight, .. } = self.evict_from(index, (lot, policy), (keys, usize::MAX), Some(until));
+                pending |= in_flight > 0;
+                proposed += in_flight;
+            }
+        }
+    }
+
+    /// This node's part of `bytes` that all leaders of its replicas are asked to free, in proportion to the data that
+    /// it leads. If no more than the reserve is missing, each leader may free all of it: that is little, and done
+    /// sooner.
+    fn portion_of(&self, bytes: usize, short: Shortage<'_>) -> usize {
+        let reserve = match short {
+            Shortage::Node => self.room.reserve_bytes(),
+            Shortage::Database(own, _) => reserve_of(own.quota.limit_bytes, self.room.is_alone()),
+        };
+        if bytes <= reserve {
+            return bytes;
+        }
+        let (mut led, mut all) = (0, 1);
+        for (index, partition) in self.partitions.iter().enumerate() {
+            let held = self.held_bytes(index, short);
+            all += held;
+            led += if evicts_here(partition.role()) { held } else { 0 };
+        }
+        (bytes as u128 * led as u128 / all as u128) as usize
+    }
+
+    /// A partition's usage of the exceeded limit.
+    fn held_bytes(&self, index: usize, short: Shortage<'_>) -> usize {
+        match short {
+            Shortage::Node => self.partitions[index].memory_bytes(),
+            Shortage::Database(own, _) => own.used_in(index),
+        }
+    }
+
+    /// Evicts from one partition: at most `keys_max` items or about `bytes_max` bytes, and none that comes after
+    /// `until` in order.
+    fn evict_from(
+        &self,
+        index: usize,
+        (lot, policy): (EvictionGroup, EvictionPolicy),
+        (keys_max, bytes_max): (usize, usize),
+        until: Option<Rank>,
+    ) -> Evicted {
+        let partition = &self.partitions[index];
+        let Some(mut state) = partition.enter() else { return Evicted::default() };
+        if !evicts_here(state.role) {
+            return Evicted::default();
+        }
+        let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();
+        let (mut count, mut bytes, mut next) = (0, 0, None);
+        // A follower gets here only with a planted fault.
+        let at_once = matches!(state.role, Role::Solo | Role::Follower(_));
+        let is_told = !at_once || state.logs_alone();
+        let keys_max = keys_max.min(slice_items(state.role));
+        let average = average_bytes(&state, lot);
+        let mut take = |victim: Victim<'_>| {
+            let rank = Rank::of(policy, victim.last_access, victim.deadline);
+            if count >= keys_max || bytes >= bytes_max || until.is_some_and(|until| until < rank) {
+                next = Some(rank);
+                return false;
+            }
+            (count, bytes) = (count + 1, bytes + average.max(victim.key.len() + 32));
+            self.stats.key_use.evicted(victim.key);
+            if is_told {
+                keys.push((victim.database, victim.key.to_vec()));
+            }
+            true
+        };
+        if at_once {
+            let removed =
+                state.run_maintenance(&internal::evict::EVICT, |keyspace| keyspace.remove_victims(lot, &mut take));
+            state.note_maintenance(&internal::evict::EVICT, self.env.unix_ms(), keys);
+            self.stats.evicted_keys.fetch_add(removed as u64, Ordering::Relaxed);
+            return Evicted { keys: removed, in_flight: 0 };
+        }
+        state.keyspace.victims_of(lot, &mut take);
+        drop(state);
+        if keys.is_empty() {
+            return Evicted::default();
+        }
+        let evicted = Evicted { keys: keys.len(), in_flight: bytes };
+        self.propose(index, &internal::evict::EVICT, keys, next);
+        evicted
+    }
+}
+
+/// Whether this node evicts from a replica with that role.
+fn evicts_here(role: Role) -> bool {
+    matches!(role, Role::Solo | Role::Leader) || planted(Bug::FollowerEvicts) && matches!(role, Role::Follower(_))
+}
+
+/// Most items of a partition that are evicted in one step.
+fn slice_items(role: Role) -> usize {
+    if role == Role::Leader { ENTRY_EVICTIONS_MAX } else { SLICE_ITEMS }
+}
+
+/// Bytes of an item, on average: a victim's own size is not looked up.
+fn average_bytes(state: &PartitionState, lot: EvictionGroup) -> usize {
+    let keyspace = &state.keyspace;
+    match lot {
+        EvictionGroup::Under(_) => keyspace.memory_bytes() / keyspace.total_len().max(1),
+        EvictionGroup::One(database) => keyspace.bytes_of(database) / keyspace.len_of(database).max(1),
+    }
+}
+
+/// Adds the items that a partition evicts first to the survey: enough to free `wanted` bytes, but no more than are
+/// evicted in one step.
+fn add_candidates(
+    survey: &mut EvictionCandidates,
+    index: usize,
+    state: &mut PartitionState,
+    (lot, policy): (EvictionGroup, EvictionPolicy),
+    wanted: usize,
+) {
+    let (average, items_max) = (average_bytes(state, lot), slice_items(state.role));
+    let (mut items, mut bytes) = (0, 0);
+    state.keyspace.victims_of(lot, &mut |victim| {
+        let rank = Rank::of(policy, victim.last_access, victim.deadline);
+        if items >= items_max || bytes >= wanted {
+            survey.rest(rank);
+            return false;
+        }
+        let frees = average.max(victim.key.len() + 32);
+        survey.candidate(index, rank, frees);
+        (items, bytes) = (items + 1, bytes + frees);
+        true
+    });
+}
+
+/// The result of evicting from one partition.
+#[derive(Debug, Clone, Copy, Default)]
+struct Evicted {
+    /// Number of items that are removed, or will be.
+    keys: usize,
+    /// Approximate bytes of those that are still to be removed by an entry.
+    in_flight: usize,
+}
+
+/// A pseudo-random number below `end`, derived from `seed`.
+fn random_below(end: usize, seed: u64) -> usize {
+    // Fibonacci hashing, twice: consecutive seeds lie far apart.
+    let spread = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let spread = (spread ^ spread >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    ((u128::from(spread) * end as u128) >> 64) as usize
+}

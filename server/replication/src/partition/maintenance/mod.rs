@@ -1,0 +1,477 @@
+//! Maintenance of a node's partitions: removes expired items, and evicts to keep memory under its limit.
+//!
+//! A replica never decides this by itself: a solo partition is changed under its lock, a replicated one by entries
+//! (REAP, EVICT) that its leader proposes. So all replicas stay identical.
+
+mod eviction;
+pub(crate) mod rank;
+#[cfg(test)]
+mod tests;
+
+use super::lock_check::LockRecord;
+use super::memory::quota::DatabaseQuota;
+use crate::partition::solo_log::each_database;
+use crate::partition::{ANY_TERM, MemoryBudget, Partition, Quota, Role, SubBatch, SubBatchOutcome};
+use bytes::BytesMut;
+use eviction::{EvictionProgress, Shortage};
+use larder_base::env::Env;
+use larder_base::ids::DatabaseNo;
+use larder_base::planted::{Bug, planted};
+use larder_engine::client::pause::Pause;
+use larder_engine::exec::encoded_batch;
+use larder_engine::internal;
+use larder_engine::spec::CommandSpec;
+use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, ExpiryOutcome, LfuParameters, Policies};
+use larder_telemetry::Stats;
+use parking_lot::{Mutex, RwLock};
+use rank::{InFlight, Rank};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Items handled under one hold of a partition's lock.
+const SLICE_ITEMS: usize = 64;
+/// How long a surplus is evicted before connections are served again.
+const SHRINK_NS: u64 = 2_000_000;
+
+/// Interval between scans for expired items: normally, and while expiry notifications are wanted.
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+const PROMPT_PERIOD: Duration = Duration::from_millis(5);
+
+/// How long nothing is proposed to a partition after it has refused.
+const REFUSED_REST_NS: u64 = 10_000_000;
+
+/// Removes expired items and evicts others from a node's partitions.
+pub struct Maintenance {
+    partitions: Arc<[Arc<Partition>]>,
+    /// The REAP or EVICT entry in flight of each partition.
+    in_flight: Vec<InFlight>,
+    /// Boot time until which nothing is proposed to a partition because it has refused; 0 if it has not.
+    rest_until_ns: Vec<AtomicU64>,
+    policy: RwLock<(EvictionPolicy, LfuParameters)>,
+    /// The settings last applied to the keyspaces.
+    kept: Mutex<(Policies, LfuParameters)>,
+    /// Whether items are removed as soon as they expire.
+    prompt: AtomicBool,
+    /// Seed for the choice of partitions to sample.
+    rng_seed: AtomicU64,
+    pause: OnceLock<Arc<Pause>>,
+    room: Arc<MemoryBudget>,
+    stats: Arc<Stats>,
+    env: Env,
+    this: Weak<Self>,
+}
+
+/// Whether a write may go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// The write fits.
+    Admitted,
+    /// The write must wait for evictions in progress.
+    Wait,
+    /// The write does not fit, and nothing can be evicted.
+    Refused,
+}
+
+impl Maintenance {
+    /// Maintenance of these partitions, initially without a limit. Removals are counted in `stats`.
+    pub fn new(partitions: Arc<[Arc<Partition>]>, room: Arc<MemoryBudget>, stats: Arc<Stats>) -> Arc<Self> {
+        Self::within(Env::default(), partitions, room, stats)
+    }
+
+    /// [`Maintenance::new`] with the given env.
+    pub fn within(
+        env: Env,
+        partitions: Arc<[Arc<Partition>]>,
+        room: Arc<MemoryBudget>,
+        stats: Arc<Stats>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            in_flight: partitions.iter().map(|_| InFlight::default()).collect(),
+            rest_until_ns: partitions.iter().map(|_| AtomicU64::new(0)).collect(),
+            partitions,
+            policy: RwLock::default(),
+            kept: Mutex::default(),
+            prompt: AtomicBool::new(false),
+            rng_seed: AtomicU64::new(0),
+            pause: OnceLock::new(),
+            room,
+            stats,
+            env,
+            this: Weak::clone(this),
+        })
+    }
+
+    /// From now on nothing is expired or evicted while CLIENT PAUSE holds writes.
+    pub fn set_pause(&self, pause: &Arc<Pause>) {
+        let _ = self.pause.set(Arc::clone(pause));
+    }
+
+    fn is_paused(&self) -> bool {
+        self.pause.get().is_some_and(|pause| pause.holds(true))
+    }
+
+    /// Whether CLIENT PAUSE keeps keys from being evicted. A write from before the pause still gets the memory that it
+    /// waits for.
+    fn is_eviction_paused(&self) -> bool {
+        self.is_paused() && !self.room.is_waited_for((self.env.boot_ns)())
+    }
+
+    /// Sets the per-database quotas and policies. Call [`Maintenance::configure`] afterwards.
+    pub fn set_quotas(&self, quotas: &[Quota]) {
+        if !self.room.database_quotas.set(quotas, self.partitions.len()) {
+            return;
+        }
+        let all = self.room.database_quotas.all();
+        for partition in self.partitions.iter() {
+            let all = Some(Arc::clone(&all)).filter(|all| !all.is_empty());
+            partition.run_or_defer(move |state| state.database_quotas = all);
+        }
+    }
+
+    /// Sets the limit (0: none), the policy, and how LFU counts.
+    pub fn configure(&self, limit_bytes: usize, policy: EvictionPolicy, lfu: LfuParameters) {
+        *self.policy.write() = (policy, lfu);
+        self.room.set_evicts(!self.policies_in_turn().is_empty());
+        // While there is a limit, the keyspaces must have an order of eviction, otherwise all writes would be refused.
+        // So a limit is removed before the order is, and set after it.
+        if limit_bytes == 0 {
+            self.room.set_limit_bytes(0);
+        }
+        self.keep(limit_bytes != 0 || self.room.is_limited((self.env.boot_ns)()));
+        self.room.set_limit_bytes(limit_bytes);
+        self.room.request_eviction();
+    }
+
+    /// Makes the keyspaces maintain the order that the policy needs. Without a limit they skip the LRU order, which
+    /// costs a loaded node about a tenth of its CPU time.
+    fn keep(&self, limited: bool) {
+        let (policy, lfu) = *self.policy.read();
+        let needed = |policy: EvictionPolicy, limited: bool| {
+            let is_idle = !limited && policy.order() == Some(EvictionOrder::Recency);
+            if is_idle { EvictionPolicy::NoEviction } else { policy }
+        };
+        let quotas = self.room.database_quotas.all();
+        let own = quotas.iter().map(|DatabaseQuota { quota, .. }| {
+            (quota.database, needed(quota.policy, limited || quota.limit_bytes != 0))
+        });
+        let wanted = (Policies { common: needed(policy, limited), own: own.collect() }, lfu);
+        let mut kept = self.kept.lock();
+        if *kept != wanted {
+            kept.clone_from(&wanted);
+            for partition in self.partitions.iter() {
+                let policies = wanted.0.clone();
+                partition.run_or_defer(move |state| {
+                    state.keyspace.set_policies(&policies);
+                    state.keyspace.set_lfu(lfu);
+                });
+            }
+        }
+    }
+
+    /// The limit; 0 where there is none.
+    pub fn limit_bytes(&self) -> usize {
+        self.room.limit_bytes()
+    }
+
+    pub fn policy(&self) -> EvictionPolicy {
+        self.policy.read().0
+    }
+
+    /// Bytes in use that count against the limit.
+    pub fn used_bytes(&self) -> usize {
+        self.room.used_bytes()
+    }
+
+    /// Decides on a write that may need memory. Evicts from solo partitions at once if necessary. Must be called
+    /// without holding a partition's lock.
+    pub fn admit(&self) -> Admission {
+        self.admit_bytes(0)
+    }
+
+    /// [`Maintenance::admit`] for a write of `bytes` to a solo partition.
+    pub fn admit_long(&self, bytes: usize) -> Admission {
+        let _demand = self.room.demand(bytes, (self.env.boot_ns)());
+        self.admit_bytes(bytes)
+    }
+
+    fn admit_bytes(&self, bytes: usize) -> Admission {
+        LockRecord::assert_none();
+        if self.limit_bytes() == 0 || self.room.shortfall_bytes((self.env.boot_ns)()) == 0 {
+            return Admission::Admitted;
+        }
+        match self.evict() {
+            EvictionProgress::Done => Admission::Admitted,
+            _ if self.room.has(bytes) => Admission::Admitted,
+            EvictionProgress::Pending => Admission::Wait,
+            EvictionProgress::Nothing => Admission::Refused,
+        }
+    }
+
+    /// Decides on a write of `bytes` to a database, as far as that has a limit of its own. Evicts as [`Maintenance::admit`]
+    /// does.
+    #[inline]
+    pub fn admit_to(&self, database: DatabaseNo, bytes: usize) -> Admission {
+        if self.room.database_quotas.has_limits() { self.admit_within(database, bytes) } else { Admission::Admitted }
+    }
+
+    fn admit_within(&self, database: DatabaseNo, bytes: usize) -> Admission {
+        LockRecord::assert_none();
+        let all = self.room.database_quotas.all();
+        let Some(own) = all.iter().find(|one| one.quota.database == database && one.quota.limit_bytes != 0) else {
+            return Admission::Admitted;
+        };
+        let short = Shortage::Database(own, bytes);
+        if self.shortfall_bytes(short, 0) == 0 {
+            return Admission::Admitted;
+        }
+        match self.evict_from_lot(EvictionGroup::One(database), own.quota.policy, short) {
+            EvictionProgress::Done => Admission::Admitted,
+            _ if own.has(bytes) => Admission::Admitted,
+            EvictionProgress::Pending => Admission::Wait,
+            EvictionProgress::Nothing => Admission::Refused,
+        }
+    }
+
+    /// Whether `bytes` are more than a database may ever have.
+    pub fn is_beyond_limit_of(&self, database: DatabaseNo, bytes: usize) -> bool {
+        let is_beyond = |one: &DatabaseQuota| {
+            one.quota.database == database && one.quota.limit_bytes != 0 && bytes > one.quota.limit_bytes
+        };
+        self.room.database_quotas.has_limits() && self.room.database_quotas.all().iter().any(is_beyond)
+    }
+
+    /// Whether a database is known to have free memory without eviction. Takes no partition's lock.
+    #[inline]
+    pub fn has_room_in(&self, database: DatabaseNo) -> bool {
+        !self.room.database_quotas.has_limits()
+            || self
+                .room
+                .database_quotas
+                .all()
+                .iter()
+                .all(|one| one.quota.database != database || self.shortfall_bytes(Shortage::Database(one, 0), 0) == 0)
+    }
+
+    /// Each quota with its used bytes.
+    pub fn used_of_quotas(&self) -> Vec<(Quota, usize)> {
+        self.room.database_quotas.all().iter().map(|one| (one.quota, one.used_bytes())).collect()
+    }
+
+    /// Decides on a command that is queued for EXEC.
+    pub fn admit_queued(&self) -> Admission {
+        if self.room.is_full_of_clients() { Admission::Refused } else { self.admit() }
+    }
+
+    /// Whether `bytes` are more than the whole limit, so that it is useless to evict for them.
+    pub fn is_beyond_limit(&self, bytes: usize) -> bool {
+        self.room.is_beyond_limit(bytes)
+    }
+
+    /// The node's memory.
+    pub fn room(&self) -> &MemoryBudget {
+        &self.room
+    }
+
+    /// Whether there is free memory without eviction. Takes no partition's lock, so the caller may hold one.
+    pub fn has_room(&self) -> bool {
+        self.limit_bytes() == 0 || self.room.shortfall_bytes((self.env.boot_ns)()) == 0
+    }
+
+    /// Whether a partition has a REAP or EVICT entry in flight, or is left alone for a while since it refused one.
+    fn is_busy(&self, index: usize) -> bool {
+        let rest_until_ns = &self.rest_until_ns[index];
+        let rests = |until_ns| (self.env.boot_ns)() < until_ns;
+        match rest_until_ns.load(Ordering::Acquire) {
+            0 => {}
+            until_ns if rests(until_ns) => return true,
+            _ => rest_until_ns.store(0, Ordering::Release),
+        }
+        self.in_flight[index].is_any()
+    }
+
+    /// Proposes the internal command `spec` for `keys`, one command per database. The partition counts as busy until
+    /// the outcome is known. `next` is the rank of the item that will be evicted first after them.
+    fn propose(
+        &self,
+        index: usize,
+        spec: &'static CommandSpec,
+        mut keys: Vec<(DatabaseNo, Vec<u8>)>,
+        next: Option<Rank>,
+    ) {
+        let (mut out, mut count) = (BytesMut::new(), 0);
+        each_database(&mut keys, |options, args| {
+            encoded_batch::encode(&mut out, spec, options, args);
+            count += 1;
+        });
+        let (done, outcome) = oneshot::channel();
+        self.in_flight[index].begin((self.env.boot_ns)(), next);
+        self.partitions[index].propose_first(SubBatch {
+            block: out.freeze(),
+            count,
+            grows: false,
+            scripts: false,
+            watch: None,
+            by: 0,
+            term_max: ANY_TERM,
+            done,
+        });
+        let Some(this) = self.this.upgrade() else { return };
+        (self.env.spawn)(Box::pin(async move {
+            let outcome = outcome.await;
+            let applied = matches!(outcome, Ok(SubBatchOutcome::Applied(_)));
+            if let Ok(SubBatchOutcome::Applied(replies)) = outcome {
+                for reply in 0..replies.len() {
+                    // The reply has integers: the number of items removed and, for REAP, the number of fields removed
+                    // from other items.
+                    let mut removed = integers(replies.get(reply));
+                    let mut count = |counter: &AtomicU64| {
+                        counter.fetch_add(removed.next().unwrap_or(0), Ordering::Relaxed);
+                    };
+                    if spec.id == internal::evict::EVICT.id {
+                        count(&this.stats.evicted_keys);
+                    } else {
+                        count(&this.stats.expired_keys);
+                        count(&this.stats.expired_fields);
+                    }
+                }
+            }
+            if !applied && !planted(Bug::RefusedIsRetriedAtOnce) {
+                // A leader that is partitioned, or is handing over, refuses at once: without a pause, this would be
+                // proposed again and again.
+                this.rest_until_ns[index].store((this.env.boot_ns)() + REFUSED_REST_NS, Ordering::Release);
+            }
+            this.in_flight[index].end();
+            this.room.request_eviction();
+        }));
+    }
+
+    /// Sets whether items are removed within a few milliseconds of their deadline, for timely notifications, or within
+    /// a tenth of a second.
+    pub fn expire_promptly(&self, prompt: bool) {
+        self.prompt.store(prompt, Ordering::Relaxed);
+        self.room.request_eviction();
+    }
+
+    /// Removes expired items and evicts, until dropped.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            let more = self.run_pass();
+            let pause = match (more, self.prompt.load(Ordering::Relaxed)) {
+                // Connections are served in between.
+                (true, _) => Duration::from_millis(1),
+                (false, true) => PROMPT_PERIOD,
+                (false, false) => POLL_PERIOD,
+            };
+            self.env.timeout(pause, self.room.eviction_requested()).await;
+        }
+    }
+
+    /// Evicts a slice of the surplus that a lowered limit has left. Returns true if more is left, so that connections
+    /// are served in between.
+    fn shrink(&self) -> bool {
+        let until_ns = (self.env.boot_ns)() + SHRINK_NS;
+        while self.room.lower_ceiling() {
+            match self.evict() {
+                EvictionProgress::Done if (self.env.boot_ns)() < until_ns => {}
+                EvictionProgress::Done | EvictionProgress::Pending => return true,
+                EvictionProgress::Nothing => self.room.drop_ceiling(),
+            }
+        }
+        false
+    }
+
+    /// Keeps single databases within their limits. Returns true if there is more to do.
+    fn enforce_quotas(&self) -> bool {
+        if !self.room.database_quotas.has_limits() {
+            return false;
+        }
+        let mut more = false;
+        for own in self.room.database_quotas.all().iter().filter(|own| own.quota.limit_bytes != 0) {
+            let until_ns = (self.env.boot_ns)() + SHRINK_NS;
+            while own.lower_ceiling(self.room.is_alone()) {
+                match self.evict_from_lot(
+                    EvictionGroup::One(own.quota.database),
+                    own.quota.policy,
+                    Shortage::Database(own, 0),
+                ) {
+                    EvictionProgress::Done if (self.env.boot_ns)() < until_ns => continue,
+                    EvictionProgress::Done | EvictionProgress::Pending => more = true,
+                    EvictionProgress::Nothing => own.drop_ceiling(),
+                }
+                break;
+            }
+            more |= self.admit_to(own.quota.database, 0) == Admission::Wait;
+        }
+        more
+    }
+
+    /// Runs one pass of expiry and eviction. Returns true if there is more to do.
+    pub fn run_pass(&self) -> bool {
+        if self.is_eviction_paused() {
+            return false;
+        }
+        let mut more = !self.is_paused() && self.remove_expired();
+        more |= self.enforce_quotas();
+        let now_ns = (self.env.boot_ns)();
+        if self.limit_bytes() > 0 {
+            more |= self.shrink();
+            more |= self.admit() == Admission::Wait;
+        } else if self.room.is_limited(now_ns) {
+            // This node has no limit, but others do that have replicas of partitions led here. The order is then kept
+            // until the settings change: such a node may be silent for a moment and come back.
+            self.keep(true);
+            if self.room.shortfall_bytes(now_ns) > 0 {
+                more |= self.evict() == EvictionProgress::Pending;
+            }
+        }
+        more || self.room.is_waited_for(now_ns)
+    }
+
+    /// Removes a slice of the expired items of every partition. Returns true if more have expired.
+    fn remove_expired(&self) -> bool {
+        let now = self.env.unix_ms();
+        let mut more = false;
+        for (index, partition) in self.partitions.iter().enumerate() {
+            if self.is_busy(index) {
+                continue;
+            }
+            let Some(mut state) = partition.enter() else { continue };
+            if !matches!(state.role, Role::Solo | Role::Leader) {
+                continue;
+            }
+            let due = state.keyspace.expired_keys(now, SLICE_ITEMS);
+            if due.is_empty() {
+                continue;
+            }
+            more |= due.len() == SLICE_ITEMS;
+            if state.role == Role::Solo {
+                for (database, key) in &due {
+                    state.keyspace.select(*database);
+                    let (counter, count) = match state
+                        .run_maintenance(&internal::expire::REAP, |keyspace| keyspace.remove_expired(key, now))
+                    {
+                        ExpiryOutcome::Nothing => continue,
+                        ExpiryOutcome::Item => (&self.stats.expired_keys, 1),
+                        ExpiryOutcome::Fields(count) => (&self.stats.expired_fields, count as u64),
+                    };
+                    counter.fetch_add(count, Ordering::Relaxed);
+                }
+                state.note_maintenance(&internal::expire::REAP, now, due);
+                // A large hash may have more expired fields.
+                more |= !state.keyspace.expired_keys(now, 1).is_empty();
+            } else {
+                drop(state);
+                self.propose(index, &internal::expire::REAP, due, None);
+            }
+        }
+        more
+    }
+}
+
+/// The integers in a reply, whether it is one or an array of them.
+fn integers(reply: &[u8]) -> impl Iterator<Item = u64> {
+    let lines = reply.split(|byte| *byte == b'\n');
+    lines.filter_map(|line| std::str::from_utf8(line.strip_prefix(b":")?).ok()?.trim_end().parse().ok())
+}

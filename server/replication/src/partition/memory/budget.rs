@@ -1,0 +1,635 @@
+//! The memory budget: free memory on this node and on the nodes of its peer replicas, less the entries in flight to
+//! them.
+//!
+//! ```text
+//! proposer --asks--> this node: limit - (items + logs + clients) - entries proposed and not applied yet
+//!             |
+//!             +----> partition: the free memory that each peer replica reported with its last acknowledgement
+//!                               - entries proposed just now, which they may not have counted yet
+//! ```
+//! An entry that may allocate is proposed only if it fits on the leader's node and on every replica that reported
+//! recently. Otherwise it waits, and evictions (which need no memory) go ahead of it. Eviction keeps a reserve free. An
+//! entry that needs more registers a [`Demand`], which is also reported to the leaders of the other replicas on this
+//! node.
+//!
+//! A limit that is set below current usage takes effect gradually: see [`Ceiling`].
+
+use super::ceiling::{Ceiling, next_step};
+use super::demand::{Demand, Demands};
+use super::quota::DatabaseQuotas;
+use crate::partition::Partition;
+use crate::partition::guarded::ReportedMemory;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use tokio::sync::Notify;
+
+/// The compaction threshold of a group's log, however large the partition is.
+const LOG_BYTES_MAX: usize = 5 * 1024 * 1024;
+/// The compaction threshold for the smallest partitions, if memory has no limit.
+const LOG_BYTES_SMALL: usize = 512 * 1024;
+/// The compaction threshold under the lowest memory limit.
+const LOG_BYTES_MIN: usize = 36 * 1024;
+/// A log may take 1/8 of the size of its partition: a long log can save a replica that lags from needing a snapshot of
+/// the whole partition.
+const LOG_PARTITION_DIVISOR: usize = 8;
+/// All logs together may take 1/16 of the limit before they are compacted.
+const LOG_LIMIT_DIVISOR: usize = 16;
+/// Bounds of the bytes that fill a log entry. On a fast network, one log carries hundreds of megabytes a second in
+/// entries of the upper size, and a third of that in entries of 64 KiB.
+const ENTRY_BYTES_MAX: usize = 1024 * 1024;
+const ENTRY_BYTES_MIN: usize = 64 * 1024;
+/// With a memory limit, an entry is full at 1/8 of the reserve.
+const ENTRY_RESERVE_DIVISOR: usize = 8;
+/// How much log is retained for replicas that still need it: normally the second size. With a memory limit, it is 1/8
+/// of the limit, between the first size and the second: a stalled replica must not push out cached items. Without a
+/// limit, it is a quarter of the partition, between the second size and the third.
+const LOG_BYTES_FOR_REPLICAS_MIN: usize = 16 * 1024 * 1024;
+const LOG_BYTES_FOR_REPLICAS: usize = 256 * 1024 * 1024;
+const LOG_BYTES_FOR_REPLICAS_MAX: usize = 1024 * 1024 * 1024;
+/// Approximate overhead of an item, and of a log entry.
+const FLAT_BYTES: usize = 160;
+/// Resident memory may exceed the limit by 1/64 of it before the excess counts as used.
+const SLACK_DIVISOR: usize = 64;
+/// The minimum slack, so that a small node does not evict because of noise.
+const SLACK_BYTES_MIN: usize = 2 * 1024 * 1024;
+/// The excess counts up to 1/4 of the limit: beyond that, more eviction does not help.
+const HELD_MAX_DIVISOR: usize = 4;
+/// The excess that counts changes by at most 1/64 of the limit per measurement, since freed memory returns to the
+/// system only a moment later.
+const HELD_STEP_DIVISOR: usize = 64;
+/// Consecutive measurements that may show an excess before it counts. The allocator returns memory within four.
+const TOO_LARGE_MAX: usize = 6;
+/// An entry that costs more than this contains a large command: small commands never add up to it.
+const LONG_COST_BYTES: usize = 256 * 1024;
+/// Incomplete commands and those queued for EXEC cause evictions for at most 1/4 of the limit: a client may be sending
+/// a value larger than the limit, which would never fit. When the command is executed, its full size counts.
+const CLIENTS_MAX_DIVISOR: usize = 4;
+/// Other replicas may take two of these windows to account for a proposed entry.
+const WINDOW_NS: u64 = 25_000_000;
+
+/// A node's memory budget: its limit, and everything that counts against it.
+#[derive(Default)]
+pub struct MemoryBudget {
+    partitions: Vec<Arc<Partition>>,
+    limit_bytes: AtomicUsize,
+    ceiling: Ceiling,
+    /// Per-database quotas.
+    pub(crate) database_quotas: DatabaseQuotas,
+    demands: Arc<Demands>,
+    /// Memory that is neither items nor logs, such as buffers of clients.
+    overhead_bytes: AtomicUsize,
+    clients_bytes: Arc<AtomicUsize>,
+    /// Freed memory that the allocator has not returned to the system, as far as it exceeds the slack.
+    held_bytes: AtomicUsize,
+    /// How many measurements in a row found too much resident memory.
+    too_large: AtomicUsize,
+    /// Cost of the entries that this node's leaders have proposed and that are not applied yet.
+    in_flight_bytes: AtomicUsize,
+    recent: Mutex<Recent>,
+    /// Whether the policy allows evictions.
+    evicts: AtomicBool,
+    /// Boot time at which there was last nothing to evict.
+    nothing_ns: AtomicU64,
+    /// Wakes maintenance to evict.
+    eviction_requested: Notify,
+    /// Whether the disk is too full for the WAL, if there is one.
+    is_log_full: OnceLock<Arc<AtomicBool>>,
+    /// Whether this node's WAL is the only one that records its writes.
+    logs_alone: AtomicBool,
+}
+
+/// Cost of the entries proposed in this window and the one before.
+#[derive(Debug, Default)]
+struct Recent {
+    window: u64,
+    this: usize,
+    before: usize,
+}
+
+impl Recent {
+    fn turn(&mut self, now_ns: u64) {
+        let window = now_ns / WINDOW_NS;
+        if window != self.window {
+            self.before = if window == self.window + 1 { self.this } else { 0 };
+            (self.this, self.window) = (0, window);
+        }
+    }
+
+    fn forget(&mut self, cost: usize) {
+        let rest = cost.saturating_sub(self.this);
+        self.this = self.this.saturating_sub(cost);
+        self.before = self.before.saturating_sub(rest);
+    }
+}
+
+impl MemoryBudget {
+    /// The memory budget of a node with these partitions, initially unlimited.
+    pub fn new(partitions: &[Arc<Partition>]) -> Arc<Self> {
+        Arc::new(Self { partitions: partitions.to_vec(), ..Self::default() })
+    }
+
+    /// Refuses writes while `is_log_full` is set and [no other node](Room::set_logs_alone) could log them.
+    pub fn watch_disk(&self, is_log_full: Arc<AtomicBool>) {
+        let _ = self.is_log_full.set(is_log_full);
+    }
+
+    /// Sets whether this node's WAL is the only one that records its writes.
+    pub fn set_logs_alone(&self, alone: bool) {
+        self.logs_alone.store(alone, Ordering::Relaxed);
+    }
+
+    /// Whether no change can be logged, since this node's disk is full.
+    #[inline]
+    pub fn is_disk_full(&self) -> bool {
+        self.is_log_full.get().is_some_and(|full| full.load(Ordering::Relaxed))
+            && self.logs_alone.load(Ordering::Relaxed)
+    }
+
+    /// Sets the limit; 0 means none. If more is in use and the policy allows evictions, the surplus is evicted in
+    /// slices.
+    pub fn set_limit_bytes(&self, bytes: usize) {
+        let before = self.limit_bytes.swap(bytes, Ordering::Relaxed);
+        let is_lowered = bytes != 0 && (before == 0 || bytes < before);
+        if is_lowered {
+            let used = if self.may_be_freed() { self.used_bytes() + self.reserve_bytes() } else { 0 };
+            self.ceiling.set(used);
+        }
+    }
+
+    /// The limit; 0 where there is none.
+    pub fn limit_bytes(&self) -> usize {
+        self.limit_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The effective limit: the configured one, or more while a surplus is being evicted.
+    fn allowed_bytes(&self) -> usize {
+        match self.limit_bytes() {
+            0 => usize::MAX,
+            limit if self.may_be_freed() => self.ceiling.above(limit),
+            limit => limit,
+        }
+    }
+
+    /// Whether `bytes` more may be used.
+    pub(crate) fn has(&self, bytes: usize) -> bool {
+        self.used_bytes() + bytes <= self.allowed_bytes()
+    }
+
+    /// Lowers the ceiling by one step, which makes the surplus evictable. Returns false once the limit itself applies.
+    pub(in crate::partition) fn lower_ceiling(&self) -> bool {
+        self.ceiling.lower(next_step(self.used_bytes(), self.reserve_bytes()), self.limit_bytes())
+    }
+
+    /// Makes the limit itself apply. Call this when nothing more can be evicted.
+    pub(in crate::partition) fn drop_ceiling(&self) {
+        self.ceiling.set(0);
+    }
+
+    /// The counter that clients with large buffers update directly, so that these count at once.
+    pub fn clients(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.clients_bytes)
+    }
+
+    /// Sets how much memory counts besides items, logs and [`MemoryBudget::clients`].
+    pub fn set_overhead_bytes(&self, bytes: usize) {
+        self.overhead_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Records the process's resident memory, less its baseline without items. The excess over limit and slack counts
+    /// as used, so that eviction makes up for fragmentation: after value sizes have changed, pages remain that hold a
+    /// single old value.
+    ///
+    /// Returns true if freed memory should be returned to the system at once. That takes a few measurements, so only a
+    /// lasting excess counts.
+    pub fn record_resident_bytes(&self, resident: usize) -> bool {
+        // While a surplus is being evicted, the ceiling stands in for the limit.
+        let limit = self.limit_bytes();
+        let allowed = if limit == 0 { 0 } else { self.allowed_bytes() };
+        let held = self.held_bytes.load(Ordering::Relaxed);
+        // Client memory that does not count must not cause evictions here either.
+        let uncounted = self.clients_bytes.load(Ordering::Relaxed).saturating_sub(self.clients_counted());
+        let resident = resident.saturating_sub(uncounted);
+        let slack = (limit / SLACK_DIVISOR).max(SLACK_BYTES_MIN);
+        // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
+        // resident memory follows late and not in proportion. A single bound caused repeated bursts of useless
+        // eviction.
+        let (least, most) = (allowed + slack / 2, allowed + slack);
+        let step = limit / HELD_STEP_DIVISOR;
+        let too_large = if resident > most { self.too_large.load(Ordering::Relaxed) + 1 } else { 0 };
+        self.too_large.store(too_large, Ordering::Relaxed);
+        let held_now = if limit == 0 || !self.may_be_freed() {
+            0
+        } else if too_large > TOO_LARGE_MAX {
+            (held + (resident - most).min(step)).min(limit / HELD_MAX_DIVISOR)
+        } else if too_large > 0 {
+            held
+        } else {
+            held.saturating_sub(least.saturating_sub(resident).min(step))
+        };
+        self.held_bytes.store(held_now, Ordering::Relaxed);
+        if held_now > held {
+            self.request_eviction();
+        }
+        limit != 0 && resident > least
+    }
+
+    /// Bytes that count against the limit.
+    pub fn used_bytes(&self) -> usize {
+        let partitions = self.partitions.iter().map(|partition| partition.memory_bytes() + partition.log_bytes());
+        partitions.sum::<usize>()
+            + self.overhead_bytes.load(Ordering::Relaxed)
+            + self.clients_counted()
+            + self.held_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The counted part of large client buffers. If the policy allows eviction, it is capped at a fraction of the
+    /// limit.
+    fn clients_counted(&self) -> usize {
+        let all = self.clients_bytes.load(Ordering::Relaxed);
+        match self.limit_bytes() {
+            0 => all,
+            limit if self.may_be_freed() => all.min(limit / CLIENTS_MAX_DIVISOR),
+            _ => all,
+        }
+    }
+
+    /// Whether client buffers alone exceed the limit.
+    pub(in crate::partition) fn is_full_of_clients(&self) -> bool {
+        self.is_beyond_limit(self.clients_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Bytes that are neither used nor reserved for entries; `u64::MAX` without a limit. Replicas report this with
+    /// every acknowledgement.
+    pub fn free_bytes(&self) -> u64 {
+        if self.limit_bytes() == 0 {
+            return u64::MAX;
+        }
+        let taken = self.used_bytes() + self.in_flight_bytes.load(Ordering::Relaxed);
+        self.allowed_bytes().saturating_sub(taken) as u64
+    }
+
+    /// Bytes that the largest waiting entry needs; 0 if none waits. Reported together with [`MemoryBudget::free_bytes`].
+    pub(crate) fn demand_bytes(&self) -> usize {
+        self.demands.most_bytes()
+    }
+
+    /// Bytes to keep free below the limit, so that writes need not wait for eviction, and to cover entries that
+    /// replicas have not accounted for yet. If only other nodes have a limit, this node's usage stands in for it.
+    pub fn reserve_bytes(&self) -> usize {
+        let limit = match self.limit_bytes() {
+            0 => self.used_bytes(),
+            limit => limit,
+        };
+        reserve_of(limit, self.is_alone())
+    }
+
+    /// Whether any database has a limit of its own.
+    #[inline]
+    pub fn limits_databases(&self) -> bool {
+        self.database_quotas.has_limits()
+    }
+
+    /// Whether no partition here is in a group.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.partitions.iter().all(|partition| partition.is_alone())
+    }
+
+    /// The compaction threshold of a group's log, if its partition holds `partition_bytes`.
+    pub fn log_bytes_max(&self, partition_bytes: usize) -> usize {
+        let worthwhile = (partition_bytes / LOG_PARTITION_DIVISOR).clamp(LOG_BYTES_SMALL, LOG_BYTES_MAX);
+        match self.limit_bytes() {
+            0 => worthwhile,
+            limit => (limit / LOG_LIMIT_DIVISOR / self.partitions.len().max(1)).clamp(LOG_BYTES_MIN, worthwhile),
+        }
+    }
+
+    /// The size past which a group's log is compacted even if another replica needs it.
+    pub(crate) fn log_bytes_for_replicas_max(&self, partition_bytes: usize) -> usize {
+        match self.limit_bytes() {
+            0 => (partition_bytes / 4).clamp(LOG_BYTES_FOR_REPLICAS, LOG_BYTES_FOR_REPLICAS_MAX),
+            limit => (limit / 8).clamp(LOG_BYTES_FOR_REPLICAS_MIN, LOG_BYTES_FOR_REPLICAS),
+        }
+    }
+
+    /// How much extra log is retained for a node that may be restarting: only while that saves a large snapshot and
+    /// evicts no items.
+    pub(crate) fn log_bytes_for_absent_max(&self, partition_bytes: usize) -> usize {
+        match self.free_bytes() > 2 * self.reserve_bytes() as u64 {
+            true => (partition_bytes / 4).min(self.log_bytes_for_replicas_max(partition_bytes)),
+            false => 0,
+        }
+    }
+
+    /// The size at which a log entry takes no more commands: small enough that each entry soon fits the budget.
+    pub(crate) fn entry_bytes_max(&self, now_ns: u64) -> usize {
+        match self.is_limited(now_ns) {
+            true => (self.reserve_bytes() / ENTRY_RESERVE_DIVISOR).clamp(ENTRY_BYTES_MIN, ENTRY_BYTES_MAX),
+            false => ENTRY_BYTES_MAX,
+        }
+    }
+
+    /// Sets whether the policy allows evictions.
+    pub fn set_evicts(&self, evicts: bool) {
+        self.evicts.store(evicts, Ordering::Relaxed);
+    }
+
+    /// Whether evictions may free memory, so that it makes sense to wait.
+    pub fn may_be_freed(&self) -> bool {
+        self.evicts.load(Ordering::Relaxed)
+    }
+
+    /// Requests eviction.
+    pub(crate) fn request_eviction(&self) {
+        self.eviction_requested.notify_one();
+    }
+
+    /// Resolves when eviction is requested.
+    pub async fn eviction_requested(&self) {
+        self.eviction_requested.notified().await;
+    }
+
+    /// How many bytes must be freed to restore the reserve or to fit the largest waiting entry: on this node, or at
+    /// another replica of a partition that this node leads, whichever lacks more.
+    pub(in crate::partition) fn shortfall_bytes(&self, now_ns: u64) -> usize {
+        if self.is_limited(now_ns) {
+            self.short_of(self.reserve_bytes(), self.demand_bytes(), |replica| replica.demand, now_ns)
+        } else {
+            0
+        }
+    }
+
+    /// The urgent shortfall: for half the reserve, and for overdue demands. Any leader evicts for it, regardless of the
+    /// order.
+    pub(in crate::partition) fn urgent_bytes(&self, now_ns: u64) -> usize {
+        self.short_of(self.reserve_bytes() / 2, self.demands.urgent_bytes(now_ns), |_| 0, now_ns)
+    }
+
+    /// Whether this node has a limit, or another node with a replica of a partition that is led here.
+    pub(crate) fn is_limited(&self, now_ns: u64) -> bool {
+        self.limit_bytes() != 0 || self.replicas_free_bytes(now_ns).is_some()
+    }
+
+    fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
+        self.partitions.iter().filter_map(|partition| partition.replicas_free_bytes(now_ns)).min()
+    }
+
+    fn short_of(&self, reserve: usize, demand: usize, theirs: impl Fn(ReportedMemory) -> usize, now_ns: u64) -> usize {
+        // Small entries are covered by the reserve. For a large one, half of the reserve stays free besides.
+        let wanted = |demand: usize| if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) };
+        let mut short = match self.limit_bytes() {
+            0 => 0,
+            _ => (self.used_bytes() + wanted(demand)).saturating_sub(self.allowed_bytes()),
+        };
+        for partition in &self.partitions {
+            partition.each_replica(now_ns, |replica| {
+                short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));
+            });
+        }
+        short
+    }
+
+    /// The memory that an entry of `bytes` in `commands` may cost each replica: as items and, until compaction, in the
+    /// log. In the log, a very large entry counts as at most a quarter of the limit, since it is alone there and is
+    /// compacted at once.
+    pub(crate) fn cost(&self, bytes: usize, commands: u32) -> usize {
+        let logged = match self.limit_bytes() {
+            0 => bytes,
+            limit => bytes.min(limit / 4),
+        };
+        bytes + logged + FLAT_BYTES * (1 + commands as usize)
+    }
+
+    /// Whether `bytes` are more than the whole limit.
+    pub(crate) fn is_beyond_limit(&self, bytes: usize) -> bool {
+        self.limit_bytes() != 0 && bytes > self.limit_bytes()
+    }
+
+    /// Whether entries wait for memory, here or at another replica of a partition that this node leads.
+    pub(in crate::partition) fn is_waited_for(&self, now_ns: u64) -> bool {
+        let mut waits = self.demand_bytes() > 0;
+        for partition in &self.partitions {
+            partition.each_replica(now_ns, |replica| waits |= replica.demand > 0);
+        }
+        waits
+    }
+
+    /// Registers an entry that needs `cost` bytes, until the demand is dropped.
+    pub(crate) fn demand(&self, cost: usize, now_ns: u64) -> Demand {
+        Demand::new(&self.demands, cost, now_ns)
+    }
+
+    /// Notes that there was nothing left to evict at boot time `now_ns`.
+    pub(in crate::partition) fn found_nothing(&self, now_ns: u64) {
+        self.nothing_ns.store(now_ns, Ordering::Relaxed);
+    }
+
+    /// Whether there was nothing left to evict at some time after `since_ns`.
+    pub(super) fn found_nothing_since(&self, since_ns: u64) -> bool {
+        self.nothing_ns.load(Ordering::Relaxed) > since_ns
+    }
+
+    /// Reserves memory for an entry of `partition` at boot time `now_ns`, if there is enough here and at the other
+    /// replicas. The caller gives it back when the entry is applied.
+    pub(crate) fn take(&self, partition: &Partition, cost: usize, now_ns: u64) -> bool {
+        if self.free_bytes() < cost as u64 {
+            return false;
+        }
+        if let Some(free) = partition.replicas_free_bytes(now_ns) {
+            let mut recent = self.recent.lock();
+            recent.turn(now_ns);
+            if free < (recent.this + recent.before + cost) as u64 {
+                return false;
+            }
+            recent.this += cost;
+        }
+        self.take_anyway(cost);
+        true
+    }
+
+    /// Reserves memory for an entry that is proposed even if it does not fit.
+    pub(crate) fn take_anyway(&self, cost: usize) {
+        self.in_flight_bytes.fetch_add(cost, Ordering::Relaxed);
+    }
+
+    /// Gives back the memory reserved for an entry, which is applied here, or never will be.
+    pub(crate) fn give_back(&self, cost: usize) {
+        if cost > LONG_COST_BYTES {
+            // The replicas account for it by now. Counting it here as well would make other entries wait needlessly.
+            self.recent.lock().forget(cost);
+        }
+        self.in_flight_bytes.fetch_sub(cost, Ordering::Relaxed);
+    }
+}
+
+/// The part of a limit that eviction keeps free. It is smaller on a node that `is_alone`.
+pub(in crate::partition) fn reserve_of(limit: usize, is_alone: bool) -> usize {
+    if is_alone { (limit / 256).min(1024 * 1024) } else { (limit / 32).min(8 * 1024 * 1024) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::Role;
+    use larder_base::ids::{NodeNo, PartitionId};
+    use larder_keyspace::HashSeed;
+
+    #[test]
+    fn a_replica_that_stalls_takes_a_small_part_of_a_limit() {
+        let room = MemoryBudget::new(&[]);
+        assert_eq!([0, 2 << 30, 1 << 40].map(|bytes| room.log_bytes_for_replicas_max(bytes) >> 20), [256, 512, 1024]);
+        for (limit_mib, mib) in [(1, 16), (800, 100), (100_000, 256)] {
+            room.set_limit_bytes(limit_mib << 20);
+            assert_eq!(room.log_bytes_for_replicas_max(1 << 40) >> 20, mib, "{limit_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn an_entry_is_small_beside_the_reserve() {
+        let room = MemoryBudget::new(&[]);
+        assert_eq!(room.entry_bytes_max(0), ENTRY_BYTES_MAX);
+        for (limit_mib, kib) in [(1, 64), (1024, 128), (100_000, 128)] {
+            room.set_limit_bytes(limit_mib << 20);
+            assert_eq!(room.entry_bytes_max(0), kib << 10, "{limit_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn entries_in_flight_count_against_the_smallest_budget() {
+        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
+        let room = MemoryBudget::new(&[Arc::clone(&partition)]);
+        assert!(room.take(&partition, usize::MAX / 4, 0), "no limit");
+        room.give_back(usize::MAX / 4);
+        room.set_limit_bytes(room.used_bytes() + 1000);
+        assert!(room.take(&partition, 600, 0));
+        assert!(!room.take(&partition, 600, 0));
+        room.give_back(600);
+        assert!(room.take(&partition, 600, 0));
+        room.give_back(600);
+        // Another replica has less, and counts what it is sent only later.
+        partition.note_reported_memory(NodeNo(2), ReportedMemory { free: 900, demand: 0 }, WINDOW_NS);
+        partition.note_reported_memory(NodeNo(3), ReportedMemory { free: 300, demand: 0 }, WINDOW_NS);
+        assert!(!room.take(&partition, 301, WINDOW_NS));
+        assert!(room.take(&partition, 200, WINDOW_NS));
+        room.give_back(200);
+        assert!(!room.take(&partition, 200, 2 * WINDOW_NS));
+        assert!(room.take(&partition, 200, 3 * WINDOW_NS));
+        // An unresponsive replica blocks no writes.
+        assert!(room.take(&partition, 500, 1_000 * WINDOW_NS));
+    }
+
+    #[test]
+    fn a_lowered_limit_holds_once_the_surplus_has_left() {
+        let room = MemoryBudget::new(&[]);
+        let limit = 256 << 20;
+        room.set_overhead_bytes(2 * limit);
+        room.set_evicts(true);
+        room.set_limit_bytes(limit);
+        let reserve = room.reserve_bytes();
+        assert!(room.has(reserve) && !room.has(reserve + 1), "writes go on");
+        assert_eq!(room.shortfall_bytes(0), 0);
+        for used in (0..=2 * limit).rev().step_by(reserve / 4) {
+            room.set_overhead_bytes(used);
+            let is_above = room.lower_ceiling();
+            assert_eq!(is_above, used + reserve - reserve / 4 > limit, "{used}");
+            assert_eq!(
+                room.shortfall_bytes(0),
+                if is_above { reserve / 4 } else { (used + reserve).saturating_sub(limit) }
+            );
+            assert!(room.free_bytes() >= (reserve / 4 * 3) as u64);
+            if !is_above {
+                break;
+            }
+        }
+        // The same limit again changes nothing, and without eviction it holds at once.
+        room.set_overhead_bytes(2 * limit);
+        room.set_limit_bytes(limit);
+        assert_eq!(room.free_bytes(), 0);
+        room.set_evicts(false);
+        room.set_limit_bytes(limit / 2);
+        assert!(!room.has(0) && !room.lower_ceiling());
+    }
+
+    #[test]
+    fn a_waiting_entry_needs_memory_on_all_replicas() {
+        const KIB: usize = 1024;
+        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
+        let room = MemoryBudget::new(&[Arc::clone(&partition)]);
+        room.set_overhead_bytes(100 * KIB * KIB);
+        room.set_limit_bytes(room.used_bytes() + 10 * KIB * KIB);
+        let reserve = room.reserve_bytes();
+        assert!(reserve < KIB * KIB);
+        assert_eq!(room.shortfall_bytes(0), 0);
+        let demand = room.demand(20 * KIB * KIB, 0);
+        assert_eq!(room.shortfall_bytes(0), 10 * KIB * KIB + reserve / 2);
+        assert_eq!(room.urgent_bytes(0), 0, "others may have older items");
+        assert_eq!(room.urgent_bytes(u64::MAX), 10 * KIB * KIB + reserve / 4);
+        drop(demand);
+        // At another node an entry waits for more memory than is free there.
+        partition.note_reported_memory(
+            NodeNo(2),
+            ReportedMemory { free: 3 * KIB as u64 * KIB as u64, demand: 5 * KIB * KIB },
+            0,
+        );
+        assert_eq!(room.shortfall_bytes(0), 2 * KIB * KIB + reserve / 2);
+        assert_eq!(room.urgent_bytes(0), 0);
+    }
+
+    #[test]
+    fn client_buffers_evict_a_fraction_at_most() {
+        let room = MemoryBudget::new(&[]);
+        let limit = 64 << 20;
+        room.set_limit_bytes(limit);
+        room.clients().store(2 * limit, Ordering::Relaxed);
+        assert_eq!(room.used_bytes(), 2 * limit, "nothing can be evicted for it");
+        room.set_evicts(true);
+        assert_eq!(room.used_bytes(), limit / CLIENTS_MAX_DIVISOR);
+        assert!(room.is_full_of_clients());
+        room.record_resident_bytes(limit / 4 * 3 + 2 * limit);
+        assert_eq!(room.used_bytes(), limit / CLIENTS_MAX_DIVISOR, "nor is it held");
+        room.clients().store(1000, Ordering::Relaxed);
+        assert_eq!(room.used_bytes(), 1000);
+        assert!(!room.is_full_of_clients());
+    }
+
+    #[test]
+    fn what_the_allocator_holds_counts_until_it_is_given_back() {
+        let room = MemoryBudget::new(&[]);
+        let limit = 256 << 20;
+        room.set_limit_bytes(limit);
+        room.record_resident_bytes(2 * limit);
+        assert_eq!(room.used_bytes(), 0, "nothing may be evicted");
+        room.set_evicts(true);
+        room.record_resident_bytes(limit + limit / SLACK_DIVISOR);
+        assert_eq!(room.used_bytes(), 0, "that much is allowed");
+        (0..TOO_LARGE_MAX).for_each(|_| assert!(room.record_resident_bytes(2 * limit)));
+        assert_eq!(room.used_bytes(), 0, "it may be given back in a moment");
+        room.record_resident_bytes(2 * limit);
+        assert_eq!(room.used_bytes(), limit / HELD_STEP_DIVISOR);
+        (0..100).for_each(|_| assert!(room.record_resident_bytes(2 * limit)));
+        assert_eq!(room.used_bytes(), limit / HELD_MAX_DIVISOR);
+        (0..100).for_each(|_| assert!(!room.record_resident_bytes(limit + limit / SLACK_DIVISOR / 2)));
+        assert_eq!(
+            room.used_bytes(),
+            limit / HELD_MAX_DIVISOR,
+            "nothing changes between half of what is allowed and all"
+        );
+        (0..100).for_each(|_| assert!(!room.record_resident_bytes(limit)));
+        assert_eq!(room.used_bytes(), 0);
+    }
+
+    #[test]
+    fn logs_take_a_part_of_the_limit_and_of_their_partitions() {
+        let partitions: Vec<_> =
+            (0..4).map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Solo))).collect();
+        let room = MemoryBudget::new(&partitions);
+        assert_eq!(room.log_bytes_max(0), LOG_BYTES_SMALL);
+        assert_eq!(room.log_bytes_max(16 << 20), 2 << 20);
+        assert_eq!(room.log_bytes_max(1 << 30), LOG_BYTES_MAX);
+        room.set_limit_bytes(64 << 20);
+        assert_eq!(room.log_bytes_max(0), LOG_BYTES_SMALL);
+        assert_eq!(room.log_bytes_max(16 << 20), 1 << 20);
+        room.set_limit_bytes(1);
+        assert_eq!(room.log_bytes_max(1 << 30), LOG_BYTES_MIN);
+    }
+}

@@ -1,0 +1,252 @@
+//! Merges the keys of all partitions into the first one, and splits them again.
+//!
+//! Keys move as whole regions (`keyspace`), which takes microseconds however many there are. While they are merged,
+//! commands use only the first partition. A single node merges at once, under all partition locks. When a second node
+//! joins, the first partition becomes one Raft group with one log, so multi-key commands stay atomic.
+//!
+//! In a replicated cluster, the replicas of all partitions are co-located, and an entry in each log orders its replicas
+//! to exchange keys with their siblings on the same node (`commands::maintenance::arrange`). A replica that started in
+//! the middle of this, and so finds no keys to take over, resyncs from another replica (`raft::resync`).
+
+use super::apply::is_next;
+use super::entry::{Entry, Payload};
+use super::guarded::{Partition, PartitionGuard, Role};
+use super::sub_batch::Refusal;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal::merge::layout_of;
+use larder_keyspace::{Extent, Keyspace, reclaim};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval at which sibling partitions are polled.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The result of an attempt to merge or split partitions.
+pub enum MergeOutcome {
+    /// The partitions are at the requested epoch.
+    Done,
+    /// Nothing was done, since offloaded work is in progress on this partition.
+    Busy(Arc<Partition>),
+    /// Nothing was done: a partition is not in the required state yet.
+    NotReady,
+    /// Nothing was done, and a retry cannot help: the keys that this replica should take over have left this node.
+    Lost,
+}
+
+/// The partition map epoch that an entry orders, if it is a merge or split entry.
+pub(crate) fn ordered_epoch(entry: &Entry) -> Option<PartitionMapEpoch> {
+    let Payload::Normal(mutations) = &entry.payload else { return None };
+    // The command is always alone in its entry, and `expects` names the entry before it.
+    let block = mutations.blocks.first().filter(|_| mutations.expects.is_some())?;
+    layout_in(block)
+}
+
+/// The partition map epoch that an encoded batch orders, if it is a merge or a split.
+pub(crate) fn layout_in(block: &[u8]) -> Option<PartitionMapEpoch> {
+    let mut reader = BatchReader::new(block);
+    let command = reader.next_command().ok()??;
+    layout_of(command.spec, command.args)
+}
+
+/// Locks several partitions. They must be in id order, which is the lock order everywhere.
+fn lock_all<'a>(partitions: impl Iterator<Item = &'a Arc<Partition>>) -> Result<Vec<PartitionGuard<'a>>, MergeOutcome> {
+    partitions.map(|partition| partition.enter().ok_or_else(|| MergeOutcome::Busy(Arc::clone(partition)))).collect()
+}
+
+impl Partition {
+    /// Merges or splits `all` partitions of a single-node cluster. Runs the callback before any lock is released.
+    pub fn arrange_alone(all: &[Arc<Self>], layout: PartitionMapEpoch, on_done: impl FnOnce()) -> MergeOutcome {
+        let mut guards = match lock_all(all.iter()) {
+            Ok(guards) => guards,
+            Err(busy) => return busy,
+        };
+        let is_alone =
+            |guard: &PartitionGuard<'_>| guard.role == Role::Solo && guard.level >= FeatureLevel::MERGED_KEYS;
+        if !guards.iter().all(is_alone) || guards.iter().any(|guard| guard.keyspace.extent().is_in_transit()) {
+            return MergeOutcome::NotReady;
+        }
+        let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
+        match (layout.is_merged(), first.keyspace.extent()) {
+            (true, Extent::Own) => {
+                merge(first, others, layout);
+                others.iter_mut().for_each(|other| other.log_epoch_change(layout));
+                first.log_epoch_change(layout);
+            }
+            (false, Extent::All) => {
+                split(first, others, layout, true);
+                first.log_epoch_change(layout);
+                others.iter_mut().for_each(|other| other.log_epoch_change(layout));
+            }
+            _ => {}
+        }
+        on_done();
+        MergeOutcome::Done
+    }
+
+    /// Performs this replica's part of a merge or split entry, unless the entry's precondition fails.
+    fn arrange_entry(&self, all: &[Arc<Self>], entry: Option<&Entry>, layout: PartitionMapEpoch) -> MergeOutcome {
+        let has_effect = |state: &PartitionGuard<'_>| entry.is_none_or(|entry| is_next(state, entry));
+        if self.is_first() {
+            let mut guards = match lock_all(all.iter()) {
+                Ok(guards) => guards,
+                Err(busy) => return busy,
+            };
+            let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
+            if layout <= first.keyspace.layout() || !has_effect(first) {
+                return MergeOutcome::Done;
+            }
+            let arranged = match layout.is_merged() {
+                true => try_merge(first, others, layout),
+                false => try_split(first, others, layout),
+            };
+            if matches!(arranged, MergeOutcome::Done) && entry.is_none() {
+                first.log_epoch_change(layout);
+            }
+            return arranged;
+        }
+        let mut guards =
+            match lock_all(all.iter().filter(|partition| partition.is_first() || partition.id() == self.id())) {
+                Ok(guards) => guards,
+                Err(busy) => return busy,
+            };
+        let [first, state] = &mut guards[..] else { return MergeOutcome::NotReady };
+        if !has_effect(state) {
+            return MergeOutcome::Done;
+        }
+        if layout.is_merged() {
+            // Blocked commands are dismissed when the lock is released.
+            state.keyspace.close(layout);
+            drop_if_taken(first, state);
+            if entry.is_none() {
+                state.log_epoch_change(layout);
+            }
+            return MergeOutcome::Done;
+        }
+        match state.keyspace.open(layout) {
+            true => {
+                if entry.is_none() {
+                    state.log_epoch_change(layout);
+                }
+                MergeOutcome::Done
+            }
+            false if first.role == Role::Absent || first.keyspace.layout() >= layout => MergeOutcome::Lost,
+            false => MergeOutcome::NotReady,
+        }
+    }
+
+    /// Performs this replica's part of a merge or split before `entry` is applied, waiting until its siblings are
+    /// ready. Returns false if their keys are gone, or if this replica has stopped.
+    pub(crate) async fn arrange(self: &Arc<Self>, entry: &Entry, layout: PartitionMapEpoch) -> bool {
+        let Some(all) = self.siblings() else { return false };
+        while !self.is_alone() {
+            match self.arrange_entry(&all, Some(entry), layout) {
+                MergeOutcome::Done => return true,
+                MergeOutcome::Lost => return false,
+                MergeOutcome::Busy(partition) => drop(partition.turn().await),
+                MergeOutcome::NotReady => self.sleep(PAUSE).await,
+            }
+        }
+        false
+    }
+
+    /// [`Partition::arrange`] without waiting: for a replica whose group has stopped or, without an entry, that has no
+    /// group.
+    pub fn arrange_now(&self, entry: Option<&Entry>, layout: PartitionMapEpoch) -> bool {
+        self.siblings().is_some_and(|all| matches!(self.arrange_entry(&all, entry, layout), MergeOutcome::Done))
+    }
+
+    /// Drops keys that await a merge, here or (for the first partition) in its siblings, if a snapshot has already
+    /// delivered them to the first partition.
+    pub(super) async fn drop_taken(&self) {
+        let Some(all) = self.siblings() else { return };
+        let others = all.iter().filter(|other| !other.is_first() && (self.is_first() || other.id() == self.id()));
+        for other in others {
+            while let Err(busy) = drop_now(&all[0], other) {
+                drop(busy.turn().await);
+            }
+        }
+    }
+}
+
+/// Runs `drop_if_taken` under both locks. The error is a partition that is busy with offloaded work.
+fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Partition>> {
+    match lock_all([first, other].into_iter()) {
+        Ok(mut guards) => {
+            if let [first, closed] = &mut guards[..] {
+                drop_if_taken(first, closed);
+            }
+            Ok(())
+        }
+        Err(MergeOutcome::Busy(partition)) => Err(partition),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Empties a closed partition if the first partition has already received its keys in a snapshot. They would otherwise
+/// stay forever.
+fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
+    let (taken, waits) = (first.keyspace.shape(), closed.keyspace.shape());
+    if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.layout <= taken.layout {
+        reclaim::later(closed.keyspace.detach_closed());
+    }
+}
+
+fn try_merge(
+    first: &mut PartitionGuard<'_>,
+    others: &mut [PartitionGuard<'_>],
+    layout: PartitionMapEpoch,
+) -> MergeOutcome {
+    if first.keyspace.extent() == Extent::Own {
+        if others.iter().any(|other| other.keyspace.layout() >= layout && other.keyspace.extent() != Extent::Closed) {
+            return MergeOutcome::Lost;
+        }
+        if others.iter().any(|other| other.keyspace.layout() < layout) {
+            return MergeOutcome::NotReady;
+        }
+    }
+    merge(first, others, layout);
+    MergeOutcome::Done
+}
+
+fn merge(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layout: PartitionMapEpoch) {
+    for other in others.iter_mut() {
+        let state = &mut **other;
+        // Blocked commands are retried in the first partition.
+        state.waiters.dismiss(Refusal::NotLeader(None), &mut state.keyspace);
+        first.clock = first.clock.max(state.clock);
+    }
+    let mut keyspaces: Vec<&mut Keyspace> = others.iter_mut().map(|other| &mut other.keyspace).collect();
+    first.keyspace.merge(&mut keyspaces, layout);
+    tracing::info!("keys are merged into one partition: a multi-key command or a script needs them together");
+}
+
+fn try_split(
+    first: &mut PartitionGuard<'_>,
+    others: &mut [PartitionGuard<'_>],
+    layout: PartitionMapEpoch,
+) -> MergeOutcome {
+    // A replica that has not yet applied its part of the previous merge would lose the keys that it is given.
+    let is_behind =
+        |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.layout() < layout.before();
+    if first.keyspace.extent() == Extent::All && others.iter().any(is_behind) {
+        return MergeOutcome::NotReady;
+    }
+    split(first, others, layout, false);
+    MergeOutcome::Done
+}
+
+fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layout: PartitionMapEpoch, alone: bool) {
+    let state = &mut **first;
+    state.waiters.dismiss(Refusal::NotLeader(None), &mut state.keyspace);
+    let given = if alone { (Extent::Own, layout) } else { (Extent::Returned, layout.before()) };
+    let keyspaces = others.iter_mut().map(|other| {
+        other.clock = other.clock.max(state.clock);
+        // A replica that is already at this epoch received its keys in a snapshot.
+        let takes = other.role != Role::Absent && other.keyspace.layout() < layout;
+        takes.then_some(&mut other.keyspace)
+    });
+    state.keyspace.split(keyspaces.collect(), layout, given);
+    tracing::info!("keys are split over the partitions again");
+}

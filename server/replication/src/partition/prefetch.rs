@@ -1,0 +1,116 @@
+//! Prefetches the memory that an entry's next commands will need, before the first of them runs.
+//!
+//! `conversation::ahead` does the same for a connection's batch (decision 0006). Every replica applies every write, so
+//! this is where a cluster spends most of its time on cache misses: an entry's sub-batches come from all connections,
+//! and their keys are scattered.
+
+use bytes::Bytes;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_keyspace::Keyspace;
+use larder_protocol::Slot;
+use smallvec::SmallVec;
+
+/// Number of commands whose memory is requested together, as in `conversation::ahead`.
+const GROUP: usize = 32;
+
+/// Slots and hashes of the keys of an entry's next commands; `None` for a command that does not have exactly one key.
+#[derive(Default)]
+pub(crate) struct Prefetcher {
+    hashes: SmallVec<[Option<(Slot, u64)>; GROUP]>,
+    next: usize,
+}
+
+impl Prefetcher {
+    /// The key hash of the next command in `reader`; `rest` are the encoded batches that follow. Call this once for
+    /// each command, in order.
+    #[inline]
+    pub fn next_hash(&mut self, keyspace: &Keyspace, reader: &BatchReader<'_>, rest: &[Bytes]) -> Option<u64> {
+        if self.next == self.hashes.len() {
+            self.prefetch_group(keyspace, reader.ahead(), rest);
+        }
+        self.next += 1;
+        self.hashes.get(self.next - 1).copied().flatten().map(|(_, hash)| hash)
+    }
+
+    fn prefetch_group<'a>(&mut self, keyspace: &Keyspace, mut reader: BatchReader<'a>, rest: &'a [Bytes]) {
+        self.hashes.clear();
+        self.next = 0;
+        let mut rest = rest.iter();
+        while self.hashes.len() < GROUP {
+            match reader.next_key() {
+                Ok(Some(key)) => self.hashes.push(key.map(|key| keyspace.locate(key))),
+                Ok(None) => match rest.next() {
+                    Some(block) => reader = BatchReader::new(block),
+                    None => break,
+                },
+                // The error is reported when the command is read to be run.
+                Err(_) => {
+                    self.hashes.push(None);
+                    break;
+                }
+            }
+        }
+        if self.hashes.len() > 1 {
+            let known = || self.hashes.iter().flatten();
+            known().for_each(|(slot, hash)| keyspace.prefetch_bucket(*slot, *hash));
+            known().for_each(|(slot, hash)| keyspace.prefetch_page(*slot, *hash));
+            known().for_each(|(slot, hash)| keyspace.prefetch_item(*slot, *hash));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::BytesMut;
+    use larder_commands::string;
+    use larder_engine::exec::encoded_batch;
+    use larder_engine::exec::encoded_batch::CommandOptions;
+    use larder_keyspace::HashSeed;
+    use larder_protocol::Args;
+
+    fn block(keys: std::ops::Range<usize>) -> Bytes {
+        let mut out = BytesMut::new();
+        for key in keys {
+            let text = format!("SETkey:{key:04}value");
+            let ranges = [(0, 3), (3, 11), (11, 16)];
+            encoded_batch::encode(
+                &mut out,
+                &string::set::SET,
+                CommandOptions::default(),
+                Args::new(text.as_bytes(), &ranges),
+            );
+        }
+        out.freeze()
+    }
+
+    #[test]
+    fn each_command_gets_its_own_hash_over_blocks_and_groups() {
+        let keyspace = Keyspace::new(HashSeed([3; 16]));
+        let blocks = [block(0..5), block(5..5), block(5..100), block(100..101)];
+        let (mut ahead, mut number) = (Prefetcher::default(), 0);
+        for (index, block) in blocks.iter().enumerate() {
+            let mut reader = BatchReader::new(block);
+            while !reader.is_at_end() {
+                let hash = ahead.next_hash(&keyspace, &reader, &blocks[index + 1..]);
+                assert_eq!(hash, Some(keyspace.hash(format!("key:{number:04}").as_bytes())));
+                reader.next_command().unwrap();
+                number += 1;
+            }
+        }
+        assert_eq!(number, 101);
+    }
+
+    #[test]
+    fn a_malformed_command_has_no_hash() {
+        let keyspace = Keyspace::new(HashSeed([3; 16]));
+        let whole = block(0..2);
+        let cut = &whole[..whole.len() - 1];
+        let mut ahead = Prefetcher::default();
+        let mut reader = BatchReader::new(cut);
+        assert!(ahead.next_hash(&keyspace, &reader, &[]).is_some());
+        reader.next_command().unwrap();
+        assert_eq!(ahead.next_hash(&keyspace, &reader, &[]), None);
+        assert!(reader.next_command().is_err());
+    }
+}

@@ -1,0 +1,100 @@
+//! Snapshot readers: point-in-time reads of a replica's items, for snapshots and checkpoints, while commands continue.
+
+use super::entry::StoredMembership;
+use super::guarded::Partition;
+use super::speculation::SpeculativeEntry;
+use super::state::PartitionState;
+use bytes::BytesMut;
+use larder_base::clock::UnixMs;
+use larder_base::planted::{Bug, planted};
+use larder_keyspace::{KeyspaceShape, reclaim};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// An open snapshot reader of a partition's keyspace. Closed when dropped.
+pub struct SnapshotReader {
+    partition: Arc<Partition>,
+    /// The partition's clock when the snapshot reader was opened. The receiver needs it, since deadlines are judged by
+    /// it in later entries.
+    clock: UnixMs,
+    shape: KeyspaceShape,
+    early: Option<SpeculativeEntry>,
+    membership: Box<StoredMembership>,
+    /// See [`SnapshotReader::backlog_bytes`].
+    backlog_bytes: usize,
+    /// For [`Bug::SnapshotOfAnotherInstant`].
+    opened: bool,
+}
+
+impl SnapshotReader {
+    /// Opens a reader. The partition must not have another one open.
+    pub(crate) fn open(partition: &Arc<Partition>, state: &mut PartitionState) -> Self {
+        if !planted(Bug::SnapshotOfAnotherInstant) {
+            state.keyspace.open_snapshot();
+        }
+        partition.reader_requested.iter().for_each(|wanted| wanted.store(false, Ordering::Relaxed));
+        state.reader_index = Some(state.applied.map_or(0, |id| id.index));
+        let (clock, shape, early) = (state.clock, state.keyspace.shape(), state.speculative_entry());
+        let membership = Box::new(state.membership.clone());
+        Self { partition: Arc::clone(partition), clock, shape, early, membership, backlog_bytes: 0, opened: false }
+    }
+
+    /// The partition's clock when the snapshot reader was opened.
+    pub fn clock(&self) -> UnixMs {
+        self.clock
+    }
+
+    /// The shape that the receiver's empty keyspace must have.
+    pub fn shape(&self) -> KeyspaceShape {
+        self.shape
+    }
+
+    /// The membership as of the snapshot's last entry.
+    pub fn membership(&self) -> &StoredMembership {
+        &self.membership
+    }
+
+    /// An entry that the snapshot does not count as applied, although its changes are there.
+    pub fn early(&self) -> Option<SpeculativeEntry> {
+        self.early
+    }
+
+    /// Appends about `bytes` of encoded items to `out` and says whether more follow. `None` if the transfer has to
+    /// start again: the backlog of pre-images has passed `backlog_max` bytes, or the keys have moved to another
+    /// partition.
+    pub async fn read(&mut self, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
+        let mut state = self.partition.locked().await;
+        if planted(Bug::SnapshotOfAnotherInstant) && !std::mem::replace(&mut self.opened, true) {
+            state.keyspace.open_snapshot();
+        }
+        let more = Self::read_from(&mut state, bytes, backlog_max, out);
+        self.backlog_bytes = state.keyspace.snapshot_backlog_bytes();
+        more
+    }
+
+    /// Bytes of items that have changed since and still wait to be read, as of the last [`SnapshotReader::read`].
+    pub fn backlog_bytes(&self) -> usize {
+        self.backlog_bytes
+    }
+
+    /// [`SnapshotReader::read`] for a thread that serves no connections: blocks on the lock.
+    pub fn read_at_once(&mut self, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
+        Self::read_from(&mut self.partition.lock(), bytes, backlog_max, out)
+    }
+
+    fn read_from(state: &mut PartitionState, bytes: usize, backlog_max: usize, out: &mut BytesMut) -> Option<bool> {
+        if !state.keyspace.has_open_snapshot() || state.keyspace.snapshot_backlog_bytes() > backlog_max {
+            return None;
+        }
+        Some(state.keyspace.read_snapshot_part(bytes, out))
+    }
+}
+
+impl Drop for SnapshotReader {
+    fn drop(&mut self) {
+        self.partition.run_or_defer(|state| {
+            state.reader_index = None;
+            reclaim::later(state.keyspace.close_snapshot());
+        });
+    }
+}

@@ -1,0 +1,180 @@
+//! Sub-batches (one connection's commands for one partition in a batch), and their outcomes.
+
+use super::entry::{Applied, Ineffective};
+use bytes::Bytes;
+use larder_base::ids::NodeNo;
+use larder_engine::CommandSpec;
+use larder_engine::client::monitors;
+use larder_engine::exec::run::RunOutcome;
+use larder_telemetry::Stats;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+
+/// Commands of one connection for one partition, in the order sent. They enter the log in one entry, next to each
+/// other, so they are applied together and nothing comes between them: a transaction is a sub-batch.
+#[derive(Debug)]
+pub struct SubBatch {
+    /// The commands, as [`block`](larder_engine::exec::encoded_batch) encodes them; reads may be among them.
+    pub block: Bytes,
+    /// How many commands `block` holds.
+    pub count: u32,
+    /// Whether a command may allocate. The sub-batch then waits until it fits the memory budget of all replicas.
+    pub grows: bool,
+    /// Whether a command runs scripts. The sub-batch is then executed speculatively, and its effects enter the log.
+    pub scripts: bool,
+    /// Set for EXEC under WATCH: the token is set when a watched key changes. If that happens before the sub-batch
+    /// would be applied, its outcome is [`SubBatchOutcome::Dirty`].
+    pub watch: Option<larder_keyspace::WatchToken>,
+    /// The id of the client that sent it ([`Context::by`](larder_engine::Context::by)).
+    pub by: u64,
+    /// The last term in which it may be appended to the log. A sub-batch that another node has forwarded must not be
+    /// appended in a later one, since its connection may have gone on without it. [`ANY_TERM`] if the sender waits for
+    /// as long as it takes.
+    pub term_max: u64,
+    /// Gets the outcome, exactly once.
+    pub done: oneshot::Sender<SubBatchOutcome>,
+}
+
+/// See [`SubBatch::term_max`].
+pub const ANY_TERM: u64 = u64::MAX;
+
+/// The outcome of a sub-batch.
+#[derive(Debug)]
+pub enum SubBatchOutcome {
+    /// Committed and applied here; one reply per command.
+    Applied(Replies),
+    /// Certainly not appended to the log.
+    Refused(Refusal),
+    /// A watched key had changed; nothing was done. EXEC answers nil.
+    Dirty,
+    /// Appended, but the outcome is unknown. Answered with `-UNCERTAIN`, never sent again.
+    Uncertain,
+}
+
+/// Why a sub-batch was refused before it was appended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// This replica does not lead. Names the leader's node if known.
+    NotLeader(Option<NodeNo>),
+    /// Memory is over the limit and nothing can be evicted.
+    OutOfMemory,
+    /// Too many of the replicas' disks are too full for the write-ahead log.
+    DiskFull,
+    /// The node holds no replica of the partition.
+    NoReplica,
+    /// The peer could not be reached; nothing was sent.
+    Unreachable,
+}
+
+/// Encoded replies, one after another.
+#[derive(Debug, Clone, Default)]
+pub struct Replies {
+    pub bytes: Bytes,
+    /// The offset at which each reply ends.
+    pub ends: SmallVec<[u32; 4]>,
+    /// The slow commands, with their durations in microseconds.
+    pub slow: Slow,
+    /// Hits and misses, which the client's node counts.
+    pub lookups: Lookups,
+    /// The calls that scripts made under MONITOR, with the scripts' positions. The client's node shows them.
+    pub calls: Option<Box<Vec<(u32, Bytes)>>>,
+}
+
+/// Lookups of read commands that found a key, and that found none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Lookups {
+    pub hits: u32,
+    pub misses: u32,
+}
+
+impl Lookups {
+    /// Adds them to the statistics.
+    pub fn count_into(self, stats: &Stats) {
+        RunOutcome { hits: self.hits.into(), misses: self.misses.into(), ..RunOutcome::default() }.count_into(stats);
+    }
+}
+
+/// Positions of commands, each with the microseconds that it took. Most often there are none.
+pub type Slow = Option<Box<Vec<(u32, u64)>>>;
+
+impl Replies {
+    /// Records the stats of the command at a position, right after it ran on this thread. `us` is its duration, if that
+    /// is to be reported.
+    #[inline]
+    pub fn note(&mut self, at: usize, spec: &CommandSpec, ran: RunOutcome, us: Option<u64>) {
+        let add = |sum: u32, more: u64| sum.saturating_add(more.try_into().unwrap_or(u32::MAX));
+        self.lookups = Lookups { hits: add(self.lookups.hits, ran.hits), misses: add(self.lookups.misses, ran.misses) };
+        if let Some(us) = us {
+            self.slow.get_or_insert_default().push((at as u32, us));
+        }
+        if spec.runs_scripts {
+            for call in monitors::take_calls() {
+                self.calls.get_or_insert_default().push((at as u32, call));
+            }
+        }
+    }
+
+    /// The calls made by the script at a position.
+    pub fn calls_of(&self, index: usize) -> impl Iterator<Item = &Bytes> {
+        let calls = self.calls.as_ref().map_or(&[][..], |calls| calls);
+        let first = calls.partition_point(|(at, _)| (*at as usize) < index);
+        calls[first..].iter().take_while(move |(at, _)| *at as usize == index).map(|(_, call)| call)
+    }
+
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    pub fn get(&self, index: usize) -> &[u8] {
+        let start = if index == 0 { 0 } else { self.ends[index - 1] as usize };
+        &self.bytes[start..self.ends[index] as usize]
+    }
+}
+
+/// The reply slots of an entry's sub-batches, in the order of its encoded batches; empty once they were answered.
+#[derive(Default)]
+pub struct ReplySlots(Mutex<Vec<oneshot::Sender<SubBatchOutcome>>>);
+
+impl ReplySlots {
+    pub fn of(sub_batches: Vec<oneshot::Sender<SubBatchOutcome>>) -> Self {
+        Self(Mutex::new(sub_batches))
+    }
+
+    /// Takes the reply slots that are left.
+    pub fn take(&self) -> Vec<oneshot::Sender<SubBatchOutcome>> {
+        std::mem::take(&mut *self.0.lock())
+    }
+
+    /// Answers every sub-batch that is not answered yet with `outcome`.
+    pub fn answer_all(&self, outcome: impl Fn() -> SubBatchOutcome) {
+        for done in self.take() {
+            let _ = done.send(outcome());
+        }
+    }
+}
+
+/// Answers sub-batches that did not need to enter the log.
+pub fn answer(sub_batches: Vec<SubBatch>, applied: &Applied) {
+    for (sub_batch, result) in sub_batches.into_iter().zip(&applied.0) {
+        let _ = sub_batch.done.send(outcome(result));
+    }
+}
+
+/// Converts an entry's result for one sub-batch into its outcome.
+pub fn outcome(result: &Result<Replies, Ineffective>) -> SubBatchOutcome {
+    match result {
+        Ok(replies) => SubBatchOutcome::Applied(replies.clone()),
+        Err(Ineffective::Unexpected) => SubBatchOutcome::Dirty,
+        Err(Ineffective::KeysElsewhere) => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
+    }
+}
+
+/// Separates the sub-batches' commands, which go into the entry, from their reply slots.
+pub fn split(sub_batches: Vec<SubBatch>) -> (Vec<Bytes>, Vec<oneshot::Sender<SubBatchOutcome>>) {
+    sub_batches.into_iter().map(|sub_batch| (sub_batch.block, sub_batch.done)).unzip()
+}

@@ -1,0 +1,330 @@
+//! Outcome recovery: tracks the sub-batches that this node has forwarded to remote leaders.
+//!
+//! A forwarded sub-batch starts with a request id (`commands::maintenance::request_id`), for which this node's replica of
+//! the partition watches. If the response is lost with the leader, the replica either has the replies or, once it has
+//! applied an entry of a later leader, knows that the sub-batch was lost. None of this is replicated state.
+
+use super::entry::{Applied, Entry};
+use super::guarded::{Partition, Role};
+use super::sub_batch::{Replies, SubBatchOutcome};
+use super::truncated::TruncatedEntry;
+use bytes::{Bytes, BytesMut};
+use larder_base::feature_level::FeatureLevel;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal::request_id::{Answer, RequestId};
+use smallvec::SmallVec;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Longer replies are not put into the log.
+const GIVEN_BYTES_MAX: usize = 16 * 1024;
+
+/// The recovered outcome of a forwarded sub-batch.
+#[derive(Debug, Clone)]
+pub enum RecoveredOutcome {
+    /// Applied, with these replies.
+    Applied(Replies),
+    /// Not applied yet, but it may still be.
+    Open,
+    /// Not applied, and it never will be.
+    Lost,
+    /// The outcome is unknown, or the replies are gone.
+    Unknown,
+}
+
+/// The forwarded sub-batches that await a response.
+#[derive(Default)]
+pub(crate) struct TrackedRequests {
+    sent: HashMap<RequestId, Option<RecoveredOutcome>>,
+    /// Truncated entries that this replica proposed as leader.
+    discarded: Vec<TruncatedEntry>,
+}
+
+impl TrackedRequests {
+    /// Whether this node waits for the answer to a sub-batch.
+    #[inline]
+    pub fn awaits(&self, request_id: RequestId) -> bool {
+        !self.sent.is_empty() && self.sent.contains_key(&request_id)
+    }
+
+    /// Keeps the replies to an applied sub-batch. A blocked command may be applied several times.
+    pub fn keep(&mut self, request_id: RequestId, replies: Option<Replies>) {
+        if let Some(fate) =
+            self.sent.get_mut(&request_id).filter(|fate| !matches!(fate, Some(RecoveredOutcome::Unknown)))
+        {
+            *fate = Some(replies.map_or(RecoveredOutcome::Unknown, RecoveredOutcome::Applied));
+        }
+    }
+
+    /// Marks all outcomes as unknown, because entries were skipped or the keyspace was replaced.
+    pub fn lose_track(&mut self) {
+        self.sent.values_mut().for_each(|fate| *fate = Some(RecoveredOutcome::Unknown));
+        for discarded in self.discarded.drain(..) {
+            discarded.waiting.answer_all(|| SubBatchOutcome::Uncertain);
+        }
+    }
+
+    /// Tracks the outcome of an entry that was truncated from this replica's log.
+    pub fn discard(&mut self, entry: TruncatedEntry) {
+        self.discarded.push(entry);
+    }
+
+    /// Resolves the truncated entries that `entry` decides. Call this before it is applied.
+    #[inline]
+    pub fn pass(&mut self, entry: &Entry) {
+        if !self.discarded.is_empty() {
+            self.discarded.retain(|discarded| !discarded.is_decided_by(entry));
+        }
+    }
+}
+
+/// The replies stored with a request id.
+pub(crate) fn given(answer: Answer<'_>) -> Option<Replies> {
+    let Answer::Given(ends, bytes) = answer else { return None };
+    let ends = ends.as_chunks().0.iter().map(|end| u32::from_le_bytes(*end)).collect();
+    Some(Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() })
+}
+
+/// Replies that were collected while a sub-batch was applied.
+pub(crate) fn collected(bytes: &[u8], ends: SmallVec<[u32; 4]>) -> Replies {
+    Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() }
+}
+
+/// Prefixes the effects of each sub-batch that had a request id with that id and its replies.
+pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -> Vec<Bytes> {
+    let with_replies = changes.into_iter().zip(commands).zip(&applied.0);
+    let signed = with_replies.map(|((changes, block), result)| {
+        let mut reader = BatchReader::new(block);
+        let first = reader.next_command().ok().flatten();
+        let request_id = first.and_then(|command| RequestId::read(command.spec, command.args));
+        let Some((request_id, _)) = request_id.filter(|_| !changes.is_empty()) else { return changes };
+        let mut out = BytesMut::new();
+        let scope = encoded_batch::scope(&changes);
+        match result {
+            Ok(replies) if replies.bytes.len() <= GIVEN_BYTES_MAX => {
+                let ends: Vec<u8> = replies.ends.iter().flat_map(|end| end.to_le_bytes()).collect();
+                request_id.encode(&mut out, scope, Answer::Given(&ends, &replies.bytes));
+            }
+            _ => request_id.encode(&mut out, scope, Answer::Lost),
+        }
+        out.extend_from_slice(&changes);
+        out.freeze()
+    });
+    signed.collect()
+}
+
+/// A sub-batch in flight to a remote leader. This node's replica tracks its outcome until this is dropped.
+pub struct OutcomeTracker {
+    pub request_id: RequestId,
+    /// The last term in which it may enter the log.
+    pub term: u32,
+    partition: Arc<Partition>,
+}
+
+impl std::fmt::Debug for OutcomeTracker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Trace").field("receipt", &self.request_id).field("term", &self.term).finish_non_exhaustive()
+    }
+}
+
+impl Drop for OutcomeTracker {
+    fn drop(&mut self) {
+        let request_id = self.request_id;
+        self.partition.run_or_defer(move |state| drop(state.tracked_requests.sent.remove(&request_id)));
+    }
+}
+
+impl Partition {
+    /// Starts tracking a sub-batch that is about to be forwarded, and that may be appended in `term` at the latest.
+    /// `None` if this replica cannot learn its outcome.
+    pub fn track_outcome(self: &Arc<Self>, request_id: RequestId, term: u32) -> Option<OutcomeTracker> {
+        let mut state = self.enter()?;
+        let follows = matches!(state.role, Role::Follower(_)) && state.level >= FeatureLevel::REQUEST_IDS;
+        // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
+        let is_later = state.applied().is_some_and(|id| id.leader_id.term > u64::from(term));
+        (follows && !is_later).then(|| {
+            state.tracked_requests.sent.insert(request_id, None);
+            drop(state);
+            OutcomeTracker { request_id, term, partition: Arc::clone(self) }
+        })
+    }
+}
+
+impl OutcomeTracker {
+    /// The partition that the sub-batch is for.
+    pub fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    /// Whether the outcome is final, and the outcome as this node's replica knows it now. `fence`, if known, is the
+    /// term and index of the last entry that may contain the sub-batch.
+    pub async fn recovered_outcome(&self, fence: Option<(u64, u64)>) -> (bool, RecoveredOutcome) {
+        let state = self.partition.locked().await;
+        let is_settled = state.applied().is_some_and(|id| {
+            // Terms never decrease along a log.
+            id.leader_id.term > u64::from(self.term)
+                || fence.is_some_and(|(term, index)| state.term == term && id.index >= index)
+        });
+        let fate = match state.tracked_requests.sent.get(&self.request_id) {
+            Some(Some(fate)) => fate.clone(),
+            Some(None) if is_settled => RecoveredOutcome::Lost,
+            Some(None) if state.role != Role::Absent => RecoveredOutcome::Open,
+            _ => RecoveredOutcome::Unknown,
+        };
+        (is_settled, fate)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::applier::EntryApplier;
+    use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload};
+    use crate::partition::testing::{encode, partition};
+    use futures::FutureExt;
+    use larder_engine::exec::cost::Cost;
+    use larder_keyspace::Scope;
+    use proptest::prelude::*;
+
+    const COMMANDS: &[&[&str]] = &[
+        &["set", "s", "1"],
+        &["incr", "s"],
+        &["rpush", "l", "c", "a", "b"],
+        &["spop", "set"],
+        &["sadd", "set", "1", "2", "3", "x", "y"],
+        &["get", "s"],
+        &["incr", "l"],
+        &["lrange", "l", "0", "-1"],
+    ];
+    /// The position of the command that only some replicas execute.
+    const SLOW: usize = 7;
+
+    fn request_id(number: u64) -> RequestId {
+        RequestId { by: 1 << 40 | 5, number }
+    }
+
+    fn sub_batch(request_id: RequestId, commands: &[usize]) -> Bytes {
+        let mut out = BytesMut::new();
+        request_id.encode(&mut out, Scope::Own, Answer::Follows);
+        commands.iter().for_each(|at| out.extend_from_slice(&encode(COMMANDS[*at])));
+        out.freeze()
+    }
+
+    fn entry(index: u64, term: u64, blocks: Vec<Bytes>) -> Entry {
+        let mutations =
+            Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks };
+        let log_id = LogId { leader_id: LeaderId { term, node_id: 1 }, index };
+        Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
+    }
+
+    fn follower() -> Arc<Partition> {
+        let partition = partition(Role::Follower(None));
+        partition.lock().level = FeatureLevel::NEWEST;
+        partition
+    }
+
+    fn apply(partition: &Partition, entry: &Entry, reply: bool) -> Applied {
+        let mut state = partition.lock();
+        let Ok(mut applying) = EntryApplier::begin(&mut state, entry, reply) else { panic!("it has commands") };
+        assert_eq!(applying.run(&mut state, Cost::MAX), Ok(true));
+        applying.end(&mut state)
+    }
+
+    proptest! {
+        /// The origin node finds the same replies at its own replica as the leader sends. One encoded batch may hold
+        /// several sub-batches, as a round of blocked commands does.
+        #[test]
+        fn the_own_replica_knows_what_the_leader_answers(
+            sub_batches in prop::collection::vec((prop::collection::vec(0..COMMANDS.len(), 1..5), any::<bool>()), 1..8),
+            in_one_block in any::<bool>(),
+        ) {
+            let (leader, own) = (partition(Role::Leader), follower());
+            let traces: Vec<Option<OutcomeTracker>> =
+                sub_batches.iter().zip(1..).map(|((_, ours), number)| own.track_outcome(request_id(number), 1).filter(|_| *ours)).collect();
+            let mut blocks: Vec<Bytes> = sub_batches.iter().zip(1..).map(|((of, _), number)| sub_batch(request_id(number), of)).collect();
+            if in_one_block {
+                blocks = vec![blocks.concat().into()];
+            }
+            let entry = entry(1, 1, blocks);
+            let answers = apply(&leader, &entry, true);
+            prop_assert!(apply(&own, &entry, false).0.is_empty());
+            let mut answers = answers.0.iter().flatten().flat_map(|replies| (0..replies.len()).map(|at| replies.get(at)));
+            for ((commands, _), trace) in sub_batches.iter().zip(&traces) {
+                let expected: Vec<&[u8]> = answers.by_ref().take(commands.len()).collect();
+                let Some(trace) = trace else { continue };
+                match trace.recovered_outcome(None).now_or_never().expect("it is not locked").1 {
+                    RecoveredOutcome::Applied(replies) => {
+                        prop_assert_eq!((0..replies.len()).map(|at| replies.get(at)).collect::<Vec<_>>(), expected);
+                    }
+                    fate => prop_assert!(matches!(fate, RecoveredOutcome::Unknown) && commands.contains(&SLOW), "{:?}", fate),
+                }
+            }
+            prop_assert!(answers.next().is_none(), "a request id has no reply");
+            prop_assert_eq!(leader.lock().keyspace.digest(), own.lock().keyspace.digest());
+            drop(traces);
+            prop_assert!(own.lock().tracked_requests.sent.is_empty());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sub_batch_is_lost_once_another_leader_has_committed_something() {
+        let own = follower();
+        let (early, late) =
+            (own.track_outcome(request_id(1), 1).unwrap(), own.track_outcome(request_id(2), 2).unwrap());
+        assert!(matches!(early.recovered_outcome(None).await, (false, RecoveredOutcome::Open)));
+        apply(&own, &entry(1, 1, vec![sub_batch(request_id(3), &[0])]), false);
+        assert!(matches!(early.recovered_outcome(None).await, (false, RecoveredOutcome::Open)), "it may still come");
+        apply(&own, &entry(2, 2, vec![sub_batch(request_id(3), &[0])]), false);
+        assert!(matches!(early.recovered_outcome(None).await, (true, RecoveredOutcome::Lost)));
+        assert!(
+            matches!(late.recovered_outcome(None).await, (false, RecoveredOutcome::Open)),
+            "it was sent to the present leader"
+        );
+        own.lock().term = 2;
+        assert!(
+            matches!(late.recovered_outcome(Some((2, 3))).await, (false, RecoveredOutcome::Open)),
+            "it may be in the third entry"
+        );
+        assert!(
+            matches!(late.recovered_outcome(Some((3, 2))).await, (false, RecoveredOutcome::Open)),
+            "this copy has heard nothing of that leader"
+        );
+        assert!(
+            matches!(late.recovered_outcome(Some((2, 2))).await, (true, RecoveredOutcome::Lost)),
+            "the leader takes it no more"
+        );
+        assert!(own.track_outcome(request_id(4), 1).is_none(), "this replica would take it for lost at once");
+        own.lock().tracked_requests.lose_track();
+        assert!(
+            matches!(late.recovered_outcome(None).await, (false, RecoveredOutcome::Unknown)),
+            "the items came from elsewhere"
+        );
+    }
+
+    /// A script's replies are in the log, beside its effects.
+    #[test]
+    fn the_replies_of_scripts_are_in_their_request_ids() {
+        let commands = [
+            sub_batch(request_id(1), &[0]),
+            sub_batch(request_id(2), &[0]),
+            encode(COMMANDS[0]),
+            sub_batch(request_id(4), &[0]),
+        ];
+        let reply = |length: usize| {
+            let bytes = Bytes::from(vec![b'x'; length]);
+            Ok(Replies { ends: [length as u32].into_iter().collect(), bytes, ..Replies::default() })
+        };
+        let applied = Applied(vec![reply(9), reply(GIVEN_BYTES_MAX + 1), reply(9), reply(9)]);
+        let changes = vec![encode(COMMANDS[0]), encode(COMMANDS[0]), encode(COMMANDS[0]), Bytes::new()];
+        let signed = sign(&commands, changes, &applied);
+        assert_eq!((&signed[2], &signed[3]), (&encode(COMMANDS[0]), &Bytes::new()));
+        let own = follower();
+        let traces = [1, 2].map(|number| own.track_outcome(request_id(number), 1).unwrap());
+        apply(&own, &entry(1, 1, signed), false);
+        let fates =
+            traces.each_ref().map(|trace| trace.recovered_outcome(None).now_or_never().expect("it is not locked").1);
+        assert!(matches!(&fates[0], RecoveredOutcome::Applied(replies) if replies.get(0) == b"xxxxxxxxx"), "{fates:?}");
+        assert!(matches!(fates[1], RecoveredOutcome::Unknown), "{fates:?}");
+    }
+}

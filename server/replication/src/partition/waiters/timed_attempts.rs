@@ -1,0 +1,59 @@
+//! Timed attempts for blocked commands: XREADGROUP with CLAIM takes entries once they have been idle for long enough.
+
+use super::one_reply;
+use crate::partition::{Partition, PartitionState, Role, SubBatchOutcome};
+use larder_base::clock;
+use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
+use larder_engine::spec::blocking;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval at which the command is checked after an attempt, and while one is in flight.
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+/// The longest time between two checks.
+const POLL_PERIOD_MAX: Duration = Duration::from_secs(3600);
+
+/// Makes an attempt for the command with this id whenever the passing of time may unblock it.
+pub(super) async fn attend(partition: &Arc<Partition>, id: u64) -> Infallible {
+    loop {
+        let (pause, env) = {
+            let mut state = partition.locked().await;
+            (state.ripen(id), state.waiters.env)
+        };
+        match pause {
+            Some(pause) => (env.sleep)(pause.min(POLL_PERIOD_MAX)).await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl PartitionState {
+    /// Makes an attempt for a command if one is worthwhile now. Returns when to check again; `None` for never.
+    fn ripen(&mut self, id: u64) -> Option<Duration> {
+        let Some(wanted) = self.waiters.wanted(id) else { return Some(POLL_PERIOD) };
+        let ripens = wanted.blocking.ripens?;
+        let now = self.waiters.env.unix_ms().max(self.clock);
+        let mut reader = BatchReader::new(&wanted.block);
+        let command = reader.next_command().ok()??;
+        let options = CommandOptions { no_touch: true, ..command.options };
+        let at = ripens(&mut self.context(now, clock::tick_of(now), options, 0), command.args)?;
+        if at > now {
+            return Some(Duration::from_millis(at - now));
+        }
+        match self.role {
+            Role::Solo => {
+                let reply = wanted.attempt(self, now, (self.waiters.env.boot_ns)());
+                if !blocking::is_null(&reply) {
+                    self.waiters.answer(id, SubBatchOutcome::Applied(one_reply(reply)), &mut self.keyspace);
+                }
+            }
+            Role::Leader => {
+                self.waiters.postpone(id);
+                self.waiters.wake();
+            }
+            Role::Follower(_) | Role::Absent => {}
+        }
+        Some(POLL_PERIOD)
+    }
+}

@@ -1,0 +1,217 @@
+//! The unblock task, which proposes attempts for the commands blocked at a leader. It runs while there are any.
+
+use super::NodeProbe;
+use super::queue::Waiters;
+use crate::partition::{ANY_TERM, Partition, PartitionState, Role, SubBatch, SubBatchOutcome};
+use bytes::BytesMut;
+use futures::future::join_all;
+use larder_base::env::Env;
+use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
+use larder_engine::exec::encoded_batch;
+use larder_engine::internal::request_id::{Answer, RequestId};
+use larder_engine::spec::blocking;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+
+/// Most attempts in a round.
+const ROUND_COMMANDS_MAX: usize = 256;
+/// Pause after a round was refused, so that it is not proposed again and again while this replica still counts as the
+/// leader.
+const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a node may take to answer before its clients are skipped, and the pause before it is asked again.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const SILENCE_PAUSE: Duration = Duration::from_millis(50);
+
+/// Starts the unblock task of `partition` if there is none, and wakes it. `waiters` belongs to that partition, whose
+/// lock is held.
+pub(crate) fn attend(partition: &Arc<Partition>, waiters: &mut Waiters) {
+    if let Some(wake) = waiters.register_unblock_task() {
+        let env = waiters.env;
+        (env.spawn)(Box::pin(run(Arc::clone(partition), wake, env)));
+    }
+    waiters.wake();
+}
+
+/// The unblock task's next action.
+enum Step {
+    /// End: no command is blocked.
+    Go,
+    /// Wait until it is woken.
+    Rest,
+    /// Propose these attempts.
+    Round {
+        ids: Vec<u64>,
+        /// Origin nodes that must answer a probe first.
+        homes: Vec<(NodeNo, NodeProbe)>,
+        sub_batch: SubBatch,
+        outcome: oneshot::Receiver<SubBatchOutcome>,
+    },
+}
+
+async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
+    loop {
+        let step = partition.locked().await.next_step(&partition);
+        match step {
+            Step::Go => return,
+            Step::Rest => wake.notified().await,
+            Step::Round { ids, homes, sub_batch, outcome } => {
+                if !homes.is_empty() && !is_still_wanted(&partition, &ids, &homes, env).await {
+                    continue;
+                }
+                partition.propose(sub_batch);
+                let outcome = outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
+                let refused = matches!(outcome, SubBatchOutcome::Refused(_));
+                {
+                    let mut guard = partition.locked().await;
+                    let state = &mut *guard;
+                    state.waiters.end_round(&ids, outcome, &mut state.keyspace);
+                }
+                if refused {
+                    (env.sleep)(REFUSED_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+/// Probes the origin nodes of a round. Cancels the round if a node does not answer, or has reported that a client is
+/// gone.
+async fn is_still_wanted(partition: &Arc<Partition>, ids: &[u64], homes: &[(NodeNo, NodeProbe)], env: Env) -> bool {
+    let silent = silent(homes, env).await;
+    let nodes: Vec<NodeNo> = silent.iter().map(|(no, _)| *no).collect();
+    {
+        let sure = partition.lease_holds((env.boot_ns)());
+        let mut guard = partition.locked().await;
+        let state = &mut *guard;
+        if nodes.is_empty() && !(sure && state.waiters.has_any_ended(ids)) {
+            return true;
+        }
+        state.waiters.cancel_round(ids, &nodes, sure, &mut state.keyspace);
+    }
+    for (no, ask) in silent {
+        (env.spawn)(Box::pin(until_responsive(Arc::clone(partition), no, ask, env)));
+    }
+    false
+}
+
+/// Probes the nodes, and returns those that do not answer.
+async fn silent(homes: &[(NodeNo, NodeProbe)], env: Env) -> Vec<(NodeNo, NodeProbe)> {
+    let asked = homes.iter().map(|(_, ask)| env.timeout(ANSWER_TIMEOUT, ask()));
+    let answers = join_all(asked).await;
+    homes.iter().zip(answers).filter(|(_, answer)| *answer != Some(true)).map(|(home, _)| home.clone()).collect()
+}
+
+/// Probes a node until it answers, or none of its clients is blocked here any more.
+async fn until_responsive(partition: Arc<Partition>, node: NodeNo, ask: NodeProbe, env: Env) {
+    loop {
+        (env.sleep)(SILENCE_PAUSE).await;
+        let is_needed = partition.locked().await.waiters.has_any_of(node);
+        if !is_needed || env.timeout(ANSWER_TIMEOUT, ask()).await == Some(true) {
+            return partition.locked().await.waiters.mark_responsive(node);
+        }
+    }
+}
+
+impl PartitionState {
+    fn next_step(&mut self, partition: &Partition) -> Step {
+        if self.waiters.is_empty() {
+            self.waiters.unregister_unblock_task();
+            return Step::Go;
+        }
+        if self.role != Role::Leader || !self.waiters.is_between_rounds() {
+            return Step::Rest;
+        }
+        let clocks = self.waiters.env;
+        let now = clocks.unix_ms().max(self.clock);
+        let mut chosen: BTreeSet<u64> = BTreeSet::new();
+        let pending: Vec<u64> = self.waiters.pending().collect();
+        let mut touched = self.keyspace.take_touched();
+        touched.extend(self.waiters.take_untaken());
+        // If a command's first attempt is due, those that came earlier are tried before it, on each of its keys.
+        for id in pending {
+            if let Some(wanted) = self.waiters.wanted(id) {
+                chosen.insert(id);
+                if self.waiters.is_first(id) {
+                    touched.extend(wanted.keys.iter().map(|key| (wanted.database, Arc::clone(key))));
+                }
+            }
+        }
+        for awaited in touched {
+            for worth in self.waiters.lines(&awaited) {
+                // Each command takes at least one element.
+                let mut left = self.worth_of(&awaited, worth, now);
+                let mut from = 0;
+                while let Some(id) = self.waiters.next_in_line(&awaited, worth, from).filter(|_| left > 0) {
+                    from = id + 1;
+                    if self.waiters.wanted(id).is_some() {
+                        left -= 1;
+                        chosen.insert(id);
+                    }
+                }
+            }
+        }
+        let mut chosen: Vec<u64> = chosen.into_iter().collect();
+        if planted(Bug::LastWaiterFirst) {
+            chosen.reverse();
+        }
+        let alone = partition.lease_holds((clocks.boot_ns)());
+        let (mut ids, mut bytes, mut grows) = (Vec::new(), BytesMut::new(), false);
+        let mut homes: Vec<(NodeNo, NodeProbe)> = Vec::new();
+        let mut signed = false;
+        for id in chosen {
+            let Some(wanted) = self.waiters.wanted(id) else { continue };
+            if ids.len() == ROUND_COMMANDS_MAX {
+                // They go into the next round.
+                self.waiters.postpone(id);
+                continue;
+            }
+            if alone && !wanted.writes {
+                // Under the lease, a read can be attempted without a proposal.
+                let reply = wanted.attempt(self, now, id);
+                if !blocking::is_null(&reply) {
+                    let reply = SubBatchOutcome::Applied(super::one_reply(reply));
+                    self.waiters.answer(id, reply, &mut self.keyspace);
+                } else {
+                    self.waiters.note_empty_attempt(id, &mut self.keyspace);
+                }
+                continue;
+            }
+            if wanted.request_id.is_some() || signed {
+                let request_id = wanted.request_id.unwrap_or(RequestId::UNTRACKED);
+                request_id.encode(&mut bytes, encoded_batch::scope(&wanted.block), Answer::Follows);
+                signed = true;
+            }
+            bytes.extend_from_slice(&wanted.block);
+            grows |= wanted.grows;
+            // A command that has just arrived needs no probe.
+            if let Some(home) = wanted.home.as_ref().filter(|_| !self.waiters.is_first(id))
+                && !homes.iter().any(|(no, _)| *no == home.0)
+            {
+                homes.push(home.clone());
+            }
+            ids.push(id);
+        }
+        if ids.is_empty() {
+            return Step::Rest;
+        }
+        self.waiters.begin_round(&ids);
+        let (done, outcome) = oneshot::channel();
+        let sub_batch = SubBatch {
+            block: bytes.freeze(),
+            count: ids.len() as u32,
+            grows,
+            scripts: false,
+            watch: None,
+            by: 0,
+            // With this term, an origin node that has lost the response can decide whether its client may still be
+            // served (`partition::tracked_requests`).
+            term_max: if signed { self.term } else { ANY_TERM },
+            done,
+        };
+        Step::Round { ids, homes, sub_batch, outcome }
+    }
+}

@@ -1,0 +1,56 @@
+//! Requests and serves resyncs ([`raft::resync`](crate::raft::resync)).
+
+use super::Group;
+use crate::raft::codec::{Malformed, Reader};
+use crate::raft::network::{Address, Kind, Network};
+use bytes::{BufMut, BytesMut};
+use larder_base::ids::ReplicaId;
+use openraft::AsyncRuntime;
+use openraft::async_runtime::watch::WatchReceiver;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long another replica may take to say whether it will send its items.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<RT: AsyncRuntime> Group<RT> {
+    /// The other members of the group.
+    pub(super) fn others(&self) -> Vec<ReplicaId> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let ids = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
+        ids.filter(|id| *id != self.me.pack()).map(ReplicaId::unpack).collect()
+    }
+
+    /// Requests a resync from another replica, if this one needs it. A leader also transfers its leadership.
+    pub(super) fn request_resync(self: &Arc<Self>) {
+        let last_part_ns = self.receiver.lock().last_part_ns();
+        let Some((index, asked)) = self.resync.ask((self.host.env.boot_ns)(), last_part_ns) else { return };
+        let others = self.others();
+        if others.is_empty() {
+            return;
+        }
+        let to = others[asked % others.len()];
+        let group = Arc::clone(self);
+        drop(RT::spawn(async move {
+            if group.leads() {
+                group.hand_over().await;
+            }
+            let address = Address { partition: group.partition.id(), generation: group.generation, from: group.me, to };
+            let mut body = BytesMut::with_capacity(64);
+            address.write(&mut body, Kind::Items);
+            body.put_u64_le(index);
+            // If it refuses, another one is asked soon.
+            let _ = group.host.rpc.call(to.node, body.freeze(), TIMEOUT).await;
+        }));
+    }
+
+    /// Starts sending a snapshot to a replica that requested a resync. `Err(None)` if it has to ask another one.
+    pub(super) async fn serve_resync(&self, to: ReplicaId, body: &mut Reader) -> Result<(), Option<Malformed>> {
+        let index = body.u64()?;
+        let (meta, view) = self.partition.serve_resync(index).await.ok_or(None)?;
+        let network = Network::<RT>::new(Arc::clone(&self.host), Arc::clone(&self.partition), self.generation, self.me);
+        drop(RT::spawn(network.serve_resync(to, meta, view)));
+        Ok(())
+    }
+}

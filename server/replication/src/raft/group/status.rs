@@ -1,0 +1,98 @@
+//! A replica's status report, and sealing: stopping a live replica for good before a new generation starts (decision
+//! 0019).
+
+use super::Group;
+use crate::partition::Role;
+use crate::partition::entry::LogId;
+use crate::raft::recorder::progress;
+use crate::raft::stored::divergence;
+use larder_base::ids::ReplicaId;
+use larder_base::planted::{Bug, planted};
+use openraft::AsyncRuntime;
+use openraft::async_runtime::watch::WatchReceiver;
+use serde::{Deserialize, Serialize};
+use std::sync::atomic::Ordering;
+
+/// A replica's last entry, membership and role. The reports of all live replicas show whether the group can still make
+/// progress, and which replica has every committed entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaStatus {
+    /// Its last entry: the term, the leader that made it, the index; zeros if it has none. The leader counts when
+    /// entries are compared: two may have led in one term, the one with the greater id later.
+    pub last: (u64, u64, u64),
+    /// The voters of the last membership in its log, committed or not: two sets while a change is in progress, none if
+    /// it has no membership.
+    pub configs: Vec<Vec<ReplicaId>>,
+    /// Whether it leads and that membership is committed. Then it can complete a change in progress even if no replica
+    /// could be elected.
+    pub leads_on: bool,
+    /// Whether it was sealed.
+    pub sealed: bool,
+    /// The last entry that can be applied to its items, if they have the effects of a script whose entry was replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diverged_at: Option<(u64, u64, u64)>,
+}
+
+impl ReplicaStatus {
+    /// The last entry that a generation would have if it began with this replica.
+    pub fn usable(&self) -> (u64, u64, u64) {
+        self.diverged_at.unwrap_or(self.last)
+    }
+}
+
+impl<RT: AsyncRuntime> Group<RT> {
+    pub fn standing(&self) -> ReplicaStatus {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = &metrics.membership_config;
+        let configs = membership.membership().get_joint_config();
+        let replicas =
+            |config: &std::collections::BTreeSet<u64>| config.iter().copied().map(ReplicaId::unpack).collect();
+        ReplicaStatus {
+            last: self.last().map_or((0, 0, 0), |id| (id.leader_id.term, id.leader_id.node_id, id.index)),
+            configs: configs.iter().map(replicas).collect(),
+            leads_on: self.leads() && membership.log_id() == metrics.committed_membership_config.log_id(),
+            sealed: self.is_sealed(),
+            diverged_at: None,
+        }
+    }
+
+    /// [`Group::standing`], including whether the items have diverged from the log.
+    pub async fn report(&self) -> ReplicaStatus {
+        let state = self.partition.locked().await;
+        let early =
+            state.speculative_entry().filter(|_| !state.is_sole_replica() && !planted(Bug::DivergedSurvivorGoesOn));
+        let tail = self.log.after(state.applied.map(|id| id.index));
+        let usable = divergence(early, &tail).map(|at| tail[..at].last().map(|entry| entry.log_id).or(state.applied));
+        drop(state);
+        ReplicaStatus { diverged_at: usable.map(|id| progress(0, id).1), ..self.standing() }
+    }
+
+    /// The last entry that this replica could begin a generation with.
+    fn last(&self) -> Option<LogId> {
+        let (purged, last) = self.log.ends();
+        let applied = self.partition.last_applied();
+        // A replica that was stopped while it received a snapshot may have compacted its log already, but not have the
+        // snapshot's items.
+        if self.is_sealed() && purged > applied { applied } else { last.max(applied) }
+    }
+
+    pub fn is_sealed(&self) -> bool {
+        self.sealed.load(Ordering::SeqCst)
+    }
+
+    /// Takes this replica out of its group for good: from here on it neither votes nor accepts, acknowledges or answers
+    /// anything in this generation. It keeps its log and items, since the next generation may begin with them. Returns
+    /// false if it has not finished its last entries; then call it again.
+    ///
+    /// Must be called on the runtime that the group runs on, so that its observer does not see it half done.
+    pub async fn seal(&self) -> bool {
+        self.sealed.store(true, Ordering::SeqCst);
+        if planted(Bug::SealIsForgotten) {
+            return true;
+        }
+        self.stop().await;
+        self.partition.locked().await.role = Role::Follower(None);
+        self.until_machine_ends().await
+    }
+}

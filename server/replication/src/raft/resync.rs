@@ -1,0 +1,242 @@
+//! Resync: a replica whose items are unusable keeps its vote and its log, and fetches a snapshot from another replica.
+//!
+//! ```text
+//! state machine: an entry that its items do not fit -> wait ............... -> install -> continue after the entry
+//! group:                                               ask another replica       ^
+//! the other replica:                                   send a snapshot ----------+
+//! ```
+//! This happens when a script's entry was lost (`partition::scripted`), and when a sibling partition no longer has the
+//! keys of a merge or split (`partition::arrange`). If the replica stopped instead, its vote would be missing, and an
+//! acknowledged write held only by it and one other replica would be lost with that other replica.
+//!
+//! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.
+
+use super::machine::{Machine, SnapshotData};
+use crate::partition::entry::{Entry, LeaderId, SnapshotMeta};
+use crate::partition::{Partition, SnapshotReader};
+use larder_base::feature_level::FeatureLevel;
+use larder_base::planted::{Bug, planted};
+use openraft::storage::Snapshot;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Timeout after which another replica is asked.
+const SILENCE_MAX_NS: u64 = 500_000_000;
+/// The timeout once a snapshot part has arrived: the next one may take longer.
+const PAUSE_MAX_NS: u64 = 5_000_000_000;
+/// How often a replica checks that its items are all committed before it refuses a resync, and the pause between
+/// checks.
+const LOOKS_MAX: u32 = 200;
+const POLL_PERIOD: Duration = Duration::from_millis(1);
+
+/// A snapshot that has arrived.
+pub(super) type ResyncSnapshot = Snapshot<LeaderId, u64, (), SnapshotData>;
+
+/// The resync state, through which a state machine and its group communicate.
+#[derive(Default)]
+pub(super) struct Resync {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// Index of the entry that the items have to contain.
+    wanted: Option<u64>,
+    /// The time of the last request, and the number of requests.
+    asked_ns: u64,
+    asked: usize,
+    arrived: Option<ResyncSnapshot>,
+    /// Whether openraft is about to install a snapshot.
+    replaced: bool,
+    closed: bool,
+}
+
+/// The result of waiting for a resync.
+enum Outcome {
+    /// The snapshot has arrived.
+    Filled(ResyncSnapshot),
+    /// The entry is skipped: a snapshot from the leader is about to replace all items.
+    Replaced,
+    /// The replica has stopped.
+    Stopped,
+}
+
+impl Resync {
+    async fn wait(&self, index: u64) -> Outcome {
+        loop {
+            {
+                let mut state = self.state.lock();
+                state.wanted = Some(index);
+                let outcome = match state.arrived.take() {
+                    _ if state.closed => Some(Outcome::Stopped),
+                    Some(given) => Some(Outcome::Filled(given)),
+                    None => state.replaced.then_some(Outcome::Replaced),
+                };
+                if let Some(outcome) = outcome {
+                    state.wanted = None;
+                    return outcome;
+                }
+            }
+            self.changed.notified().await;
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.state.lock());
+        self.changed.notify_one();
+    }
+
+    /// Ends the wait: the replica stops.
+    pub fn close(&self) {
+        self.change(|state| state.closed = true);
+    }
+
+    /// Sets whether openraft is about to install a snapshot. That one takes precedence, so the resync ends.
+    pub fn set_replaced(&self, replaced: bool) {
+        self.change(|state| state.replaced = replaced);
+    }
+
+    pub fn is_replaced(&self) -> bool {
+        self.state.lock().replaced
+    }
+
+    /// If it is time to ask another replica: the index that its snapshot must contain, and the number of earlier
+    /// requests. `last_part_ns` is the boot time of the last part of an incoming snapshot.
+    pub fn ask(&self, now_ns: u64, last_part_ns: Option<u64>) -> Option<(u64, usize)> {
+        let mut state = self.state.lock();
+        let index = state.wanted?;
+        let (last, wait) =
+            last_part_ns.map_or((state.asked_ns, SILENCE_MAX_NS), |last_part_ns| (last_part_ns, PAUSE_MAX_NS));
+        if state.asked > 0 && now_ns.saturating_sub(last) < wait {
+            return None;
+        }
+        (state.asked_ns, state.asked) = (now_ns, state.asked + 1);
+        Some((index, state.asked - 1))
+    }
+
+    /// Accepts a resync's snapshot, if it is still needed.
+    pub fn take(&self, given: ResyncSnapshot) {
+        let last = given.meta.last_log_id.map_or(0, |id| id.index);
+        let mut left = Some(given);
+        self.change(|state| {
+            if state.wanted.is_some_and(|index| last >= index || planted(Bug::OldItemsAreTaken)) {
+                std::mem::swap(&mut state.arrived, &mut left);
+            }
+        });
+        // Dropping a large keyspace takes long, so it is not done on this core.
+        std::thread::spawn(move || drop(left));
+    }
+}
+
+impl Machine {
+    /// Waits for items that contain `entry`. Returns false if there will be none.
+    pub(super) async fn resync(&self, entry: &Entry) -> bool {
+        let (partition, index) = (self.partition(), entry.log_id.index);
+        {
+            let mut state = partition.locked().await;
+            if state.is_sole_replica() || state.level < FeatureLevel::RESYNC {
+                return false;
+            }
+            state.lose_track();
+        }
+        tracing::warn!(
+            partition = partition.id().0,
+            index,
+            "resync started: this replica needs the items of another one"
+        );
+        match self.resync.wait(index).await {
+            Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, early) }) => {
+                let before = Self::meta(&*partition.locked().await);
+                let old = partition.install(&meta, *keyspace, clock, early).await;
+                std::thread::spawn(move || drop(old));
+                let mut state = partition.locked().await;
+                state.before_resync = (meta.last_log_id != Some(entry.log_id)).then_some(before);
+                state.count_resync();
+                drop(state);
+                tracing::info!(partition = partition.id().0, "resync finished: this replica has got its items");
+                true
+            }
+            Outcome::Replaced => {
+                partition.locked().await.pass_over(entry);
+                true
+            }
+            Outcome::Filled(_) | Outcome::Stopped => false,
+        }
+    }
+}
+
+impl Partition {
+    /// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
+    /// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
+    pub(super) async fn serve_resync(self: &Arc<Self>, index: u64) -> Option<(SnapshotMeta, SnapshotReader)> {
+        for _ in 0..LOOKS_MAX {
+            {
+                let mut state = self.locked().await;
+                let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
+                if state.reader_index.is_some() || is_behind {
+                    return None;
+                }
+                if !state.has_uncommitted() {
+                    return Some((Machine::meta(&state), SnapshotReader::open(self, &mut state)));
+                }
+            }
+            self.sleep(POLL_PERIOD).await;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::entry::LogId;
+    use futures::FutureExt;
+    use larder_keyspace::{HashSeed, Keyspace};
+
+    fn items(index: u64) -> ResyncSnapshot {
+        let leader_id = LeaderId { term: 1, node_id: 1 };
+        let meta = SnapshotMeta { last_log_id: Some(LogId { leader_id, index }), ..SnapshotMeta::default() };
+        Snapshot { meta, snapshot: SnapshotData::Staged(Box::new(Keyspace::new(HashSeed([1; 16]))), 0, None) }
+    }
+
+    #[test]
+    fn only_items_that_contain_the_entry_end_the_wait() {
+        let resync = Resync::default();
+        assert_eq!(resync.ask(0, None), None);
+        resync.take(items(9));
+        let mut wait = Box::pin(resync.wait(7));
+        assert!((&mut wait).now_or_never().is_none(), "no resync was pending when they came");
+        resync.take(items(6));
+        assert!((&mut wait).now_or_never().is_none());
+        resync.take(items(7));
+        assert!(matches!((&mut wait).now_or_never(), Some(Outcome::Filled(_))));
+        assert_eq!(resync.ask(0, None), None);
+    }
+
+    #[test]
+    fn the_others_are_asked_in_turn_while_nothing_comes() {
+        let resync = Resync::default();
+        let mut wait = Box::pin(resync.wait(7));
+        assert!((&mut wait).now_or_never().is_none());
+        assert_eq!(resync.ask(5, None), Some((7, 0)));
+        assert_eq!(resync.ask(SILENCE_MAX_NS, None), None);
+        assert_eq!(resync.ask(5 + SILENCE_MAX_NS, None), Some((7, 1)));
+        assert_eq!(resync.ask(5 * SILENCE_MAX_NS, Some(SILENCE_MAX_NS)), None, "something has come");
+        assert_eq!(resync.ask(SILENCE_MAX_NS + PAUSE_MAX_NS, Some(SILENCE_MAX_NS)), Some((7, 2)));
+    }
+
+    #[test]
+    fn a_snapshot_or_a_stop_ends_the_resync() {
+        let resync = Resync::default();
+        resync.set_replaced(true);
+        assert!(matches!(resync.wait(7).now_or_never(), Some(Outcome::Replaced)));
+        resync.set_replaced(false);
+        let mut wait = Box::pin(resync.wait(7));
+        assert!((&mut wait).now_or_never().is_none());
+        resync.close();
+        assert!(matches!((&mut wait).now_or_never(), Some(Outcome::Stopped)));
+    }
+}

@@ -1,0 +1,183 @@
+//! Throttles outgoing snapshots to protect client latency.
+//!
+//! Repairs (snapshots for partitions that lack replicas) may go faster than rebalancing, and have a separate budget, so
+//! that they never wait for it.
+//!
+//! Unless an operator sets a rate, repairs run at full speed, and rebalancing pauses between parts in proportion to the
+//! time that the last part took. So it uses only spare capacity: on busy CPUs, parts take longer and also get smaller
+//! ([`pieces`](super::part_size)). That time is then divided among all snapshots that the node sends or receives.
+//!
+//! The log is retained while a snapshot is sent. Writers are throttled if it would outgrow its budget before the
+//! transfer ends: otherwise it would be compacted, and the snapshot would have to be sent again, forever.
+
+use super::part_size::Urgency;
+use larder_base::ids::PartitionId;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// Repairs may use this multiple of the configured rate.
+pub const REPAIR_RATE_FACTOR: u64 = 4;
+/// Without a rate, rebalancing pauses for this multiple of the last part's duration, up to `REST_NS_MAX`.
+const RESTS: u64 = 3;
+const REST_NS_MAX: u64 = 50_000_000;
+/// The longest pause of writers after a log entry.
+const WRITERS_REST_MAX: Duration = Duration::from_millis(100);
+/// The longest pause between parts: the receiver drops a transfer that stalls.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub struct SnapshotThrottle {
+    /// Bytes a second; 0 to use spare capacity.
+    rate: AtomicU64,
+    /// Partitions that have all their replicas.
+    complete: Mutex<BTreeSet<PartitionId>>,
+    /// Boot times until which the budgets are spent: for rebalancing, and for repairs.
+    spent_ns: [Mutex<u64>; 2],
+    /// Bytes a second by which the logs of some partitions may grow.
+    log_rates: Mutex<BTreeMap<PartitionId, u64>>,
+    /// Whether `log_rates` has any, which saves taking its lock.
+    slows_writers: AtomicBool,
+    /// Number of snapshots that this node is sending.
+    sending: AtomicUsize,
+}
+
+/// An outgoing snapshot. It may limit the growth of its partition's log, until it is dropped.
+pub(super) struct OutgoingSnapshot<'a> {
+    pace: &'a SnapshotThrottle,
+    partition: PartitionId,
+}
+
+impl OutgoingSnapshot<'_> {
+    /// Lets the log grow by `bytes` within `time`.
+    pub(super) fn limit(&self, bytes: usize, time: Duration) {
+        let rate = (bytes as f64 / time.as_secs_f64().max(0.001)) as u64;
+        self.pace.log_rates.lock().insert(self.partition, rate.max(1));
+        self.pace.slows_writers.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets it grow at any rate.
+    pub(super) fn release(&self) {
+        if self.pace.slows_writers.load(Ordering::Relaxed) {
+            let mut rates = self.pace.log_rates.lock();
+            rates.remove(&self.partition);
+            self.pace.slows_writers.store(!rates.is_empty(), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for OutgoingSnapshot<'_> {
+    fn drop(&mut self) {
+        self.pace.sending.fetch_sub(1, Ordering::Relaxed);
+        self.release();
+    }
+}
+
+impl SnapshotThrottle {
+    /// Sets the rate in bytes a second, and which partitions have all their replicas.
+    pub fn set(&self, rate: u64, complete: BTreeSet<PartitionId>) {
+        self.rate.store(rate, Ordering::Relaxed);
+        *self.complete.lock() = complete;
+    }
+
+    pub(super) fn begin(&self, partition: PartitionId) -> OutgoingSnapshot<'_> {
+        self.sending.fetch_add(1, Ordering::Relaxed);
+        OutgoingSnapshot { pace: self, partition }
+    }
+
+    /// Number of snapshots that this node is sending.
+    pub(super) fn sending(&self) -> usize {
+        self.sending.load(Ordering::Relaxed)
+    }
+
+    /// How long writers must pause after an entry of `bytes`.
+    #[inline]
+    pub(super) fn writers_rest(&self, partition: PartitionId, bytes: usize) -> Duration {
+        if !self.slows_writers.load(Ordering::Relaxed) {
+            return Duration::ZERO;
+        }
+        let rate = self.log_rates.lock().get(&partition).copied();
+        rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64).min(WRITERS_REST_MAX))
+    }
+
+    /// The urgency of a partition's snapshot, and the pause after a part of `bytes` that started at `begun_ns`. Spare
+    /// capacity is divided among `sharers` transfers.
+    pub(super) fn pause(
+        &self,
+        partition: PartitionId,
+        bytes: usize,
+        (begun_ns, now_ns): (u64, u64),
+        sharers: usize,
+    ) -> (Urgency, Duration) {
+        let rate = self.rate.load(Ordering::Relaxed);
+        let is_missing = !self.complete.lock().contains(&partition);
+        if rate == 0 {
+            let rests = (RESTS + 1) * sharers.max(1) as u64 - 1;
+            let rest_ns = (rests * now_ns.saturating_sub(begun_ns)).min(REST_NS_MAX);
+            return if is_missing {
+                (Urgency::Urgent, Duration::ZERO)
+            } else {
+                (Urgency::Yielding, Duration::from_nanos(rest_ns))
+            };
+        }
+        let rate = if is_missing { rate.saturating_mul(REPAIR_RATE_FACTOR) } else { rate };
+        let cost_ns = (bytes as u128 * 1_000_000_000 / u128::from(rate)) as u64;
+        let mut spent_ns = self.spent_ns[usize::from(is_missing)].lock();
+        // A part that was late for another reason is not charged, and unused budget does not accumulate. A shortened
+        // pause leaves no debt.
+        let latest_ns = now_ns + PAUSE_MAX.as_nanos() as u64;
+        *spent_ns = ((*spent_ns).max(now_ns) + cost_ns).min(latest_ns);
+        (Urgency::Rated, Duration::from_nanos(*spent_ns - now_ns))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND_NS: u64 = 1_000_000_000;
+
+    #[test]
+    fn rebalancing_has_one_rate_and_repairs_a_higher_one() {
+        let pace = SnapshotThrottle::default();
+        let (moves, lacks) = (PartitionId(1), PartitionId(2));
+        pace.set(1000, [moves].into());
+        let pause = |partition, bytes, now_ns| pace.pause(partition, bytes, (now_ns, now_ns), 1).1.as_millis();
+        assert_eq!(pause(moves, 1000, 0), 1000);
+        assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
+        assert_eq!(pause(lacks, 1000, 0), 250);
+        assert_eq!(pause(moves, 1000, 9 * SECOND_NS), 1000, "nothing was saved up");
+        assert_eq!(pause(moves, 1_000_000, 9 * SECOND_NS), 5000, "the receiver must not time out");
+    }
+
+    #[test]
+    fn writers_rest_only_while_a_replica_needs_it() {
+        let (pace, partition) = (SnapshotThrottle::default(), PartitionId(3));
+        let rest = |bytes| pace.writers_rest(partition, bytes).as_millis();
+        let rate = pace.begin(partition);
+        assert_eq!(rest(1_000_000), 0);
+        rate.limit(100_000_000, Duration::from_secs(10));
+        assert_eq!([100_000, 1_000_000, 1_000_000_000].map(rest), [10, 100, 100]);
+        assert!(pace.writers_rest(PartitionId(4), 1_000_000).is_zero());
+        assert_eq!(pace.sending(), 1);
+        drop(rate);
+        assert_eq!(pace.sending(), 0);
+        assert_eq!(rest(1_000_000), 0);
+    }
+
+    #[test]
+    fn without_a_rate_rebalancing_leaves_time_to_clients() {
+        let pace = SnapshotThrottle::default();
+        let (moves, lacks) = (PartitionId(1), PartitionId(2));
+        pace.set(0, [moves].into());
+        let pause = |partition, took_ms: u64| pace.pause(partition, 1000, (0, took_ms * 1_000_000), 1).1.as_millis();
+        assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
+        assert_eq!(pause(lacks, 1000), 0);
+        assert_eq!(
+            pace.pause(moves, 1000, (0, 1_000_000), 3).1.as_millis(),
+            11,
+            "a twelfth of the time for each of three"
+        );
+    }
+}

@@ -1,0 +1,289 @@
+//! Merges the keys of all partitions into the first, so that a command or transaction may use any of them together, and
+//! splits them again.
+
+use super::route::{Delivery, RoutedBatch};
+use super::run::EncodedBatch;
+use super::{ClockReading, Dispatcher, Rejection};
+use bytes::BytesMut;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_config::setting;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::internal::merge::ARRANGE;
+use larder_engine::node::MergeError;
+use larder_keyspace::Scope;
+use larder_protocol::{Args, ReplyBuffer};
+use larder_replication::partition::{MergeOutcome, Partition};
+use larder_telemetry::WarningLimiter;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Attempts per step; a step fails if another log entry comes in between.
+const TRIES: usize = 20;
+
+/// How long a command waits for all partitions to be co-located.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
+/// Minimum time between a merge and a split of replicated partitions. Replicas that could not follow are replaced
+/// meanwhile; if keys moved again sooner, a partition could lose the majority of its replicas.
+const REST_NS: u64 = 1_000_000_000;
+
+/// Poll interval while partitions are being co-located.
+const COLOCATION_PERIOD: Duration = Duration::from_millis(500);
+
+/// How long keyspace notifications are not stored after a failed merge.
+const EVENTS_RETRY_NS: u64 = 10_000_000_000;
+
+/// The reason why keys cannot be merged or split before an upgrade is finished.
+const TOO_OLD: &str = "some nodes run a version that cannot do this: finish the upgrade first";
+
+enum Attempt {
+    Done,
+    /// The partitions are not co-located yet, or the keys have just moved.
+    NotYet(MergeError),
+    Failed(MergeError),
+}
+
+impl Dispatcher {
+    /// Merges the keys for a command that needs several slots.
+    ///
+    /// # Errors
+    /// The command's error reply, if the keys cannot be merged.
+    pub async fn merge_keys(&self) -> Result<(), Rejection> {
+        let stay_spread = || {
+            self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
+        };
+        if !self.routes.is_merged() && stay_spread() {
+            return Err(Rejection::CrossSlot);
+        }
+        self.merge_or_split_keys(true).await.map_err(|unmoved| {
+            if !unmoved.refused {
+                return Rejection::Down;
+            }
+            static REFUSED: WarningLimiter = WarningLimiter::new();
+            if let Some(silent) = REFUSED.may_repeat() {
+                tracing::warn!(
+                    silent,
+                    "a command that needs keys of several slots is answered CROSSSLOT: {}. See larder keys together",
+                    unmoved.reason
+                );
+            }
+            Rejection::CrossSlot
+        })
+    }
+
+    /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
+    pub(crate) fn stores_notifications(&self, moment: ClockReading) -> bool {
+        self.node.settings().live().stores_notifications()
+            && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= moment.boot_ns
+    }
+
+    /// Suspends storing keyspace notifications after a failed merge, so that writes do not need merged keys.
+    pub(crate) fn suspend_notification_stream(&self, moment: ClockReading) {
+        if self.stores_notifications(moment) {
+            self.notifications_suspended_until_ns.store(moment.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
+            tracing::warn!(
+                "keyspace notifications are not stored in notify-keyspace-stream: keys are spread, and cannot be \
+                 merged"
+            );
+        }
+    }
+
+    /// Merges the keys of all partitions, or splits them again.
+    ///
+    /// Only concurrent commands wait for this, for a few round trips at most, however much data there is.
+    ///
+    /// # Errors
+    /// If the partitions are not on the same nodes, or too few nodes can be reached.
+    pub fn merge_or_split_keys(&self, together: bool) -> BoxFuture<'_, Result<(), MergeError>> {
+        Box::pin(async move {
+            let give_up_ns = self.moment().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
+            loop {
+                match self.try_merge_or_split(together).await {
+                    Attempt::Done => return Ok(()),
+                    // While a node joins, its replicas arrive one after the other.
+                    Attempt::NotYet(_) if self.moment().boot_ns < give_up_ns => {
+                        (self.env.sleep)(PLACEMENT_PAUSE).await;
+                    }
+                    Attempt::NotYet(unmoved) | Attempt::Failed(unmoved) => return Err(unmoved),
+                }
+            }
+        })
+    }
+
+    /// Executes LARDER KEYS.
+    pub(crate) async fn place_keys(self: &Arc<Self>, word: &[u8], out: &mut ReplyBuffer) {
+        let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        let (stay_spread, together) = match word {
+            _ if is("auto") => (false, None),
+            _ if is("spread") => (true, Some(false)),
+            _ if is("together") => (false, Some(true)),
+            _ => return out.error("ERR syntax error"),
+        };
+        if self.routes.partitions()[0].locked().await.level < FeatureLevel::MERGED_KEYS {
+            return out.error(&format!("ERR keys stay where they are: {TOO_OLD}"));
+        }
+        let KeyPlan { stay_spread: before, gathering, .. } = self.node.key_plan();
+        let mut result = self.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
+        if gathering && together.is_none() && result.is_ok() {
+            result = self.node.request_key_plan(KeyOrder::Gather(Vec::new())).await.map(drop);
+        }
+        if let (Ok(()), Some(together)) = (&result, together) {
+            result = self.merge_or_split_keys(together).await;
+            if together && result.as_ref().is_err_and(|unmoved| unmoved.refused) && !self.is_small() {
+                result = self.gather().await;
+            }
+            if result.is_err() {
+                // The decision did not take effect, so it must not take effect later.
+                let _ = self.node.request_key_plan(KeyOrder::StaySpread(before)).await;
+            }
+        }
+        match result {
+            Ok(()) => out.ok(),
+            Err(unmoved) => out.error(&format!("ERR keys stay where they are: {}", unmoved.reason)),
+        }
+    }
+
+    /// Co-locates all partitions, then merges their keys. Returns once the moves are decided.
+    async fn gather(self: &Arc<Self>) -> Result<(), MergeError> {
+        self.node.colocate_partitions().await?;
+        let this = Arc::clone(self);
+        // If this node stops before that, the next command that needs several slots merges them.
+        (self.env.spawn)(Box::pin(async move {
+            while this.node.key_plan().gathering && this.merge_or_split_keys(true).await.is_err() {
+                (this.env.sleep)(COLOCATION_PERIOD).await;
+            }
+        }));
+        Ok(())
+    }
+
+    async fn try_merge_or_split(&self, together: bool) -> Attempt {
+        // A command on all partitions must not see a partial merge.
+        let _alone = self.arranging.write().await;
+        let partitions = self.routes.partitions();
+        let plan = self.node.key_plan();
+        if self.routes.is_merged() == together && !plan.under_way {
+            return Attempt::Done;
+        }
+        let from = partitions[0].layout();
+        let layout = plan.layout.max(from).towards(together);
+        loop {
+            match Partition::arrange_alone(partitions, layout, || {
+                self.routes.observe_layout(layout, self.moment().boot_ns)
+            }) {
+                MergeOutcome::Done => {
+                    self.report_epoch_reached(layout);
+                    return Attempt::Done;
+                }
+                MergeOutcome::Busy(partition) => drop(partition.turn().await),
+                MergeOutcome::NotReady | MergeOutcome::Lost => break,
+            }
+        }
+        if partitions[0].locked().await.level < FeatureLevel::MERGED_KEYS {
+            let unmoved = MergeError { refused: true, reason: TOO_OLD.to_owned() };
+            // A node that has just started has not passed the feature level to its partitions yet.
+            let is_known = self.node.level() < FeatureLevel::MERGED_KEYS;
+            return if is_known { Attempt::Failed(unmoved) } else { Attempt::NotYet(unmoved) };
+        }
+        if !self.routes.layout().is_first() && self.moment().boot_ns < self.routes.layout_since_ns() + REST_NS {
+            return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
+        }
+        let layout = match self.node.request_key_plan(KeyOrder::Arrange { together, from }).await {
+            Ok(layout) => layout,
+            // With few nodes, each will hold a replica of every partition.
+            Err(unmoved) if unmoved.refused && self.is_small() && !self.node.key_plan().stay_spread => {
+                return Attempt::NotYet(unmoved);
+            }
+            Err(unmoved) => return Attempt::Failed(unmoved),
+        };
+        match self.arrange(layout).await {
+            true => Attempt::Done,
+            false => {
+                let reason = "too few nodes answer".to_owned();
+                Attempt::Failed(MergeError { refused: false, reason })
+            }
+        }
+    }
+
+    fn is_small(&self) -> bool {
+        self.routes.topology().nodes.len() <= self.node.settings().number(setting!("replicas")) as usize
+    }
+
+    /// Completes a merge or split that another task or node started and may have abandoned.
+    pub(crate) fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let _alone = self.arranging.write().await;
+            let plan = self.node.key_plan();
+            if plan.under_way || self.routes.partitions().iter().any(|partition| partition.extent().is_in_transit()) {
+                self.arrange(plan.layout).await;
+            }
+        })
+    }
+
+    /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
+    /// are skipped, so any node may repeat this.
+    async fn arrange(&self, layout: PartitionMapEpoch) -> bool {
+        let Some((first, others)) = self.routes.partitions().split_first() else { return false };
+        let first = std::slice::from_ref(first);
+        let before = layout.before();
+        let done = if layout.is_merged() {
+            self.spread(first, others, before).await && self.join(first, others, layout).await
+        } else {
+            self.join(first, others, before).await && self.spread(first, others, layout).await
+        };
+        if done {
+            self.routes.observe_layout(layout, self.moment().boot_ns);
+            self.report_epoch_reached(layout);
+        }
+        done
+    }
+
+    async fn join(&self, first: &[Arc<Partition>], others: &[Arc<Partition>], layout: PartitionMapEpoch) -> bool {
+        self.order(others, layout).await && self.order(first, layout).await
+    }
+
+    async fn spread(&self, first: &[Arc<Partition>], others: &[Arc<Partition>], layout: PartitionMapEpoch) -> bool {
+        layout.is_first() || self.order(first, layout).await && self.order(others, layout).await
+    }
+
+    /// Reports completion to the metadata group without waiting, since the partitions have reached the epoch either
+    /// way.
+    fn report_epoch_reached(&self, layout: PartitionMapEpoch) {
+        (self.env.spawn)(self.node.request_key_plan(KeyOrder::Arranged(layout)).map(drop).boxed());
+    }
+
+    /// Asks the leaders of `partitions` to bring them to a partition map epoch, each independently.
+    async fn order(&self, partitions: &[Arc<Partition>], layout: PartitionMapEpoch) -> bool {
+        let digits = layout.0.to_string();
+        let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(
+            &mut bytes,
+            &ARRANGE,
+            options,
+            Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]),
+        );
+        let bytes = bytes.freeze();
+        let mut left: Vec<RoutedBatch> = partitions
+            .iter()
+            .filter_map(|partition| {
+                let block = EncodedBatch::inspect(bytes.clone(), partition.seed()).ok()?;
+                Some(RoutedBatch { partition: Arc::clone(partition), block, port: PortKind::Client, whole: true })
+            })
+            .collect();
+        for _ in 0..TRIES {
+            let settled = self.deliver_all(&left, self.moment()).await;
+            let mut done = settled.into_iter().map(|settled| matches!(settled, Delivery::Applied(_)));
+            left.retain(|_| !done.next().unwrap_or(false));
+            if left.is_empty() {
+                return true;
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,62 @@
+//! Outcome recovery: determines whether a write took effect after its reply was lost with the leader (decision 0033).
+//!
+//! The local replica knows the outcome as soon as another leader has committed an entry ([`OutcomeTracker`]), or the current
+//! leader has fenced the write ([`fencing`](super::fencing)). So the write is acknowledged or sent again, and the
+//! client sees neither an error nor a duplicate effect.
+
+use super::Dispatcher;
+use super::route::RoutedBatch;
+use larder_base::planted::{Bug, planted};
+use larder_engine::internal::request_id::RequestId;
+use larder_replication::partition::{OutcomeTracker, Partition, RecoveredOutcome, Replies};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long outcome recovery waits for the leader, or for a new one.
+const WAIT_NS: u64 = 3_000_000_000;
+/// Interval at which the local replica is polled.
+const POLL_PAUSE: Duration = Duration::from_millis(2);
+
+impl Dispatcher {
+    /// Assigns a request id to a batch that is about to be forwarded, if this node can recover its outcome.
+    pub(super) fn trace(&self, routed: &RoutedBatch) -> Option<OutcomeTracker> {
+        let block = &routed.block;
+        (block.writes && block.arranges.is_none()).then(|| self.trace_for(&routed.partition, block.by)).flatten()
+    }
+
+    /// Like `trace`, for a sub-batch of the connection `by`.
+    pub(crate) fn trace_for(&self, partition: &Arc<Partition>, by: u64) -> Option<OutcomeTracker> {
+        if by == 0 {
+            return None;
+        }
+        let request_id = RequestId { by, number: self.tracked_requests.fetch_add(1, Ordering::Relaxed) };
+        partition.track_outcome(request_id, self.routes.term(partition.id()))
+    }
+
+    /// Recovers the outcome of a sub-batch whose reply was lost. Replies for which `counts` is false are not final
+    /// while the leader stays the same.
+    pub(crate) async fn recover_outcome(
+        &self,
+        trace: Option<OutcomeTracker>,
+        counts: impl Fn(&Replies) -> bool,
+    ) -> RecoveredOutcome {
+        let Some(trace) = trace else { return RecoveredOutcome::Unknown };
+        if planted(Bug::OutcomeIsGuessed) {
+            return RecoveredOutcome::Lost;
+        }
+        let until_ns = self.moment().boot_ns + WAIT_NS;
+        loop {
+            match trace.recovered_outcome(self.fence(trace.partition(), &trace)).await {
+                (true, RecoveredOutcome::Applied(replies)) if !counts(&replies) => return RecoveredOutcome::Lost,
+                (false, RecoveredOutcome::Applied(replies)) if !counts(&replies) => {}
+                (_, RecoveredOutcome::Open) => {}
+                (_, fate) => return fate,
+            }
+            if self.moment().boot_ns >= until_ns {
+                return RecoveredOutcome::Unknown;
+            }
+            (self.env.sleep)(POLL_PAUSE).await;
+        }
+    }
+}

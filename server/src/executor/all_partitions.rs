@@ -1,0 +1,267 @@
+//! Commands on all partitions in the connection's scope. On the client port that is the whole cluster; on the cluster
+//! port it is what this node leads, as clients of Redis Cluster expect.
+
+use super::ClientExecutor;
+use super::scan_cursor::ScanCursor;
+use crate::dispatch::arguments::Commands;
+use crate::dispatch::merge::is_null;
+use crate::dispatch::pieces::Piece;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::Failure;
+use bytes::Bytes;
+use larder_base::ids::PartitionId;
+use larder_base::limits::SCAN_COUNT_MAX;
+use larder_engine::client::session::PortKind;
+use larder_engine::spec::DataFn;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::{Fanout, Handler};
+use larder_keyspace::Keyspace;
+use larder_protocol::{Args, ReplyBuffer, scan};
+use larder_replication::partition::{Partition, Role};
+use std::sync::Arc;
+
+/// SCAN's default for COUNT.
+const SCAN_COUNT: usize = 10;
+
+impl ClientExecutor {
+    pub(super) async fn everywhere(
+        &mut self,
+        entry: &'static CommandEntry,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let _none_moves = dispatcher.arranging.read().await;
+        self.seen.together = dispatcher.routes.is_merged();
+        let mark = out.len();
+        loop {
+            match self.ask_all(entry, args, out).await {
+                // Another node has merged the keys or split them again meanwhile.
+                Err(Rejection::KeysMoved) if self.seen.together != dispatcher.routes.is_merged() => {
+                    out.truncate(mark);
+                    self.seen.together = !self.seen.together;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
+    pub(super) async fn persist_flush(&mut self) {
+        self.meter.stop();
+        self.dispatcher.node.persist_flush(self.session.port == PortKind::Client).await;
+        self.read_clocks();
+    }
+
+    async fn ask_all(
+        &mut self,
+        entry: &'static CommandEntry,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        match entry.spec.handler {
+            Handler::ReadAll(run, Fanout::Any) => self.any(entry, run, args, out).await,
+            Handler::ReadAll(run, fanout) | Handler::WriteAll(run, fanout) => {
+                let pieces: Vec<Piece> = self.scope(entry).into_iter().map(|id| self.piece(id, args)).collect();
+                if entry.is_write() {
+                    pieces.iter().for_each(|piece| self.written.mark(piece.partition));
+                }
+                let results = self.run_pieces(entry, run, &pieces).await;
+                if !entry.spec.once_everywhere && results.iter().any(|result| matches!(result, Err(Failure::KeysMoved)))
+                {
+                    return Err(Rejection::KeysMoved);
+                }
+                self.dispatcher.merge((fanout, entry.is_write()), pieces, results, out).await
+            }
+            Handler::Scan(run) => self.scan(entry, run, args, out).await,
+            _ => Err(Rejection::BadKeys),
+        }
+    }
+
+    /// The partitions in the connection's scope, in order. If keys are merged, only the first one has any.
+    fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
+        let partitions = self.dispatcher.routes.partitions().iter();
+        let partitions = partitions.take(if self.seen.together { 1 } else { usize::MAX });
+        let everything = port_of(entry, self.session.port) == PortKind::Client;
+        // A client that scans node by node would otherwise miss partitions whose leader changes meanwhile.
+        let scans = entry.is_scan();
+        let is_ours = |partition: &Partition| {
+            matches!(partition.role(), Role::Solo | Role::Leader)
+                || scans && partition.has_led_lately(self.seen.moment.boot_ns)
+        };
+        let seen = partitions.filter(|partition| everything || is_ours(partition));
+        seen.map(|partition| partition.id()).collect()
+    }
+
+    fn piece(&self, partition: PartitionId, args: Args<'_>) -> Piece {
+        let slot = partition.first_slot(self.dispatcher.routes.partitions().len() as u16);
+        Piece { partition, slot, keys: Vec::new(), command: Commands::one(args.iter()) }
+    }
+
+    /// RANDOMKEY: asks one partition after another until one has a key. The order is random, with larger partitions
+    /// more likely to come early.
+    async fn any(
+        &mut self,
+        entry: &'static CommandEntry,
+        run: DataFn,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        for id in self.weighted_order(entry) {
+            let pieces = [self.piece(id, args)];
+            let result = self.run_pieces(entry, run, &pieces).await.pop().unwrap_or(Ok(Bytes::new()));
+            let reply = result.map_err(|failure| self.dispatcher.rejection(failure, pieces[0].slot))?;
+            if !is_null(&reply) {
+                out.raw(&reply);
+                return Ok(());
+            }
+        }
+        out.null();
+        Ok(())
+    }
+
+    /// The scope in a random order. The chance of a partition to come first is proportional to its size; partitions of
+    /// other nodes count as average. The method is to sort by u^(1/weight) (Efraimidis and Spirakis, 2006).
+    fn weighted_order(&mut self, entry: &CommandEntry) -> Vec<PartitionId> {
+        let scope = self.scope(entry);
+        let database = self.session.database;
+        let sizes: Vec<Option<usize>> = scope
+            .iter()
+            .map(|id| {
+                let guard = self.dispatcher.partition(*id).enter()?;
+                (guard.role != Role::Absent).then(|| guard.keyspace.len_of(database))
+            })
+            .collect();
+        let known = sizes.iter().flatten().count().max(1);
+        let average = (sizes.iter().flatten().sum::<usize>() as f64 / known as f64).max(1.0);
+        let mut order: Vec<(f64, PartitionId)> = scope
+            .into_iter()
+            .zip(sizes)
+            .map(|(id, size)| {
+                let weight = size.map_or(average, |size| size as f64);
+                let uniform = (self.rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
+                (-uniform.max(f64::MIN_POSITIVE).ln() / weight, id)
+            })
+            .collect();
+        order.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+        order.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// SCAN: steps through the partitions in order.
+    async fn scan(
+        &mut self,
+        entry: &'static CommandEntry,
+        run: DataFn,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let cursor = args.get(1).and_then(ScanCursor::parse).ok_or(Rejection::InvalidCursor)?;
+        let partitions = self.dispatcher.routes.partitions().len() as u16;
+        let (mut id, mut from) = (cursor.partition(partitions), cursor.position);
+        let mut scope = self.scope(entry);
+        if cursor.position != 0 {
+            // The scan started before this node restarted.
+            scope.push(if self.seen.together { PartitionId(0) } else { id });
+        }
+        let count = scan_count(args);
+        let mut found = 0;
+        let mut keys: Vec<u8> = Vec::new();
+        let mut position = from;
+        // If the cursor cannot express the new position, the scan goes on at once.
+        while id.0 < partitions && (found < count || position != from) {
+            // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
+            // region.
+            let holder = if self.seen.together { PartitionId(0) } else { id };
+            let among = |id: PartitionId| if self.seen.together { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
+            if scope.contains(&holder) {
+                let digits = (among(id) | position).to_string();
+                let renamed = args.iter().enumerate().map(|(at, arg)| if at == 1 { digits.as_bytes() } else { arg });
+                // The last COUNT argument wins, so the steps together return no more keys than a single step may.
+                let left = (found > 0).then(|| count.saturating_sub(found).max(1).to_string());
+                let left = left.iter().flat_map(|left| [&b"COUNT"[..], left.as_bytes()]);
+                let piece =
+                    Piece { command: Commands::one(renamed.chain(left)), ..self.piece(holder, Args::new(&[], &[])) };
+                let result = self.run_pieces(entry, run, std::slice::from_ref(&piece)).await.pop();
+                let reply = result.unwrap_or(Ok(Bytes::new()));
+                let reply = reply.map_err(|failure| self.dispatcher.rejection(failure, piece.slot))?;
+                if reply.first() == Some(&b'-') {
+                    out.raw(&reply);
+                    return Ok(());
+                }
+                let step = parse_step(&reply).ok_or(Rejection::Malformed)?;
+                found += step.count;
+                keys.extend_from_slice(step.keys);
+                position = step.position & ((1 << Keyspace::SCAN_BITS) - 1);
+                if self.seen.together {
+                    let next = PartitionId((step.position >> Keyspace::SCAN_BITS) as u16);
+                    let next = if step.position == 0 { PartitionId(partitions) } else { next };
+                    if next != id {
+                        (id, from) = (next, 0);
+                        if position == 0 {
+                            continue;
+                        }
+                    }
+                }
+                if position != 0 {
+                    if cursor.makes_progress(from, position) {
+                        break;
+                    }
+                    continue;
+                }
+            }
+            id.0 += 1;
+            (from, position) = (0, 0);
+        }
+        let next = if id.0 < partitions { cursor.at(id.first_slot(partitions), position) } else { 0 };
+        out.array_header(2);
+        out.bulk(next.to_string().as_bytes());
+        out.array_header(found);
+        out.raw(&keys);
+        Ok(())
+    }
+}
+
+/// The port whose routing rules apply to a command.
+pub(super) fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
+    if entry.spec.once_everywhere { PortKind::Client } else { port }
+}
+
+/// The value of COUNT, or the default if it does not parse; the handler refuses it then.
+fn scan_count(args: Args<'_>) -> usize {
+    let given = (2..args.len().saturating_sub(1)).step_by(2).rfind(|at| args[*at].eq_ignore_ascii_case(b"count"));
+    let number = given.and_then(|at| std::str::from_utf8(&args[at + 1]).ok()?.parse().ok());
+    number.unwrap_or(SCAN_COUNT).clamp(1, SCAN_COUNT_MAX)
+}
+
+/// The reply of one partition to one step of SCAN.
+struct Step<'a> {
+    position: u64,
+    count: usize,
+    keys: &'a [u8],
+}
+
+fn parse_step(reply: &[u8]) -> Option<Step<'_>> {
+    let mut elements = scan::elements(reply).ok()?;
+    let cursor = elements.next()?.ok()?;
+    let array = elements.next()?.ok()?;
+    let digits = cursor.strip_suffix(b"\r\n")?.rsplit(|byte| *byte == b'\n').next()?;
+    let position = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    let (mut count, mut length) = (0, 0);
+    for key in scan::elements(array).ok()? {
+        count += 1;
+        length += key.ok()?.len();
+    }
+    Some(Step { position, count, keys: &array[array.len() - length..] })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_parse() {
+        let step = parse_step(b"*2\r\n$2\r\n17\r\n*2\r\n$1\r\na\r\n$1\r\nb\r\n").unwrap();
+        assert_eq!((step.position, step.count, step.keys), (17, 2, &b"$1\r\na\r\n$1\r\nb\r\n"[..]));
+        assert!(parse_step(b"*1\r\n$2\r\n17\r\n").is_none() && parse_step(b"+OK\r\n").is_none());
+    }
+}

@@ -1,0 +1,169 @@
+//! Blocking commands (BLPOP and others) on the connection's side: the connection parks, and resumes when the wait ends.
+
+use super::ClientExecutor;
+use super::gates::Candidate;
+use crate::dispatch::arguments::Commands;
+use crate::dispatch::blocking::{Wait, WaitResult};
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::Delivery;
+use bytes::BytesMut;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use larder_engine::client::logged_commands::Reason;
+use larder_engine::client::session::{Client, Unblock};
+use larder_engine::exec::encoded_batch;
+use larder_engine::spec::blocking::is_null;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::BlockedCommand;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+/// The event that a parked connection waits for.
+///
+/// The futures are in mutexes only because a `ClientExecutor` is borrowed across awaits and therefore has to be `Sync`.
+/// The mutexes are never contended.
+pub(super) enum Parked {
+    /// The reply of a blocking command.
+    Command { wait: Mutex<BoxFuture<'static, WaitResult>>, slot: Slot, mark: BlockedGuard },
+    /// The end of CLIENT PAUSE, before a command that has not begun.
+    Pause { over: Mutex<BoxFuture<'static, ()>>, mark: BlockedGuard },
+}
+
+/// Marks a client as blocked until it is dropped.
+pub(super) struct BlockedGuard(Arc<Client>);
+
+impl BlockedGuard {
+    fn new(client: &Arc<Client>) -> Self {
+        client.set_blocked(true);
+        Self(Arc::clone(client))
+    }
+
+    pub fn paused(client: &Arc<Client>) -> Self {
+        client.set_paused();
+        Self(Arc::clone(client))
+    }
+}
+
+impl Drop for BlockedGuard {
+    fn drop(&mut self) {
+        self.0.set_blocked(false);
+    }
+}
+
+impl ClientExecutor {
+    /// Tries a blocking command, and parks it if it has to wait. Everything before it in the batch is answered.
+    pub(super) fn begin_wait(
+        &mut self,
+        candidate: &Candidate<'_>,
+        slot: Slot,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        self.read_clocks();
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(&mut bytes, candidate.entry.spec, self.options(), candidate.args);
+        let block = bytes.freeze();
+        let Ok(Some(wanted)) = BlockedCommand::read(block.clone()) else { return Err(Rejection::Malformed) };
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let deadline_ns = dispatcher.deadline_ns(wanted.wait());
+        let (partition, client) = (dispatcher.routes.partition_for(slot, self.seen.together), &self.session.client);
+        let wait = Wait {
+            partition: Arc::clone(partition),
+            wanted,
+            port: self.port_for(partition, candidate.entry.is_write()),
+            deadline_ns,
+            client: Arc::clone(client),
+        };
+        if candidate.entry.is_write() {
+            self.written.mark(partition.id());
+        }
+        self.park(Box::pin(async move { dispatcher.run_waiting(wait).await }), slot, out)?;
+        if self.parked.is_some() {
+            self.session.client.set_waits_for(Some(block));
+        }
+        Ok(())
+    }
+
+    /// Parks a wait, or appends its reply if it is over already.
+    pub(super) fn park(
+        &mut self,
+        mut wait: BoxFuture<'static, WaitResult>,
+        slot: Slot,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        match (&mut wait).now_or_never() {
+            Some(waited) => self.end_wait(waited, slot, out),
+            None => {
+                self.meter.stop();
+                let mark = BlockedGuard::new(&self.session.client);
+                self.parked = Some(Parked::Command { wait: Mutex::new(wait), slot, mark });
+                Ok(())
+            }
+        }
+    }
+
+    /// Arranges for the parked command to enter the slow log when it ends, if its first attempt was slow. Blocked time
+    /// does not count.
+    pub(super) fn log_when_unparked(&mut self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>) {
+        let timing = &self.dispatcher.stats.timing;
+        let us = begun.and_then(|begun| timing.end(begun, entry.has(Flags::FAST))).filter(|us| timing.is_slow(*us));
+        self.parked_slow = us.map(|us| Box::new((Commands::one(args.iter()), us)));
+    }
+
+    /// Waits for the parked command and appends its reply, or waits until CLIENT PAUSE is over. If this is dropped
+    /// before, the command gives up its place in the queue.
+    pub async fn finish_wait(&mut self, out: &mut ReplyBuffer) {
+        let (waited, slot) = match self.parked.take() {
+            None => return,
+            Some(Parked::Pause { over, mark }) => {
+                over.into_inner().await;
+                drop(mark);
+                return;
+            }
+            Some(Parked::Command { wait, slot, mark }) => {
+                let waited = wait.into_inner().await;
+                drop(mark);
+                self.session.client.set_waits_for(None);
+                (waited, slot)
+            }
+        };
+        self.resume();
+        out.set_version(self.session.version);
+        let mark = out.len();
+        if let Err(rejection) = self.end_wait(waited, slot, out) {
+            rejection.write(Args::new(&[], &[]), out);
+        }
+        if let (Some(slow), Some(entry)) = (self.parked_slow.take(), self.last) {
+            self.remember_for(Reason::Slow, entry, slow.0.get(0), slow.1);
+        }
+        self.answered_late(mark, out);
+        self.end_command(mark, out);
+        self.session.client.last_active_boot_ms.store(self.seen.moment.boot_ms(), Ordering::Relaxed);
+    }
+
+    /// Appends the reply of a wait that is over.
+    pub(super) fn end_wait(
+        &mut self,
+        (settled, why): WaitResult,
+        slot: Slot,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        match settled {
+            Delivery::Applied(replies) => match why {
+                Some(Unblock::Error) if is_null(replies.get(0)) => Err(Rejection::Unblocked),
+                Some(Unblock::Denied) if is_null(replies.get(0)) => Err(Rejection::DeniedNow),
+                // The node is shutting down. The connection closes without a reply, as in Redis, and the client
+                // reconnects.
+                Some(Unblock::Forced) if is_null(replies.get(0)) => Ok(()),
+                _ => {
+                    out.raw(replies.get(0));
+                    Ok(())
+                }
+            },
+            Delivery::Dirty => Err(Rejection::Uncertain),
+            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
+        }
+    }
+}

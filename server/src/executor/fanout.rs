@@ -1,0 +1,183 @@
+//! Fan-out of commands with keys in several partitions: each partition's piece runs separately, then the replies are
+//! merged.
+
+use super::ClientExecutor;
+use super::all_partitions::port_of;
+use super::gates::Candidate;
+use crate::dispatch::arguments::Commands;
+use crate::dispatch::pieces::{Piece, PieceResult};
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::{Failure, RoutedBatch};
+use crate::dispatch::run::{self, EncodedBatch, answers_locally};
+use bytes::{Bytes, BytesMut};
+use larder_base::ids::PartitionId;
+use larder_base::limits::REPLY_BYTES_MAX;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::cost::OFFLOAD_COST;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::run::run_one;
+use larder_engine::exec::{budget, cost, encoded_batch};
+use larder_engine::spec::DataFn;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::{CommandError, Fanout};
+use larder_keyspace::Scope;
+use larder_protocol::{Args, Flags, ReplyBuffer};
+use larder_replication::partition::ANY_TERM;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// Why a piece cannot run at once.
+enum DeferReason {
+    /// It takes long, or has a long reply.
+    Long,
+    /// This node may not answer locally, or the partition is busy.
+    NotAlone,
+}
+
+/// The results of pieces whose replies together are too long.
+fn too_long(pieces: &[Piece]) -> Vec<PieceResult> {
+    let mut error = ReplyBuffer::default();
+    CommandError::ReplyTooLong.write(&mut error);
+    vec![Ok(error.take()); pieces.len()]
+}
+
+impl ClientExecutor {
+    /// Runs a command with keys in several partitions.
+    pub(super) async fn split(
+        &mut self,
+        candidate: &Candidate<'_>,
+        run: DataFn,
+        fanout: Fanout,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let mut pieces = self.dispatcher.pieces(candidate.entry.spec, candidate.args)?;
+        if candidate.entry.is_write() {
+            pieces.iter().for_each(|piece| self.written.mark(piece.partition));
+        }
+        let mut results = self.run_pieces(candidate.entry, run, &pieces).await;
+        if !candidate.entry.is_write() && self.dispatcher.routes.is_merged() {
+            // This node has only just learned that the keys are merged, where a read must be atomic. The pieces were
+            // read one by one, so read again.
+            self.read_clocks();
+            self.seen.together = true;
+            let (keys, command) = ((0..candidate.args.len() - 1).collect(), Commands::one(candidate.args.iter()));
+            let whole = vec![Piece { partition: PartitionId(0), slot: pieces[0].slot, keys, command }];
+            let again = self.run_pieces(candidate.entry, run, &whole).await;
+            if !matches!(again[..], [Err(Failure::KeysSpread)]) {
+                (pieces, results) = (whole, again);
+            }
+        }
+        self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
+    }
+
+    /// Runs every piece: inline if this node may answer locally, the others concurrently. Expensive reads run one after
+    /// the other, so that they can stop once their combined replies are too long.
+    pub(super) async fn run_pieces(&mut self, entry: &CommandEntry, run: DataFn, pieces: &[Piece]) -> Vec<PieceResult> {
+        let mut results: Vec<Option<PieceResult>> = Vec::with_capacity(pieces.len());
+        let bytes_max = budget::request_bytes_max(self.dispatcher.node.settings().live());
+        let bytes_of = |result: &Option<PieceResult>| result.iter().flatten().map(Bytes::len).sum::<usize>();
+        let mut bytes = 0;
+        for piece in pieces {
+            let result = match self.run_now(entry, run, piece.partition, piece.command.get(0)) {
+                Ok(reply) => Some(Ok(reply)),
+                Err(DeferReason::Long) if !entry.is_write() => {
+                    self.meter.stop();
+                    let settled = self.dispatcher.deliver(&self.routed(entry, piece), self.seen.moment).await;
+                    self.read_clocks();
+                    Some(settled.into())
+                }
+                Err(DeferReason::Long | DeferReason::NotAlone) => None,
+            };
+            // An error is the reply to the whole read. A too-long error still holds the memory of the reply that it
+            // replaced.
+            if let Some(Ok(error)) = &result
+                && error.starts_with(b"-")
+                && !entry.is_write()
+            {
+                return vec![Ok(error.clone()); pieces.len()];
+            }
+            bytes += bytes_of(&result);
+            if bytes > bytes_max {
+                return too_long(pieces);
+            }
+            results.push(result);
+        }
+        if results.iter().any(Option::is_none) {
+            self.meter.stop();
+            let waiting: Vec<usize> = (0..pieces.len()).filter(|at| results[*at].is_none()).collect();
+            let routed_batches: Vec<RoutedBatch> = waiting.iter().map(|at| self.routed(entry, &pieces[*at])).collect();
+            let settled = self.dispatcher.deliver_all(&routed_batches, self.seen.moment).await;
+            for (at, settled) in waiting.into_iter().zip(settled) {
+                results[at] = Some(settled.into());
+            }
+            if results.iter().map(bytes_of).sum::<usize>() > bytes_max {
+                return too_long(pieces);
+            }
+        }
+        results.into_iter().flatten().collect()
+    }
+
+    /// Runs a command on one partition if this node may answer locally and the command is cheap.
+    fn run_now(
+        &mut self,
+        entry: &CommandEntry,
+        run: DataFn,
+        partition: PartitionId,
+        args: Args<'_>,
+    ) -> Result<Bytes, DeferReason> {
+        let (seed, options) = (self.rng.next_u64(), self.options_for(entry));
+        let partition = self.dispatcher.partition(partition);
+        let mut guard = partition.enter().ok_or(DeferReason::NotAlone)?;
+        if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.seen.moment) {
+            return Err(DeferReason::NotAlone);
+        }
+        if entry.needs_estimate(args) && run::effort(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
+            return Err(DeferReason::Long);
+        }
+        let mut out = ReplyBuffer::new(self.session.version);
+        let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, options, seed);
+        context.by = self.by;
+        let room = if entry.is_write() { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
+        let ran = run_one(entry.spec, (run, entry.is_write()), context, args, &mut out, room);
+        drop(guard);
+        if ran.cut && !entry.is_write() {
+            return Err(DeferReason::Long);
+        }
+        self.meter.add(ran);
+        Ok(out.take())
+    }
+
+    /// The options of a piece. A command for all partitions must see only each partition's own keys.
+    fn options_for(&self, entry: &CommandEntry) -> CommandOptions {
+        let options = self.options();
+        let each = entry.is_everywhere() && !self.seen.together;
+        CommandOptions { scope: if each { Scope::OwnOnly } else { options.scope }, ..options }
+    }
+
+    fn routed(&self, entry: &CommandEntry, piece: &Piece) -> RoutedBatch {
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(&mut bytes, entry.spec, self.options_for(entry), piece.command.get(0));
+        let writes = entry.is_write();
+        let block = EncodedBatch {
+            scripts: false,
+            is_full: false,
+            bytes: bytes.freeze(),
+            count: 1,
+            writes,
+            denyoom: entry.has(Flags::DENYOOM),
+            needs_estimate: entry.needs_estimate(piece.command.get(0)),
+            by: self.by,
+            term_max: ANY_TERM,
+            keyed: !entry.is_everywhere(),
+            arranges: None,
+            keys: SmallVec::new(),
+        };
+        RoutedBatch {
+            partition: Arc::clone(self.dispatcher.partition(piece.partition)),
+            block,
+            // SCAN continues at the partition's current leader, since clients do not expect a redirection.
+            port: if entry.is_scan() { PortKind::Client } else { port_of(entry, self.session.port) },
+            whole: true,
+        }
+    }
+}

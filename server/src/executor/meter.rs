@@ -1,0 +1,118 @@
+//! Command statistics of one connection. A run of equal commands is counted together: the clock is read, and the
+//! counters that connections share are updated, only when the command changes.
+
+use larder_engine::exec::run::RunOutcome;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_telemetry::Stats;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+pub(super) struct Meter {
+    stats: Arc<Stats>,
+    run: Option<usize>,
+    calls: u64,
+    /// Lookups and changes that were not reported yet.
+    ran: RunOutcome,
+    /// Reads the boot time.
+    clock: fn() -> u64,
+    started_ns: u64,
+    /// The time, if it was read just before the next command.
+    now_ns: Option<u64>,
+    /// Nanoseconds that were not reported yet, since they are less than a microsecond.
+    rest_ns: u64,
+}
+
+impl Meter {
+    pub fn new(stats: Arc<Stats>, clock: fn() -> u64) -> Self {
+        Self { stats, run: None, calls: 0, ran: RunOutcome::default(), clock, started_ns: 0, now_ns: None, rest_ns: 0 }
+    }
+
+    /// Supplies the current time, which saves the next command a clock read.
+    pub fn set_time(&mut self, boot_ns: u64) {
+        self.now_ns = Some(boot_ns).filter(|_| self.run.is_none());
+    }
+
+    /// Counts a command that begins.
+    pub fn begin(&mut self, entry: &CommandEntry) {
+        if self.run != Some(entry.index) {
+            let now_ns = self.now_ns.take().unwrap_or_else(self.clock);
+            self.finish_run(now_ns);
+            self.run = Some(entry.index);
+            self.started_ns = now_ns;
+        }
+        self.calls += 1;
+    }
+
+    /// Uncounts the last command, which will be retried.
+    pub fn take_back(&mut self) {
+        self.calls = self.calls.saturating_sub(1);
+    }
+
+    /// Adds the lookups and changes of the command that began last.
+    pub fn add(&mut self, ran: RunOutcome) {
+        self.ran += ran;
+    }
+
+    /// Reports the lookups and changes.
+    pub fn publish(&mut self) {
+        std::mem::take(&mut self.ran).count_into(&self.stats);
+    }
+
+    /// Corrects the time of a call that another task or node executed.
+    pub fn took(&self, index: usize, us: u64) {
+        let counters = self.stats.command(index);
+        counters.microseconds.fetch_add(us, Relaxed);
+        counters.times.correct(us * 1000);
+    }
+
+    /// Counts an error if `reply`, the encoded reply to the command at `index`, is one. Errors are rare enough to be
+    /// counted one by one.
+    pub fn answered(&self, index: usize, reply: &[u8]) {
+        answered(&self.stats, index, reply);
+    }
+
+    /// Counts a command that a gate refused.
+    pub fn reject(&self, entry: &CommandEntry) {
+        self.stats.command(entry.index).rejected_calls.fetch_add(1, Relaxed);
+    }
+
+    /// Counts an error reply by its first word.
+    pub fn error(&self, text: &[u8]) {
+        error(&self.stats, text);
+    }
+
+    /// Reports the counts, at the end of a batch or before a wait: waiting is not work.
+    pub fn stop(&mut self) {
+        self.now_ns = None;
+        if self.run.is_some() {
+            self.finish_run((self.clock)());
+            self.run = None;
+        }
+        self.publish();
+    }
+
+    fn finish_run(&mut self, now_ns: u64) {
+        let Some(index) = self.run else { return };
+        let counters = self.stats.command(index);
+        let took_ns = now_ns.saturating_sub(self.started_ns);
+        counters.times.add(took_ns / self.calls.max(1), self.calls);
+        self.rest_ns += took_ns;
+        counters.calls.fetch_add(self.calls, Relaxed);
+        counters.microseconds.fetch_add(self.rest_ns / 1000, Relaxed);
+        self.rest_ns %= 1000;
+        self.stats.commands_processed.fetch_add(self.calls, Relaxed);
+        self.calls = 0;
+    }
+}
+
+/// See [`Meter::answered`].
+pub(super) fn answered(stats: &Stats, index: usize, reply: &[u8]) {
+    if let [b'-', text @ ..] = reply {
+        stats.command(index).failed_calls.fetch_add(1, Relaxed);
+        error(stats, text);
+    }
+}
+
+fn error(stats: &Stats, text: &[u8]) {
+    stats.error(&String::from_utf8_lossy(text.split(|byte| *byte == b' ').next().unwrap_or_default()));
+}

@@ -1,0 +1,527 @@
+//! The client executor: runs the commands of one connection. It holds the session, the transaction, and the commands of
+//! the batch that are not answered yet, and is owned by the connection's task.
+//!
+//! ```text
+//!  batch -> for each command: lookup -> gates -> - keyed: run under the partition's lock, reply at once
+//!                                                - keyed: join the sub-batch of its partition
+//!                                                - connection: its handler
+//!                                                - several partitions, EXEC, WATCH: sub-batches first
+//!           at the end: sub-batches -> dispatch: run here, propose, or forward; retry where refused
+//!                                   -> replies spliced into their places
+//! ```
+//!
+//! A *sub-batch* is the commands of one batch for one partition; it is applied atomically. Replies that are ready go
+//! straight into the output. Once a batch has a sub-batch, the output also has placeholders for the replies that are
+//! still to come.
+
+mod all_partitions;
+mod barrier;
+mod blocking;
+mod busy;
+mod connection;
+mod fanout;
+mod gates;
+mod keyed;
+mod meter;
+mod migrate;
+mod monitored;
+mod mset;
+mod observed;
+mod outstanding;
+mod pause;
+mod pending;
+mod permissions;
+mod pipeline_limit;
+mod pipelined_exec;
+mod prefetch;
+mod replica_reads;
+mod replies;
+mod scan_cursor;
+mod target;
+mod transaction;
+mod wait;
+mod watching;
+
+use crate::dispatch::arguments::Commands;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::watch::Watch;
+use crate::dispatch::{ClockReading, Dispatcher, splitmix};
+use blocking::Parked;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use gates::{Candidate, GateState, Keys};
+use keyed::Cursor;
+use larder_base::limits;
+use larder_base::planted::{Bug, planted};
+use larder_commands::scripting::eval::unknown_digest;
+use larder_engine::client::session::{PortKind, Session};
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::scripting::propagation;
+use larder_engine::spec::Prepares;
+use larder_engine::spec::blocking::{Blocking, WaitFor};
+use larder_engine::spec::lookup::{CommandEntry, Lookup, Unknown};
+use larder_engine::tracking::OwnChanges;
+use larder_engine::{Control, Handler, acl};
+use larder_keyspace::Scope;
+use larder_protocol::{Args, CommandBatch, ReplyBuffer};
+use larder_telemetry::WarningLimiter;
+use meter::Meter;
+use observed::Logging;
+use outstanding::Outstanding;
+use parking_lot::Mutex;
+use prefetch::Prefetcher;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use transaction::Transaction;
+use wait::WrittenPartitions;
+
+/// The command executor of one connection. Only the connection's own task uses it.
+pub struct ClientExecutor {
+    dispatcher: Arc<Dispatcher>,
+    session: Session,
+    lookup: &'static Lookup,
+    /// Set between MULTI and EXEC.
+    transaction: Option<Box<Transaction>>,
+    /// The keys that WATCH named.
+    watch: Option<Box<Watch>>,
+    /// A blocking command that waits, or the end of CLIENT PAUSE.
+    parked: Option<Parked>,
+    /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
+    parked_slow: Option<Box<(Commands, u64)>>,
+    seen: NodeView,
+    ahead: Prefetcher,
+    tried: RetryState,
+    outstanding: Outstanding,
+    logging: Logging,
+    meter: Meter,
+    last: Option<&'static CommandEntry>,
+    /// Keys this client wrote, for CLIENT TRACKING invalidations.
+    own_changes: OwnChanges,
+    /// Partitions that it has written to, for WAIT.
+    written: WrittenPartitions,
+    /// Whether memory was full when its last script came.
+    is_full: bool,
+    rng: Rng,
+    /// See [`Context::by`](larder_engine::Context::by).
+    by: u64,
+    closing: bool,
+}
+
+/// The node's state as of the start of the batch, or of the end of the last wait.
+struct NodeView {
+    moment: ClockReading,
+    /// Whether keys are merged. A command must be sent with the value that the gates used for it, even if that is
+    /// outdated: it is then refused and rerouted. With a newer value it would look for its keys in the wrong
+    /// partitions.
+    together: bool,
+    /// Whether keyspace notifications are stored in a stream, which requires merged keys. Read at the start of the
+    /// batch.
+    stores_events: bool,
+    /// Whether a script may be busy.
+    scripts_run: bool,
+}
+
+/// Results of the steps taken before retrying a command, by its position in the batch.
+#[derive(Default)]
+struct RetryState {
+    /// The command whose keys could not be merged, and the reason.
+    merge_failure: Option<(usize, Rejection)>,
+    /// The command whose script was requested from the other nodes.
+    sought: Option<usize>,
+    /// The command for which the busy-script check ran, and its result.
+    busy: Option<(usize, bool)>,
+}
+
+/// The connection's RNG.
+struct Rng(u64);
+
+impl Rng {
+    #[inline]
+    fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        splitmix(self.0)
+    }
+}
+
+/// How a batch continues after a command.
+enum Next<'a> {
+    /// With the next command.
+    Done,
+    /// With this command, once everything before it is answered.
+    Barrier(Candidate<'a>),
+    /// With the next command, once this reply has arrived.
+    Reply(BoxFuture<'static, Bytes>),
+    /// With the same command, once the keys are merged or the merge has failed.
+    MergeKeys,
+    /// With the same command, once the other nodes were asked for the script that it names.
+    FetchScript,
+    /// With the same command, once it is known whether a script is busy.
+    BusyChecked,
+    /// With the same command, once CLIENT PAUSE is over for writes, or for all commands.
+    Paused { writes: bool },
+}
+
+impl ClientExecutor {
+    pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
+        let rng = Rng(dispatcher.next_seed());
+        let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
+        let seen = NodeView { moment: dispatcher.moment(), together: false, stores_events: false, scripts_run: false };
+        let by = u64::from(dispatcher.routes.topology().me.0) << 40 | session.client.id;
+        Self {
+            dispatcher,
+            session,
+            lookup: Lookup::global(),
+            transaction: None,
+            watch: None,
+            parked: None,
+            parked_slow: None,
+            seen,
+            ahead: Prefetcher::default(),
+            tried: RetryState::default(),
+            outstanding: Outstanding::default(),
+            logging: Logging::default(),
+            meter,
+            last: None,
+            own_changes: OwnChanges::default(),
+            written: WrittenPartitions::default(),
+            is_full: false,
+            rng,
+            by,
+            closing: false,
+        }
+    }
+
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// Authenticates the client as the user that its certificate names, if there is one.
+    pub fn take_certificate(&mut self, name: Option<Vec<u8>>) {
+        let client = &self.session.client;
+        if let Some(user) = name.and_then(|name| acl::certified(&*self.dispatcher.node, name, client)) {
+            self.session.log_in(user);
+        }
+    }
+
+    /// Whether a command waits; then [`ClientExecutor::finish_wait`] is next.
+    pub fn is_parked(&self) -> bool {
+        self.parked.is_some()
+    }
+
+    /// Whether to close the connection once the output is sent.
+    pub fn is_closing(&self) -> bool {
+        self.closing
+    }
+
+    /// Runs the commands of `batch` from position `from` on and appends their replies to `out`, in order.
+    ///
+    /// Returns the position to continue from. That is before the end of the batch if the output has grown long, the
+    /// connection closes, or a command has to wait; in that last case [`ClientExecutor::finish_wait`] is next.
+    ///
+    /// Call it right after the bytes of the batch were read: the leases for its reads are checked against the clock as
+    /// read here.
+    pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
+        if !planted(Bug::LeaseByCachedClock) {
+            self.seen.moment = self.dispatcher.moment();
+        }
+        self.meter.set_time(self.seen.moment.boot_ns);
+        self.seen.together = self.dispatcher.routes.is_merged();
+        self.seen.stores_events = self.dispatcher.stores_notifications(self.seen.moment);
+        self.session.databases = self.dispatcher.node.settings().live().databases();
+        self.tried = RetryState::default();
+        let clients = self.dispatcher.node.clients();
+        self.seen.scripts_run = clients.scripts.running.may_be_busy();
+        self.logging = Logging::wanted(clients, input.len());
+        if clients.access.version() != self.session.users_version {
+            self.renew_user();
+        }
+        self.ahead.clear();
+        let mut rest = Cursor { input, batch, at: from };
+        while rest.at < batch.len()
+            && !self.closing
+            && self.parked.is_none()
+            && out.len() < limits::OUTPUT_BATCH_BYTES_MAX
+        {
+            self.prefetch_if_needed(&rest);
+            if !self.outstanding.deferred.is_empty() && !self.next_joins_deferred(&rest) {
+                Box::pin(self.flush(out)).await;
+            }
+            let mark = out.len();
+            match self.run(&mut rest, out) {
+                Next::Done => {
+                    if !self.outstanding.deferred.is_empty() {
+                        let reply = Bytes::copy_from_slice(&out.as_slice()[mark..]);
+                        self.outstanding.deferred.push(Mutex::new(Box::pin(std::future::ready(reply))));
+                        out.truncate(mark);
+                    }
+                    self.end_command(mark, out);
+                    if self.outstanding.pending.holes.len() >= self.outstanding.pipeline_limit.commands() {
+                        Box::pin(self.flush(out)).await;
+                    }
+                }
+                Next::Barrier(candidate) => Box::pin(self.barrier(candidate, out)).await,
+                Next::MergeKeys => {
+                    rest.at -= 1;
+                    Box::pin(self.flush(out)).await;
+                    let joined = Box::pin(self.dispatcher.merge_keys()).await;
+                    if joined.is_err() {
+                        self.dispatcher.suspend_notification_stream(self.seen.moment);
+                    }
+                    self.tried.merge_failure = joined.err().map(|rejection| (rest.at, rejection));
+                    self.resume();
+                }
+                Next::FetchScript => {
+                    rest.at -= 1;
+                    Box::pin(self.flush(out)).await;
+                    let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
+                    Box::pin(propagation::find(&self.dispatcher.node, digest)).await;
+                    self.tried.sought = Some(rest.at);
+                    self.resume();
+                }
+                Next::BusyChecked => {
+                    rest.at -= 1;
+                    Box::pin(self.flush(out)).await;
+                    self.tried.busy = Some((rest.at, Box::pin(self.is_script_busy()).await));
+                    self.resume();
+                }
+                Next::Paused { writes } => {
+                    rest.at -= 1;
+                    // Answer everything before it first.
+                    Box::pin(self.flush(out)).await;
+                    self.park_paused(writes);
+                }
+                Next::Reply(reply) if self.may_defer_reply() => self.outstanding.deferred.push(Mutex::new(reply)),
+                Next::Reply(reply) => Box::pin(self.late_reply(mark, reply, out)).await,
+            }
+        }
+        if !self.outstanding.is_empty() {
+            Box::pin(self.flush(out)).await;
+        }
+        let commands = rest.at - from;
+        if commands > 1 {
+            self.ahead.learn(input.len() * commands / batch.len() + out.len(), commands);
+        }
+        self.end_batch(commands);
+        rest.at
+    }
+
+    fn end_batch(&mut self, commands: usize) {
+        self.meter.stop();
+        let client = &self.session.client;
+        client.commands.fetch_add(commands as u64, Ordering::Relaxed);
+        client.last_active_boot_ms.store(self.seen.moment.boot_ms(), Ordering::Relaxed);
+    }
+
+    /// Runs the next command as far as possible without waiting, and those after it that may run under the same lock
+    /// hold.
+    fn run<'a>(&mut self, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
+        let args = rest.batch.args(rest.input, rest.at);
+        let prefetched = self.ahead.of(rest.at);
+        rest.at += 1;
+        if out.version() != self.session.version {
+            out.set_version(self.session.version);
+        }
+        let found = prefetched.map_or_else(|| self.lookup.find(args), |prefetched| Ok(prefetched.entry));
+        let entry = match found {
+            Ok(entry) => entry,
+            Err(Unknown::Command) if is_http(args) => {
+                // Redis closes these connections, too: a web page can make a browser send commands in the body of a
+                // request.
+                static HTTP: WarningLimiter = WarningLimiter::new();
+                if let Some(silent) = HTTP.may_repeat() {
+                    tracing::warn!(client = self.session.client.id, address = %self.session.client.address, silent,
+                        "closing a connection that speaks HTTP: either a cross-protocol attack, or a health check \
+                         that belongs on the HTTP port");
+                }
+                self.closing = true;
+                return Next::Done;
+            }
+            Err(unknown) => {
+                let rejection = match unknown {
+                    Unknown::Command => Rejection::UnknownCommand,
+                    Unknown::Subcommand(container) => Rejection::UnknownSubcommand(container),
+                };
+                self.refuse(&rejection, args, out);
+                return Next::Done;
+            }
+        };
+        let mut candidate = Candidate {
+            entry,
+            args,
+            key: prefetched.and_then(|prefetched| prefetched.key),
+            keys: Keys::None,
+            needs_several: false,
+            is_full: false,
+        };
+        let merge_failure =
+            self.tried.merge_failure.take_if(|(at, _)| *at == rest.at - 1).map(|(_, rejection)| rejection);
+        let may_merge = self.session.port == PortKind::Client && !self.seen.together && merge_failure.is_none();
+        let mut admitted = gates::admit(&self.gate_state(may_merge), &mut candidate);
+        if self.seen.scripts_run && admitted.is_ok() && self.yields_to_scripts(&candidate) {
+            match self.tried.busy.filter(|(at, _)| *at == rest.at - 1) {
+                None => return Next::BusyChecked,
+                Some((_, true)) => admitted = Err(Rejection::Busy),
+                Some((_, false)) => {}
+            }
+        }
+        if let Err(mut rejection) = admitted {
+            if rejection == Rejection::CrossSlot {
+                if may_merge {
+                    return Next::MergeKeys;
+                }
+                if self.session.port == PortKind::Client {
+                    self.note_several_slots(entry, std::iter::once((entry, args)));
+                }
+                rejection = merge_failure.unwrap_or(rejection);
+            }
+            self.meter.reject(entry);
+            if rejection == Rejection::TooManyClients {
+                self.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
+                self.closing = true;
+            }
+            if entry.controls(Control::Exec) {
+                self.end_transaction();
+                self.write_error(&Rejection::ExecRefused(Box::new(rejection)), args, out);
+            } else {
+                self.refuse(&rejection, args, out);
+            }
+            return Next::Done;
+        }
+        if entry.spec.runs_scripts {
+            self.is_full = candidate.is_full;
+            if self.transaction.is_some() && self.lacks_script(entry, args, rest.at - 1) {
+                return Next::FetchScript;
+            }
+        }
+        if self.session.readonly && entry.spec.runs_scripts {
+            candidate.entry = self.script_at_replica(&candidate);
+        }
+        let entry = candidate.entry;
+        if self.is_paused(entry, args) {
+            return Next::Paused { writes: self.writes(entry, args) };
+        }
+        self.note(entry);
+        if self.logging.each {
+            self.note_large(entry, args);
+        }
+        if self.transaction.is_some() && !runs_inside_multi(entry) {
+            self.queue(&candidate, out);
+            return Next::Done;
+        }
+        if candidate.needs_several {
+            self.note_several_slots(entry, std::iter::once((entry, args)));
+        }
+        if self.session.tracked.is_some() {
+            self.track(entry, args);
+        }
+        self.meter.begin(entry);
+        match (&entry.spec.handler, candidate.keys) {
+            _ if entry.blocking.is_some_and(|blocking| waits(blocking, args)) => Next::Barrier(candidate),
+            (Handler::Read(run) | Handler::ReadFanout(run, _), Keys::OnePartition(slot)) => {
+                self.keyed(&candidate, slot, (*run, false), rest, out)
+            }
+            (Handler::Write(run) | Handler::WriteFanout(run, _), Keys::OnePartition(slot)) => {
+                self.keyed(&candidate, slot, (*run, true), rest, out)
+            }
+            (Handler::WriteFanout(..), Keys::SeveralPartitions)
+                if entry.spec.stores_pairs
+                    && self.outstanding.pending.is_empty()
+                    && self.mset_locally(&candidate, out) =>
+            {
+                self.show(entry, args);
+                Next::Done
+            }
+            (Handler::Control(Control::Multi), _) if self.transaction.is_none() => {
+                let begun = self.dispatcher.stats.timing.begin(false);
+                self.begin_transaction();
+                out.ok();
+                self.log_command(begun, entry, args, 0);
+                self.show(entry, args);
+                Next::Done
+            }
+            // An EXEC without other commands around it is sent on its own.
+            (Handler::Control(Control::Exec), _)
+                if (rest.at < rest.batch.len() || !self.outstanding.pending.is_empty()) && self.exec_pipelined(out) =>
+            {
+                Next::Done
+            }
+            (Handler::Connection(handler), _)
+                if self.outstanding.pending.is_empty()
+                    || entry.spec.prepares == Prepares::Database
+                    || entry.name == "ping" =>
+            {
+                self.connection(entry, *handler, args, out)
+            }
+            _ => Next::Barrier(candidate),
+        }
+    }
+
+    fn gate_state(&self, may_merge: bool) -> GateState<'_> {
+        GateState {
+            dispatcher: &self.dispatcher,
+            session: &self.session,
+            transaction: self.transaction.as_deref(),
+            watched: self.watch.as_ref().map(|watch| watch.slot),
+            together: self.seen.together && self.session.port == PortKind::Client,
+            may_merge,
+            stores_events: self.seen.stores_events,
+        }
+    }
+
+    /// Whether the script of the command at position `at` is unknown here and has not been requested from other nodes
+    /// yet.
+    fn lacks_script(&self, entry: &CommandEntry, args: Args<'_>, at: usize) -> bool {
+        entry.spec.runs_scripts
+            && self.tried.sought != Some(at)
+            && unknown_digest(&self.dispatcher.node.clients().scripts, entry.spec, args).is_some()
+    }
+
+    fn options(&self) -> CommandOptions {
+        let Session { version, no_touch, database, databases, .. } = self.session;
+        let scope = if self.seen.together { Scope::All } else { Scope::Own };
+        let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
+        CommandOptions { version, no_touch, database, databases, scope, full: self.is_full, user }
+    }
+
+    /// Refreshes the clocks, against which leases are checked, and the merge state after a wait. No command may be
+    /// pending.
+    fn resume(&mut self) {
+        self.read_clocks();
+        self.seen.together = self.dispatcher.routes.is_merged();
+    }
+
+    fn read_clocks(&mut self) {
+        self.seen.moment = self.dispatcher.moment();
+        self.meter.set_time(self.seen.moment.boot_ns);
+    }
+
+    /// For CLIENT LIST: the name of the last command.
+    fn note(&mut self, entry: &'static CommandEntry) {
+        if !self.last.is_some_and(|last| std::ptr::eq(last, entry)) {
+            self.last = Some(entry);
+            self.session.client.labels.lock().last_command = entry.name;
+        }
+    }
+}
+
+impl Drop for ClientExecutor {
+    fn drop(&mut self) {
+        self.end_transaction();
+    }
+}
+
+/// Whether a command is the beginning of an HTTP request, or its `Host` header.
+fn is_http(args: Args<'_>) -> bool {
+    args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
+}
+
+/// Whether a blocking command would wait if there is nothing for it. With wrong arguments it runs at once and answers
+/// the error.
+fn waits(blocking: &Blocking, args: Args<'_>) -> bool {
+    matches!((blocking.timeout)(args), Ok(WaitFor::Ever | WaitFor::Ms(_)))
+}
+
+/// Whether a command runs at once between MULTI and EXEC, instead of being queued.
+fn runs_inside_multi(entry: &CommandEntry) -> bool {
+    entry.spec.runs_in_multi
+}

@@ -1,0 +1,67 @@
+//! MONITOR output for this connection: each executed command once, in the order in which the client sent them, and
+//! after a script the commands that it called.
+
+use super::ClientExecutor;
+use super::pending::ReplyPlaceholder;
+use crate::dispatch::busy::is_busy_reply;
+use crate::dispatch::route::Delivery;
+use bytes::Bytes;
+use larder_engine::client::monitors;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_protocol::Args;
+
+/// A command that is shown when the pending commands of its batch are answered.
+pub(super) struct PendingMonitorLine {
+    command: Bytes,
+    /// The position of its reply among the pending ones; `None` if it has run.
+    hole: Option<usize>,
+}
+
+impl ClientExecutor {
+    fn describe(&self, entry: &CommandEntry, args: Args<'_>) -> Option<Bytes> {
+        monitors::describe(self.session.client.address, self.session.database, entry, args)
+    }
+
+    /// Shows a command that has run.
+    #[inline]
+    pub(super) fn show(&mut self, entry: &CommandEntry, args: Args<'_>) {
+        if self.logging.monitored {
+            self.show_all(self.describe(entry, args));
+        }
+    }
+
+    /// Shows commands that have run, behind those that are pending.
+    #[cold]
+    pub(super) fn show_all(&mut self, commands: impl IntoIterator<Item = Bytes>) {
+        let node = &self.dispatcher.node;
+        for command in commands {
+            match self.outstanding.unshown.is_empty() {
+                true => node.clients().monitors.show(&**node, &command),
+                false => self.outstanding.unshown.push(PendingMonitorLine { command, hole: None }),
+            }
+        }
+    }
+
+    /// Shows the command that became pending last, once it has run.
+    #[cold]
+    pub(super) fn show_later(&mut self, entry: &CommandEntry, args: Args<'_>) {
+        let (command, hole) = (self.describe(entry, args), self.outstanding.pending.holes.len().checked_sub(1));
+        self.outstanding.unshown.extend(command.map(|command| PendingMonitorLine { command, hole }));
+    }
+
+    /// Shows the commands that were waiting for these outcomes.
+    #[cold]
+    pub(super) fn show_settled(&mut self, holes: &[ReplyPlaceholder], settled: &[Delivery]) {
+        for PendingMonitorLine { command, hole } in std::mem::take(&mut self.outstanding.unshown) {
+            let Some(hole) = hole.map(|hole| &holes[hole]) else {
+                self.show_all([command]);
+                continue;
+            };
+            if let Delivery::Applied(replies) = &settled[hole.sub_batch]
+                && !is_busy_reply(replies.get(hole.index))
+            {
+                self.show_all([command].into_iter().chain(replies.calls_of(hole.index).cloned()));
+            }
+        }
+    }
+}

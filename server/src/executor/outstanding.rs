@@ -1,0 +1,192 @@
+//! The outstanding replies of a batch, which complete after those of later commands.
+
+use super::keyed::Cursor;
+use super::monitored::PendingMonitorLine;
+use super::pending::{Pending, Piece, ReplyPart, ReplyPlaceholder, splice};
+use super::pipeline_limit::PipelineLimit;
+use super::pipelined_exec::{deliver_pieces, is_divisible};
+use super::replica_reads::redirection;
+use super::{ClientExecutor, meter};
+use crate::dispatch::Dispatcher;
+use crate::dispatch::busy::is_busy_reply;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use larder_engine::client::session::PortKind;
+use larder_engine::node::Flow;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_protocol::{Args, ReplyBuffer};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// Maximum number of deferred replies at a time.
+const DEFERRED_MAX: usize = 1024;
+
+/// The commands of a batch that are not answered yet.
+#[derive(Default)]
+pub(super) struct Outstanding {
+    /// Commands on data, in sub-batches.
+    pub pending: Pending,
+    /// Deferred replies of consecutive commands with the same name. Later output waits for them. As for
+    /// [`Parked`](super::blocking::Parked), the mutexes are never contended.
+    pub deferred: Vec<Mutex<BoxFuture<'static, Bytes>>>,
+    /// Commands for MONITOR, from the first pending one on.
+    pub unshown: Vec<PendingMonitorLine>,
+    /// The pipeline limit.
+    pub pipeline_limit: PipelineLimit,
+}
+
+impl Outstanding {
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.deferred.is_empty()
+    }
+}
+
+impl ClientExecutor {
+    /// Whether this command's reply may be deferred, so that the next command can start.
+    pub(super) fn may_defer_reply(&self) -> bool {
+        self.last.is_some_and(|last| last.spec.has_deferred_reply) && self.session.reply_mode.is_on()
+    }
+
+    /// Whether the next command has the same name as those with deferred replies, and may join them.
+    pub(super) fn next_joins_deferred(&self, rest: &Cursor<'_>) -> bool {
+        let args = rest.batch.args(rest.input, rest.at);
+        let is_same = |last: &CommandEntry| {
+            last.spec.arity.allows(args.len())
+                && args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(last.name.as_bytes()))
+        };
+        self.outstanding.deferred.len() < DEFERRED_MAX && self.last.is_some_and(is_same)
+    }
+
+    pub(super) async fn late_reply(&mut self, mark: usize, reply: BoxFuture<'static, Bytes>, out: &mut ReplyBuffer) {
+        self.finish(Flow::Wait(reply), out).await;
+        self.answered_late(mark, out);
+        self.end_command(mark, out);
+        self.resume();
+    }
+
+    /// Waits for the deferred replies. Then sends the sub-batches, waits for their outcomes, and fills in the reply
+    /// placeholders.
+    pub(super) async fn flush(&mut self, out: &mut ReplyBuffer) {
+        if !self.outstanding.deferred.is_empty() {
+            self.meter.stop();
+            for reply in std::mem::take(&mut self.outstanding.deferred) {
+                out.raw(&reply.into_inner().await);
+            }
+            self.resume();
+        }
+        if self.outstanding.pending.is_empty() {
+            return;
+        }
+        self.meter.stop();
+        let Pending { mut sub_batches, mut holes } = std::mem::take(&mut self.outstanding.pending);
+        let pieces: SmallVec<[Vec<Piece>; 4]> =
+            sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let (port, readonly, by) = (self.session.port, self.session.readonly, self.by);
+        let routed_batches: Vec<RoutedBatch> = sub_batches
+            .into_iter()
+            .zip(&pieces)
+            .map(|(sub_batch, pieces)| {
+                let partition = Arc::clone(dispatcher.partition(sub_batch.partition));
+                let block = sub_batch.into_block(by);
+                // After READONLY, reads are forwarded to the leader instead of being redirected.
+                let port = if readonly && !block.writes { PortKind::Client } else { port };
+                RoutedBatch { partition, block, port, whole: !pieces.is_empty() }
+            })
+            .collect();
+        let writes = routed_batches.iter().any(|routed| routed.block.writes);
+        let is_held = || routed_batches.iter().any(|routed| dispatcher.is_held_by_pause(&routed.block));
+        let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
+        if let Some((_, true)) = in_flight {
+            self.read_clocks();
+        }
+        let mut settled = dispatcher.deliver_independent(&routed_batches, self.seen.moment).await;
+        for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
+            if is_divisible(&settled[sub_batch]) {
+                let refused = (sub_batch, &routed_batches[sub_batch]);
+                deliver_pieces(&dispatcher, refused, pieces, &mut holes, &mut settled).await;
+            }
+        }
+        for (sub_batch, (routed, settled)) in routed_batches.iter().zip(&settled).enumerate() {
+            if let Delivery::Applied(replies) = settled
+                && (replies.slow.is_some() || replies.bytes.len() >= self.logging.large_from[1])
+            {
+                let hole = |at: usize| holes.iter().find(|hole| hole.sub_batch == sub_batch && hole.index == at);
+                self.log_batch_commands(&routed.block, replies, hole);
+            }
+        }
+        if !self.outstanding.unshown.is_empty() {
+            self.show_settled(&holes, &settled);
+        }
+        let reply_bytes = settled.iter().map(|settled| match settled {
+            Delivery::Applied(replies) => replies.bytes.len(),
+            Delivery::Dirty | Delivery::Failed(_) => 0,
+        });
+        let reply_bytes = reply_bytes.sum();
+        self.outstanding.pipeline_limit.learn(holes.len(), reply_bytes);
+        let is_replica_reader = readonly && port == PortKind::Cluster;
+        let mut put = move |dispatcher: &Dispatcher, out: &mut ReplyBuffer| {
+            // If the replies go behind the output as they are, they need not be copied.
+            let is_last =
+                |hole: &ReplyPlaceholder| hole.at == out.len() && hole.part == ReplyPart::Alone { silent: false };
+            if let [Delivery::Applied(replies)] = &mut settled[..]
+                && holes.iter().all(is_last)
+                && !is_replica_reader
+            {
+                for hole in &holes {
+                    meter::answered(&dispatcher.stats, usize::from(hole.command), replies.get(hole.index));
+                }
+                return out.raw_owned(std::mem::take(&mut replies.bytes));
+            }
+            splice(out, &holes, |hole, out| {
+                let mark = out.len();
+                write(dispatcher, hole, &settled[hole.sub_batch], out);
+                if is_replica_reader
+                    && let Some(moved) =
+                        redirection(dispatcher, hole.command.into(), hole.slot, &out.as_slice()[mark..])
+                {
+                    out.truncate(mark);
+                    moved.write(Args::new(&[], &[]), out);
+                }
+                meter::answered(&dispatcher.stats, usize::from(hole.command), &out.as_slice()[mark..]);
+            });
+        };
+        let writer = Arc::clone(&dispatcher);
+        dispatcher.write_off_core(reply_bytes, out, move |out| put(&writer, out)).await;
+        self.resume();
+    }
+}
+
+/// Writes the reply to one command, or its part of the reply to EXEC.
+fn write(dispatcher: &Dispatcher, hole: &ReplyPlaceholder, settled: &Delivery, out: &mut ReplyBuffer) {
+    let rejection = match settled {
+        Delivery::Applied(replies)
+            if !matches!(hole.part, ReplyPart::Alone { .. }) && is_busy_reply(replies.get(hole.index)) =>
+        {
+            Rejection::ExecRefused(Box::new(Rejection::Busy))
+        }
+        Delivery::Applied(replies) => {
+            if let ReplyPart::First(length) = hole.part {
+                out.array_header(length);
+            }
+            return out.raw(replies.get(hole.index));
+        }
+        Delivery::Dirty => return out.null_array(),
+        Delivery::Failed(failure) => {
+            let rejection = dispatcher.rejection(*failure, hole.slot);
+            match (hole.part, failure) {
+                (ReplyPart::First(_), Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread) => {
+                    Rejection::ExecRefused(Box::new(rejection))
+                }
+                _ => rejection,
+            }
+        }
+    };
+    // For a transaction, the first part has already written the error.
+    if hole.part != ReplyPart::Next {
+        rejection.write(Args::new(&[], &[]), out);
+    }
+}

@@ -1,0 +1,198 @@
+//! The commands of a batch that could not be answered at once: a sub-batch per partition, and placeholders for their
+//! replies in the output.
+
+use crate::dispatch::run::EncodedBatch;
+use bytes::BytesMut;
+use larder_base::ids::PartitionId;
+use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::ANY_TERM;
+use smallvec::SmallVec;
+
+/// The sub-batch of one partition, while it is being built.
+#[derive(Debug)]
+pub(super) struct PendingSubBatch {
+    pub partition: PartitionId,
+    bytes: BytesMut,
+    count: u32,
+    writes: bool,
+    denyoom: bool,
+    scripts: bool,
+    needs_estimate: bool,
+    /// If there are transactions among its commands: its pieces.
+    pub pieces: Vec<Piece>,
+}
+
+/// A segment of a sub-batch: one transaction, or a run of independent commands.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Piece {
+    /// The number of its first command in the sub-batch, and where that begins.
+    pub index: usize,
+    pub byte: usize,
+    /// Whether it is a transaction.
+    pub whole: bool,
+}
+
+/// Whether a reply stands alone or is part of the reply to EXEC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplyPart {
+    /// A reply of its own. CLIENT REPLY may suppress it.
+    Alone { silent: bool },
+    /// The first element of the reply to EXEC, with the number of elements.
+    First(usize),
+    /// A later element of the reply to EXEC.
+    Next,
+}
+
+impl PendingSubBatch {
+    fn new(partition: PartitionId) -> Self {
+        Self {
+            partition,
+            bytes: BytesMut::new(),
+            count: 0,
+            writes: false,
+            denyoom: false,
+            scripts: false,
+            needs_estimate: false,
+            pieces: Vec::new(),
+        }
+    }
+
+    /// Notes where a transaction begins, and where it has ended.
+    fn divide(&mut self, part: ReplyPart) {
+        let begins =
+            |sub_batch: &Self, whole| Piece { index: sub_batch.count as usize, byte: sub_batch.bytes.len(), whole };
+        match part {
+            ReplyPart::First(_) => {
+                if self.pieces.is_empty() && self.count > 0 {
+                    self.pieces.push(Piece { index: 0, byte: 0, whole: false });
+                }
+                self.pieces.push(begins(self, true));
+            }
+            ReplyPart::Alone { .. } if self.pieces.last().is_some_and(|last| last.whole) => {
+                self.pieces.push(begins(self, false));
+            }
+            ReplyPart::Alone { .. } | ReplyPart::Next => {}
+        }
+    }
+
+    pub fn into_block(self, by: u64) -> EncodedBatch {
+        EncodedBatch {
+            bytes: self.bytes.freeze(),
+            count: self.count,
+            writes: self.writes,
+            denyoom: self.denyoom,
+            scripts: self.scripts,
+            is_full: false,
+            needs_estimate: self.needs_estimate,
+            by,
+            term_max: ANY_TERM,
+            keyed: true,
+            arranges: None,
+            keys: SmallVec::new(),
+        }
+    }
+}
+
+/// A hole: a placeholder in the output for the reply to a command of a sub-batch.
+pub(super) struct ReplyPlaceholder {
+    /// Position in the output: its length when the command came.
+    pub at: usize,
+    /// Index of the sub-batch in [`Pending::sub_batches`].
+    pub sub_batch: usize,
+    /// Index of the command in the sub-batch.
+    pub index: usize,
+    /// The slot of the command's keys.
+    pub slot: Slot,
+    /// The command's number, for counters.
+    pub command: u16,
+    /// Whether the client spelled the command's name in lower case, for SLOWLOG.
+    pub is_lowercase: bool,
+    pub part: ReplyPart,
+}
+
+/// Sub-batches and holes. Both are empty and take no memory while every command is answered at once.
+#[derive(Default)]
+pub(super) struct Pending {
+    pub sub_batches: Vec<PendingSubBatch>,
+    pub holes: Vec<ReplyPlaceholder>,
+}
+
+impl Pending {
+    pub fn is_empty(&self) -> bool {
+        self.sub_batches.is_empty()
+    }
+
+    /// Whether there is a sub-batch for `partition`. Then all later commands for that partition have to join it, to
+    /// keep their order.
+    pub fn has(&self, partition: PartitionId) -> bool {
+        self.sub_batches.iter().any(|sub_batch| sub_batch.partition == partition)
+    }
+
+    /// Appends a command to the sub-batch of its partition and keeps a place for its reply.
+    pub fn push(
+        &mut self,
+        partition: PartitionId,
+        (slot, entry, args): (Slot, &'static CommandEntry, Args<'_>),
+        options: CommandOptions,
+        out: &ReplyBuffer,
+        part: ReplyPart,
+    ) {
+        let position = self.sub_batches.iter().position(|sub_batch| sub_batch.partition == partition);
+        let position = position.unwrap_or_else(|| {
+            self.sub_batches.push(PendingSubBatch::new(partition));
+            self.sub_batches.len() - 1
+        });
+        let sub_batch = &mut self.sub_batches[position];
+        sub_batch.divide(part);
+        match part {
+            ReplyPart::Next => encoded_batch::encode_continued(&mut sub_batch.bytes, entry.spec, options, args),
+            ReplyPart::Alone { .. } | ReplyPart::First(_) => {
+                encoded_batch::encode(&mut sub_batch.bytes, entry.spec, options, args)
+            }
+        }
+        let index = sub_batch.count as usize;
+        sub_batch.count += 1;
+        sub_batch.writes |= entry.is_write();
+        sub_batch.scripts |= entry.spec.runs_scripts;
+        sub_batch.denyoom |= entry.has(Flags::DENYOOM);
+        sub_batch.needs_estimate |= entry.needs_estimate(args);
+        let (command, is_lowercase) = (entry.index as u16, args[0].first().is_some_and(u8::is_ascii_lowercase));
+        self.holes.push(ReplyPlaceholder {
+            at: out.len(),
+            sub_batch: position,
+            index,
+            slot,
+            command,
+            is_lowercase,
+            part,
+        });
+    }
+}
+
+/// Puts replies into their places: `reply` writes the reply for a hole.
+pub(super) fn splice(
+    out: &mut ReplyBuffer,
+    holes: &[ReplyPlaceholder],
+    mut reply: impl FnMut(&ReplyPlaceholder, &mut ReplyBuffer),
+) {
+    let Some(first) = holes.first() else { return };
+    let start = first.at;
+    // The replies behind the first hole have to move. If every command had to wait, there are none.
+    let ready = out.as_slice()[start..].to_vec();
+    out.truncate(start);
+    let mut copied = 0;
+    for hole in holes {
+        let until = hole.at - start;
+        out.raw(&ready[copied..until]);
+        copied = until;
+        let mark = out.len();
+        reply(hole, out);
+        if hole.part == (ReplyPart::Alone { silent: true }) {
+            out.truncate(mark);
+        }
+    }
+    out.raw(&ready[copied..]);
+}

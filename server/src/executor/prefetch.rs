@@ -1,0 +1,135 @@
+//! Looks ahead in a batch: prefetches the memory that its next commands need, before the first of them runs.
+//!
+//! This is group prefetching, as in MemC3 (Fan, Andersen, Kaminsky 2013) and Valkey 8: first the hash table's buckets
+//! for all keys, then the records of the pages that hold the items, then the items. A lookup among a million keys waits
+//! for memory twice, among more keys three times, and twice more if the value is long. The waits of a group overlap.
+
+use super::ClientExecutor;
+use super::keyed::Cursor;
+use larder_engine::Family;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_keyspace::Keyspace;
+use larder_protocol::{CommandBatch, Slot, slot_of};
+
+/// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough
+/// for the memory to be still in its first-level cache when they run.
+const GROUP: usize = 32;
+/// Where EVAL, FCALL and their variants have their first key, if they have any.
+const FIRST_KEY_OF_SCRIPTS: usize = 3;
+
+/// The lookup result and key hashes of a command, computed before it runs.
+#[derive(Clone, Copy)]
+pub(super) struct PrefetchedCommand {
+    pub entry: &'static CommandEntry,
+    /// Slot and hash of its key, if it has exactly one.
+    pub key: Option<(Slot, u64)>,
+    /// Like `key`, but also set for the first key of a script.
+    first_key: Option<(Slot, u64)>,
+}
+
+/// The prefetched commands, from batch position `begin` on.
+#[derive(Default)]
+pub(super) struct Prefetcher {
+    begin: usize,
+    /// `None` for an unknown command.
+    prefetched: Vec<Option<PrefetchedCommand>>,
+    /// Whether values are likely to be stored outside of their items' chunks, judging by the last batch.
+    values_are_long: bool,
+}
+
+/// Mean size of a command with its reply from which values are assumed to be long. Many such values are still inside
+/// their chunks, but a useless prefetch costs little compared with handling that many bytes.
+const LONG_BYTES_MIN: usize = 768;
+
+impl Prefetcher {
+    /// Forgets all commands, at the beginning of a batch.
+    pub fn clear(&mut self) {
+        self.begin = 0;
+        self.prefetched.clear();
+    }
+
+    /// Judges by a finished batch whether values are long.
+    pub fn learn(&mut self, bytes: usize, commands: usize) {
+        self.values_are_long = bytes >= commands * LONG_BYTES_MIN;
+    }
+
+    #[inline]
+    pub fn of(&self, index: usize) -> Option<PrefetchedCommand> {
+        *self.prefetched.get(index.checked_sub(self.begin)?)?
+    }
+}
+
+impl ClientExecutor {
+    /// Prefetches for the group of commands that starts at `rest`, unless that was done already or only one command is
+    /// left.
+    #[inline]
+    pub(super) fn prefetch_if_needed(&mut self, rest: &Cursor<'_>) {
+        if rest.at >= self.ahead.begin + self.ahead.prefetched.len() && rest.batch.len() - rest.at > 1 {
+            self.prefetch_group(rest.input, rest.batch, rest.at);
+        }
+    }
+
+    fn prefetch_group(&mut self, input: &[u8], batch: &CommandBatch, at: usize) {
+        let Prefetcher { begin, prefetched, values_are_long } = &mut self.ahead;
+        *begin = at;
+        prefetched.clear();
+        let routes = &self.dispatcher.routes;
+        // All partitions have the same seed.
+        let Some(seed) = routes.partitions().first().map(|partition| partition.seed()) else { return };
+        prefetched.extend((at..batch.len().min(at + GROUP)).map(|index| {
+            let args = batch.args(input, index);
+            let entry = self.lookup.find(args).ok()?;
+            let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { entry.single_key };
+            let first_key = args.get(first).filter(|_| first != 0).map(|key| (slot_of(key), seed.hash(key)));
+            Some(PrefetchedCommand { entry, key: first_key.filter(|_| entry.single_key != 0), first_key })
+        }));
+        let (boot_ns, together) = (self.seen.moment.boot_ns, self.seen.together);
+        let keyed = |ask: fn(&Keyspace, Slot, u64)| {
+            let mut last = None;
+            for (slot, hash) in prefetched.iter().flatten().filter_map(|prefetched| prefetched.first_key) {
+                let partition = routes.partition_for(slot, together);
+                // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys
+                // that another node answers for are left out.
+                if last.replace(hash) != Some(hash) && partition.may_answer_alone(boot_ns) {
+                    partition.prefetch(|keyspace| ask(keyspace, slot, hash));
+                }
+            }
+        };
+        keyed(Keyspace::prefetch_bucket);
+        keyed(Keyspace::prefetch_page);
+        keyed(Keyspace::prefetch_item);
+        if *values_are_long {
+            keyed(Keyspace::prefetch_overflow);
+            keyed(Keyspace::prefetch_value);
+        }
+        self.prefetch_collection_members(input, batch);
+    }
+
+    /// Several commands in a row on one key are likely to work on members of one collection: prefetches those members.
+    fn prefetch_collection_members(&self, input: &[u8], batch: &CommandBatch) {
+        let Prefetcher { begin, prefetched, .. } = &self.ahead;
+        let key = |prefetched: &Option<PrefetchedCommand>| prefetched.and_then(|prefetched| prefetched.key);
+        let mut end = *begin;
+        for row in prefetched.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {
+            let places = end..end + row.len();
+            end = places.end;
+            let (Some(PrefetchedCommand { entry, key: Some((slot, hash)), .. }), 2..) = (row[0], row.len()) else {
+                continue;
+            };
+            let Some(member_at) = member_position(entry) else { continue };
+            let partition = self.dispatcher.routes.partition_for(slot, self.seen.together);
+            if partition.may_answer_alone(self.seen.moment.boot_ns) {
+                let members = places.filter_map(|place| batch.args(input, place).get(member_at));
+                partition.prefetch(|keyspace| keyspace.prefetch_members(slot, hash, members));
+            }
+        }
+    }
+}
+
+/// The position of the first member, or field, that a command names.
+fn member_position(entry: &CommandEntry) -> Option<usize> {
+    match entry.spec.family {
+        Family::Hash | Family::Set | Family::SortedSet => Some(entry.spec.member),
+        _ => None,
+    }
+}

@@ -1,0 +1,44 @@
+//! READONLY on the cluster port: a node with a replica passes reads on to the leader, where it would answer MOVED
+//! otherwise.
+
+use super::ClientExecutor;
+use super::gates::{Candidate, Keys};
+use crate::dispatch::Dispatcher;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::Failure;
+use larder_engine::client::session::PortKind;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::spec::{read_only_scripts, table};
+use larder_protocol::{Flags, Slot};
+use larder_replication::partition::{Partition, Role};
+
+impl ClientExecutor {
+    /// The port whose routing rules apply to commands for a partition.
+    pub(super) fn port_for(&self, partition: &Partition, writes: bool) -> PortKind {
+        let is_passed_on = self.session.readonly && !writes && matches!(partition.role(), Role::Follower(_));
+        if is_passed_on { PortKind::Client } else { self.session.port }
+    }
+
+    /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
+    /// writes.
+    pub(super) fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static CommandEntry {
+        let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
+        let Keys::OnePartition(slot) = candidate.keys else { return entry };
+        if self.port_for(dispatcher.routes.partition_for(slot, self.seen.together), false) == self.session.port {
+            return entry;
+        }
+        let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);
+        if flags.is_some_and(|flags| flags.no_writes || !flags.declared) { entry.read_only_script() } else { entry }
+    }
+}
+
+/// MOVED, if `reply` says that a script has tried to write at a replica. It has changed nothing then. `command` is the
+/// number of the command that the client has sent.
+pub(super) fn redirection(dispatcher: &Dispatcher, command: usize, slot: Slot, reply: &[u8]) -> Option<Rejection> {
+    if !read_only_scripts::has_tried_to_write(reply) || table::named()[command].1.flags.contains(Flags::READONLY) {
+        return None;
+    }
+    let partition = dispatcher.routes.partition_of(slot);
+    let role @ Role::Follower(_) = partition.role() else { return None };
+    Some(dispatcher.rejection(Failure::Elsewhere(dispatcher.leader_elsewhere(partition, role)?), slot))
+}

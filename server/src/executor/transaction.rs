@@ -1,0 +1,480 @@
+//! MULTI, EXEC, DISCARD, WATCH, UNWATCH.
+//!
+//! All data commands of a transaction work on one slot, or on one partition if that holds all keys. They are applied
+//! together: under one lock hold if this node may answer locally, else as one sub-batch. Commands on the connection
+//! (PING and the like) run here, each in its place. SCAN runs before or after the sub-batch, never in the middle of it.
+//! So do all commands on all partitions while keys are not merged; where one partition holds all keys, they are part of
+//! the sub-batch. So are PUBLISH and SPUBLISH (`pubsub::transactional`), and SUBSCRIBE takes effect before it
+//! (`pubsub::reservation`).
+
+mod pubsub;
+mod queue;
+
+pub(super) use queue::Transaction;
+
+use super::ClientExecutor;
+use super::gates::{Candidate, Keys};
+use super::replica_reads::redirection;
+use crate::dispatch::busy::is_busy;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
+use crate::dispatch::run::{EncodedBatch, answers_locally};
+use crate::dispatch::watch::{Watch, WatchLocation};
+use bytes::BytesMut;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::DatabaseNo;
+use larder_base::limits;
+use larder_base::planted::{Bug, planted};
+use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
+use larder_engine::client::monitors;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::budget::ReplyBudget;
+use larder_engine::exec::cost::OFFLOAD_COST;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::run::run_one;
+use larder_engine::exec::{budget, cost, encoded_batch, number};
+use larder_engine::spec::Prepares;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::{Control, Handler};
+use larder_keyspace::reclaim;
+use larder_protocol::{Args, Flags, ReplyBuffer};
+use larder_replication::partition::{ANY_TERM, Replies, Role};
+use queue::Queued;
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+impl ClientExecutor {
+    /// Queues a command after MULTI, or refuses it.
+    pub(super) fn queue(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) {
+        let refusal = self.unqueueable(candidate);
+        let Some(transaction) = &mut self.transaction else { return };
+        match refusal {
+            Some(rejection) => {
+                self.meter.reject(candidate.entry);
+                self.refuse(&rejection, candidate.args, out);
+            }
+            None => {
+                transaction.push(candidate, self.seen.together);
+                self.session.client.memory.set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
+                self.session.client.multi.store(transaction.entries.len() as u64 + 1, Ordering::Relaxed);
+                out.simple("QUEUED");
+            }
+        }
+    }
+
+    fn unqueueable(&self, candidate: &Candidate<'_>) -> Option<Rejection> {
+        let transaction = self.transaction.as_ref()?;
+        let bytes: usize = candidate.args.iter().map(<[u8]>::len).sum();
+        let flat = limits::TRANSACTION_COMMAND_BYTES + candidate.args.len() * limits::TRANSACTION_ARGUMENT_BYTES;
+        let all_bytes = transaction.commands.memory_bytes() + bytes + flat;
+        if all_bytes > limits::TRANSACTION_BYTES_MAX {
+            return Some(Rejection::TransactionTooLong);
+        }
+        let counted_bytes = all_bytes.saturating_sub(transaction.longest_bytes.max(candidate.args.span_bytes()));
+        if counted_bytes > budget::request_bytes_max(self.dispatcher.node.settings().live()) {
+            return Some(Rejection::OutOfMemory);
+        }
+        if candidate.entry.is_data() && candidate.keys == Keys::None {
+            return Some(Rejection::BadKeys);
+        }
+        // Watched keys are checked when the sub-batch is applied. This command might have to run before that.
+        let is_apart = candidate.keys == Keys::None;
+        if is_apart && matches!(candidate.entry.spec.handler, Handler::WriteAll(..)) && self.watch.is_some() {
+            return Some(Rejection::NotInTransaction);
+        }
+        if let (Keys::OnePartition(slot), PortKind::Cluster) = (candidate.keys, self.session.port) {
+            let partition = self.dispatcher.routes.partition_for(slot, self.seen.together);
+            let role = partition.role();
+            let port = self.port_for(partition, candidate.entry.is_write());
+            if port == PortKind::Cluster && !matches!(role, Role::Solo | Role::Leader) {
+                let leader = self.dispatcher.leader_elsewhere(partition, role)?;
+                return Some(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
+            }
+        }
+        None
+    }
+
+    /// Drops the transaction and the watches.
+    pub(super) fn end_transaction(&mut self) {
+        if self.transaction.take().is_some() {
+            self.session.client.memory.set(ClientMemoryKind::Queued, 0);
+            self.session.client.multi.store(0, Ordering::Relaxed);
+        }
+        drop(self.take_watch());
+    }
+
+    pub(super) fn begin_transaction(&mut self) {
+        let users_version = self.session.users_version;
+        self.transaction = Some(Box::new(Transaction { users_version, ..Transaction::default() }));
+        self.session.client.multi.store(1, Ordering::Relaxed);
+    }
+
+    /// Runs the commands of [`Handler::Control`].
+    pub(super) async fn control(
+        &mut self,
+        control: Control,
+        candidate: &Candidate<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        match control {
+            Control::Multi if self.transaction.is_some() => return Err(Rejection::NestedMulti),
+            Control::Multi => self.begin_transaction(),
+            Control::Discard if self.transaction.is_none() => return Err(Rejection::DiscardWithoutMulti),
+            Control::Discard => self.end_transaction(),
+            Control::Unwatch => drop(self.take_watch()),
+            Control::Watch if self.transaction.is_some() => return Err(Rejection::WatchInMulti),
+            Control::Watch => self.watch_keys(candidate).await?,
+            Control::Exec => return self.exec(out).await,
+            Control::Wait | Control::WaitAof => {
+                return match self.count_replicas(control, candidate.args, true) {
+                    Ok(wait) => self.park(wait, 0, out),
+                    Err(error) => {
+                        error.write(out);
+                        Ok(())
+                    }
+                };
+            }
+            Control::Migrate => return self.migrate(candidate, out).await,
+            Control::Keys => {
+                self.dispatcher.place_keys(&candidate.args[2], out).await;
+                return Ok(());
+            }
+        }
+        out.ok();
+        Ok(())
+    }
+
+    async fn exec(&mut self, out: &mut ReplyBuffer) -> Result<(), Rejection> {
+        let Some(mut transaction) = self.transaction.take() else { return Err(Rejection::ExecWithoutMulti) };
+        // After READONLY a transaction without writes runs at a replica, which cannot append to the log.
+        if transaction.uses_pubsub
+            && (transaction.writes || !self.session.readonly)
+            && self.dispatcher.node.level() >= FeatureLevel::TRANSACTIONAL_MESSAGES
+        {
+            transaction.add_messages_to_sub_batch(self.session.port);
+        }
+        // From now on the values that the commands store are counted, not the queue.
+        let queued = transaction.commands.memory_bytes();
+        let passing = (queued >= LONG_BYTES).then(|| self.dispatcher.node.clients().account_running_command(queued));
+        self.session.client.memory.set(ClientMemoryKind::Queued, 0);
+        self.session.client.multi.store(0, Ordering::Relaxed);
+        if self.session.tracked.is_some() {
+            for (queued, args) in transaction.iter() {
+                if queued.entry.spec.prepares == Prepares::Caching {
+                    self.session.caching = args.get(2).map(|choice| choice.eq_ignore_ascii_case(b"yes"));
+                }
+                self.remember(queued.entry, args);
+            }
+        }
+        if let (true, Some(exec)) = (transaction.needs_several, self.last) {
+            self.note_several_slots(exec, transaction.commands());
+        }
+        let watched = self.take_watch();
+        let watch = watched.watch.as_deref();
+        if let (true, Some(slot)) = (transaction.writes, transaction.slot) {
+            self.written.mark(self.dispatcher.routes.partition_for(slot, self.seen.together).id());
+        }
+        let result = if transaction.aborted {
+            Err(Rejection::ExecAbort)
+        } else if let Err(denied) = self.check_queued(&transaction) {
+            Err(Rejection::ExecRefused(Box::new(denied)))
+        } else if transaction.uses_pubsub && transaction.slot.is_some() {
+            Box::pin(self.exec_with_pubsub(&transaction, watch, out)).await
+        } else {
+            self.exec_queued(&transaction, watch, out).await
+        };
+        drop(watched);
+        if transaction.flushes && result.is_ok() {
+            self.persist_flush().await;
+        }
+        self.session.caching = None;
+        if passing.is_some() {
+            reclaim::later_with_guard(transaction, passing);
+        }
+        result
+    }
+
+    async fn exec_queued(
+        &mut self,
+        transaction: &Transaction,
+        watch: Option<&Watch>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        if !self.seen.together && transaction.needs_merged_keys() {
+            // The keys were split again while it was queued.
+            self.meter.stop();
+            let joined = self.dispatcher.merge_keys().await;
+            joined.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
+            self.read_clocks();
+            self.seen.together = true;
+        }
+        let mark = out.len();
+        // MONITOR is shown the commands one by one, as their replies are written below.
+        let is_plain = transaction.is_all_data() && !self.logging.monitored;
+        if is_plain && self.exec_now(transaction, watch, out) {
+            self.drop_silenced_reply(mark, out);
+            return Ok(());
+        }
+        let mut replies = None;
+        if watch.is_some() || !transaction.entries.iter().any(Queued::comes_first) {
+            match self.exec_sub_batch(transaction, watch).await? {
+                Some(done) => replies = Some(done),
+                None => {
+                    out.null_array();
+                    self.drop_silenced_reply(mark, out);
+                    return Ok(());
+                }
+            }
+        }
+        if is_plain
+            && let Some(replies) =
+                replies.take_if(|all| all.len() == transaction.entries.len() && all.bytes.len() > cost::REPLY_BYTES_MAX)
+        {
+            for (at, (Queued { entry, .. }, _)) in transaction.iter().enumerate() {
+                self.meter.begin(entry);
+                self.meter.answered(entry.index, replies.get(at));
+            }
+            out.array_header(transaction.entries.len());
+            let bytes = replies.bytes;
+            self.dispatcher.write_off_core(bytes.len(), out, move |out| out.raw_owned(bytes)).await;
+            self.drop_silenced_reply(mark, out);
+            return Ok(());
+        }
+        // As in Redis, a CLIENT REPLY in the transaction affects the replies behind it.
+        out.array_header(transaction.entries.len());
+        self.drop_silenced_reply(mark, out);
+        let mut next = 0;
+        let mut wrote_everywhere = false;
+        for (Queued { entry, shared }, args) in transaction.iter() {
+            let mark = out.len();
+            if !shared {
+                wrote_everywhere |= entry.is_everywhere() && entry.is_write();
+                self.exec_other(entry, args, out).await;
+                self.show(entry, args);
+                self.drop_silenced_reply(mark, out);
+                continue;
+            }
+            if replies.is_none() {
+                // Without watched keys the sub-batch cannot be nil.
+                let done = self.exec_sub_batch(transaction, None).await;
+                replies = Some(match done {
+                    Ok(done) => done.unwrap_or_default(),
+                    Err(_) if wrote_everywhere => return Err(Rejection::Uncertain),
+                    Err(rejection) => return Err(rejection),
+                });
+            }
+            let reply = replies.as_ref().filter(|replies| next < replies.len()).ok_or(Rejection::Malformed)?;
+            self.meter.begin(entry);
+            self.meter.answered(entry.index, reply.get(next));
+            if self.logging.monitored {
+                self.show(entry, args);
+                self.show_all(reply.calls_of(next).cloned());
+            }
+            out.raw(reply.get(next));
+            self.drop_silenced_reply(mark, out);
+            next += 1;
+        }
+        Ok(())
+    }
+
+    /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing
+    /// done, if this node may not answer locally or it would take long.
+    pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: Option<&Watch>, out: &mut ReplyBuffer) -> bool {
+        let Some(slot) = transaction.slot else { return false };
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
+        let Some(mut guard) = partition.enter() else { return false };
+        match watch.map(|watch| &watch.place) {
+            None => {}
+            Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.seen.moment.wall()) => {}
+            Some(WatchLocation::Remote(..)) => return false,
+            Some(WatchLocation::Local(_) | WatchLocation::Lost) => {
+                out.null_array();
+                return true;
+            }
+        }
+        if !answers_locally(&guard, &partition, (self.options().scope, transaction.writes), self.seen.moment) {
+            return false;
+        }
+        if transaction.effort(&mut guard, self.options()) > OFFLOAD_COST {
+            return false;
+        }
+        let start = out.len();
+        out.array_header(transaction.entries.len());
+        let mut budget = ReplyBudget::new(guard.reply_bytes_max());
+        for (queued, args) in transaction.iter() {
+            let (entry, spec, seed) = (queued.entry, queued.spec(self.session.port), self.rng.next_u64());
+            self.meter.begin(entry);
+            let Some(run) = spec.handler.data() else { continue };
+            let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, self.options(), seed);
+            context.by = self.by;
+            // A transaction that only reads and has a long reply is run again on another thread.
+            let mark = out.len();
+            let room = match transaction.writes {
+                true => budget.bytes_for(spec, run.1),
+                false => cost::REPLY_BYTES_MAX.saturating_sub(mark - start),
+            };
+            let begun = self.dispatcher.stats.timing.begin(entry.needs_estimate(args));
+            let ran = run_one(spec, run, context, args, out, room);
+            budget.spend(out.len() - mark);
+            if entry.spec.runs_scripts {
+                // No client ran MONITOR when the batch began.
+                drop(monitors::take_calls());
+            }
+            if ran.cut && !transaction.writes {
+                out.truncate(start);
+                return false;
+            }
+            self.log_command(begun, entry, args, out.len() - mark);
+            self.meter.add(ran);
+            if ran.failed {
+                self.meter.answered(entry.index, &out.as_slice()[mark..]);
+            }
+        }
+        true
+    }
+
+    /// Runs the commands on the slot as one sub-batch. Returns `None` if a watched key has changed.
+    async fn exec_sub_batch(
+        &mut self,
+        transaction: &Transaction,
+        watch: Option<&Watch>,
+    ) -> Result<Option<Replies>, Rejection> {
+        let Some(slot) = transaction.slot.or(watch.map(|watch| watch.slot)) else {
+            return Ok(Some(Replies::default()));
+        };
+        self.meter.stop();
+        let block = self.encode(transaction);
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
+        let settled = match watch {
+            Some(watch) => self.exec_watched(slot, watch, &block).await,
+            None => {
+                let port = self.port_for(&partition, block.writes);
+                let routed = RoutedBatch { partition, block, port, whole: true };
+                match () {
+                    () if planted(Bug::ExecInParts) => self.dispatcher.deliver_one_by_one(&routed, false).await,
+                    () if planted(Bug::ReadsGoAhead) => self.dispatcher.deliver_reads_first(&routed).await,
+                    () => self.dispatcher.deliver(&routed, self.seen.moment).await,
+                }
+            }
+        };
+        match settled {
+            // Clients check the reply to EXEC for errors, not its elements.
+            Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
+            Delivery::Applied(replies) => {
+                self.log_queued_commands(transaction, &replies);
+                if self.session.readonly && self.session.port == PortKind::Cluster && !transaction.writes {
+                    let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
+                    let moved = shared.filter_map(|((queued, _), at)| {
+                        redirection(&self.dispatcher, queued.entry.index, slot, replies.get(at))
+                    });
+                    moved.take(1).try_for_each(Err)?;
+                }
+                Ok(Some(replies))
+            }
+            Delivery::Dirty => Ok(None),
+            Delivery::Failed(failure @ (Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread)) => {
+                Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot))))
+            }
+            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
+        }
+    }
+
+    /// [`ClientExecutor::log_command`] for the commands of a transaction's sub-batch.
+    fn log_queued_commands(&self, transaction: &Transaction, replies: &Replies) {
+        if replies.slow.is_none() && replies.bytes.len() < self.logging.large_from[1] {
+            return;
+        }
+        let slow = replies.slow.as_ref().map_or(&[][..], |slow| slow);
+        let shared = transaction.iter().filter(|(queued, _)| queued.shared);
+        for (number, (queued, args)) in shared.enumerate() {
+            if let Some((_, us)) = slow.iter().find(|(at, _)| *at as usize == number) {
+                self.note_late(queued.entry, args, *us);
+            }
+            self.log_command(None, queued.entry, args, replies.get(number).len());
+        }
+    }
+
+    fn encode(&self, transaction: &Transaction) -> EncodedBatch {
+        let mut bytes = BytesMut::new();
+        let mut count = 0;
+        let mut options = self.options();
+        for (queued, args) in transaction.iter() {
+            if queued.shared {
+                encoded_batch::encode_continued(&mut bytes, queued.spec(self.session.port), options, args);
+                count += 1;
+            } else {
+                options.database = selected_after(queued.entry, args, options);
+            }
+        }
+        EncodedBatch {
+            bytes: bytes.freeze(),
+            count,
+            writes: transaction.writes,
+            denyoom: transaction.denyoom,
+            scripts: transaction.iter().any(|(queued, _)| queued.entry.spec.runs_scripts),
+            is_full: false,
+            needs_estimate: transaction.iter().any(|(queued, args)| queued.entry.needs_estimate(args)),
+            by: self.by,
+            term_max: ANY_TERM,
+            keyed: true,
+            arranges: None,
+            keys: SmallVec::new(),
+        }
+    }
+
+    /// Runs a queued command that does not work on the slot.
+    async fn exec_other(&mut self, entry: &'static CommandEntry, args: Args<'_>, out: &mut ReplyBuffer) {
+        out.set_version(self.session.version);
+        self.meter.begin(entry);
+        let mark = out.len();
+        let result = match entry.spec.handler {
+            Handler::Connection(handler) => {
+                self.session.in_exec = true;
+                let begun = self.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
+                let flow = self.call_connection(handler, args, out);
+                self.log_command(begun, entry, args, out.len() - mark);
+                self.session.in_exec = false;
+                self.finish(flow, out).await;
+                Ok(())
+            }
+            _ if entry.is_everywhere() => {
+                // The sub-batch may be still to come.
+                let together = self.seen.together;
+                let result = self.everywhere(entry, args, out).await;
+                self.seen.together = together;
+                result
+            }
+            Handler::Control(control @ (Control::Wait | Control::WaitAof)) => {
+                match self.count_replicas(control, args, false) {
+                    Ok(count) => {
+                        let counted = count.await;
+                        self.end_wait(counted, 0, out)
+                    }
+                    Err(error) => {
+                        error.write(out);
+                        Ok(())
+                    }
+                }
+            }
+            // UNWATCH: EXEC has dropped all watches already.
+            _ => {
+                out.ok();
+                Ok(())
+            }
+        };
+        if let Err(rejection) = result {
+            out.truncate(mark);
+            rejection.write(args, out);
+        }
+        self.meter.answered(entry.index, &out.as_slice()[mark..]);
+    }
+}
+
+/// The database that is selected after a command of a transaction. A SELECT that will succeed changes it for the
+/// commands behind it, although their sub-batch is applied before SELECT itself runs.
+pub(super) fn selected_after(entry: &CommandEntry, args: Args<'_>, options: CommandOptions) -> DatabaseNo {
+    let chosen =
+        (entry.spec.prepares == Prepares::Database).then(|| number::database(&args[1], options.databases).ok());
+    chosen.flatten().unwrap_or(options.database)
+}

@@ -1,0 +1,160 @@
+//! The queue of commands between MULTI and EXEC, and its summary flags.
+
+use crate::dispatch::arguments::Commands;
+use crate::dispatch::{key_positions, run};
+use crate::executor::gates::{Candidate, Keys};
+use larder_base::ids::DatabaseNo;
+use larder_commands::generic::flush::is_flushall;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::cost::Cost;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::{cost, number};
+use larder_engine::pubsub::transactional;
+use larder_engine::spec::Prepares;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::{CommandSpec, Family};
+use larder_protocol::{Args, Flags, Slot, slot_of};
+use larder_replication::partition::PartitionState;
+
+/// A queued command.
+#[derive(Clone, Copy)]
+pub(super) struct Queued {
+    pub(super) entry: &'static CommandEntry,
+    /// Whether it is part of the sub-batch, which is executed atomically. Other commands run before or after that.
+    pub(super) shared: bool,
+}
+
+impl Queued {
+    /// Whether a later sub-batch may depend on it: it removes keys or loads scripts.
+    pub(super) fn comes_first(&self) -> bool {
+        !self.shared && (self.entry.is_everywhere() || self.entry.spec.family == Family::Scripting)
+    }
+
+    /// The command that stands for it in the sub-batch.
+    pub(super) fn spec(&self, port: PortKind) -> &'static CommandSpec {
+        transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)
+    }
+}
+
+/// The commands queued between MULTI and EXEC.
+#[derive(Default)]
+pub(in crate::executor) struct Transaction {
+    /// Whether a command was refused: then EXEC will be refused, too.
+    pub aborted: bool,
+    /// The slot of all its keys, once a command with keys was queued.
+    pub slot: Option<Slot>,
+    /// Whether one of its commands may need memory.
+    pub denyoom: bool,
+    pub writes: bool,
+    /// Whether it has a command of pub/sub.
+    pub(super) uses_pubsub: bool,
+    /// Whether it has a FLUSHALL.
+    pub(super) flushes: bool,
+    pub(super) entries: Vec<Queued>,
+    pub(super) commands: Commands,
+    /// Length of its longest command, which does not count against the limit of a request.
+    pub(super) longest_bytes: usize,
+    /// How many of the commands are in the sub-batch.
+    pub(super) data: usize,
+    /// Whether a command on all partitions came after one on the slot.
+    pub(super) closed: bool,
+    /// Whether keys were merged when one of its commands was queued, so that it may span several slots.
+    pub(super) together: bool,
+    /// Whether it needs keys of several slots, watched ones included.
+    pub(super) needs_several: bool,
+    /// The version of the users when it began.
+    pub users_version: u64,
+}
+
+impl Transaction {
+    /// Whether commands on the slot are refused from now on, since a command on all partitions would be in the middle
+    /// of them.
+    pub fn is_closed_to_data(&self) -> bool {
+        self.closed
+    }
+
+    pub(super) fn push(&mut self, candidate: &Candidate<'_>, together: bool) {
+        self.together |= together;
+        self.needs_several |= candidate.needs_several;
+        let entry = candidate.entry;
+        self.flushes |= is_flushall(entry.spec);
+        self.uses_pubsub |= entry.spec.family == Family::PubSub;
+        let shared = candidate.keys != Keys::None;
+        if let Keys::OnePartition(slot) = candidate.keys {
+            self.slot = Some(slot);
+            self.data += 1;
+            self.writes |= entry.is_write();
+            self.denyoom |= entry.has(Flags::DENYOOM);
+        }
+        self.closed |= !shared && entry.is_everywhere() && self.data > 0;
+        self.entries.push(Queued { entry, shared });
+        self.longest_bytes = self.longest_bytes.max(candidate.args.span_bytes());
+        self.commands.push(candidate.args.iter());
+    }
+
+    /// Whether all commands are in the sub-batch.
+    pub(super) fn is_all_data(&self) -> bool {
+        self.data == self.entries.len()
+    }
+
+    /// Whether it consists only of data commands whose keys are, as far as is known, in one partition.
+    pub fn is_plain(&self, together: bool) -> bool {
+        !self.aborted
+            && !self.flushes
+            && !self.entries.is_empty()
+            && self.is_all_data()
+            && !self.needs_several
+            && (together || !self.together)
+            && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts)
+    }
+
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.commands.memory_bytes()
+    }
+
+    /// Whether its sub-batch needs keys of several slots, and was queued while keys were merged.
+    pub(super) fn needs_merged_keys(&self) -> bool {
+        let mut slots = self
+            .iter()
+            .filter(|(queued, _)| queued.shared && queued.entry.spec.family != Family::PubSub)
+            .flat_map(|(Queued { entry, .. }, args)| {
+                let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
+                keys.map(Some).chain(entry.is_everywhere().then_some(None))
+            });
+        let first = slots.next().flatten();
+        self.together && slots.any(|slot| slot != first)
+    }
+
+    /// Estimates its cost.
+    pub(super) fn effort(&self, state: &mut PartitionState, options: CommandOptions) -> Cost {
+        let commands = self.entries.len() as Cost * cost::COMMAND;
+        let needs_estimate = self.iter().filter(|(queued, args)| queued.entry.needs_estimate(*args));
+        needs_estimate.fold(commands, |sum, (Queued { entry, .. }, args)| {
+            sum.saturating_add(run::effort(state, entry.spec, options, args))
+        })
+    }
+
+    /// The databases for which its commands may need memory, one for each such command. `selected` is the database at
+    /// its start.
+    pub fn growing_databases(&self, mut selected: DatabaseNo) -> impl Iterator<Item = DatabaseNo> {
+        self.commands().filter_map(move |(entry, args)| {
+            if entry.spec.prepares == Prepares::Database {
+                selected = number::database(&args[1], u16::MAX).unwrap_or(selected);
+            }
+            entry.has(Flags::DENYOOM).then(|| entry.spec.databases.grown(args, selected))
+        })
+    }
+
+    /// Its commands, in order.
+    pub fn commands(&self) -> impl Iterator<Item = (&'static CommandEntry, Args<'_>)> {
+        self.iter().map(|(queued, args)| (queued.entry, args))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Queued, Args<'_>)> {
+        self.entries.iter().enumerate().map(|(at, queued)| (*queued, self.commands.get(at)))
+    }
+}

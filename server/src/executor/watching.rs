@@ -1,0 +1,244 @@
+//! WATCH at the keys' leader, on this node or another, and the EXEC that follows it.
+
+use super::ClientExecutor;
+use super::gates::{Candidate, Keys};
+use crate::dispatch::Dispatcher;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::{Delivery, Failure, LeaderSearch};
+use crate::dispatch::run::{EncodedBatch, Submission};
+use crate::dispatch::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, Watch, WatchLocation, WatchRefusal, WatchedKeys};
+use bytes::BytesMut;
+use larder_base::ids::NodeNo;
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch;
+use larder_protocol::{Args, Slot};
+use larder_replication::partition::{RecoveredOutcome, Refusal, Role, SubBatchOutcome};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Attempts to run EXEC through the node that watches the keys, before the local replica takes over.
+const TRIES_THERE_MAX: u32 = 8;
+
+/// Guard that owns a connection's watches and ends them when dropped, also if the client disconnects during EXEC.
+pub(super) struct WatchGuard {
+    pub watch: Option<Box<Watch>>,
+    dispatcher: Arc<Dispatcher>,
+    session: u64,
+}
+
+impl Drop for WatchGuard {
+    fn drop(&mut self) {
+        if let Some(watch) = self.watch.take() {
+            self.dispatcher.unwatch(*watch, self.session);
+        }
+    }
+}
+
+impl ClientExecutor {
+    /// Takes the connection's watches.
+    pub(super) fn take_watch(&mut self) -> WatchGuard {
+        let watch = self.watch.take();
+        if watch.is_some() {
+            self.session.client.watching.store(0, Ordering::Relaxed);
+        }
+        WatchGuard { watch, dispatcher: Arc::clone(&self.dispatcher), session: self.session.client.id }
+    }
+
+    /// Runs a transaction unless a watched key has changed. The replica that watches the keys forwards it if the leader
+    /// has changed.
+    pub(super) async fn exec_watched(&self, slot: Slot, watch: &Watch, block: &EncodedBatch) -> Delivery {
+        let (dispatcher, session) = (&self.dispatcher, self.session.client.id);
+        let (mut there, here) = match &watch.place {
+            WatchLocation::Local(watched) => (None, Some(watched)),
+            WatchLocation::Remote(node, along) => (Some(*node), along.as_ref()),
+            WatchLocation::Lost => (None, None),
+        };
+        let (mut search, mut tries) = (None, 0);
+        loop {
+            let partition = dispatcher.routes.partition_of(slot);
+            let role = partition.role();
+            // A node that has transferred its leadership may be about to stop. After a merge, though, it knows more
+            // than this node.
+            let leads = matches!(role, Role::Solo | Role::Leader);
+            let is_handed_over =
+                partition.id() == watch.partition && (leads || dispatcher.leader_elsewhere(partition, role) != there);
+            if here.is_some() && (is_handed_over || tries > TRIES_THERE_MAX) {
+                there = None;
+            }
+            tries += 1;
+            let mut trace = None;
+            let outcome = match (there, here) {
+                (None, None) => SubBatchOutcome::Dirty,
+                (Some(node), _) => {
+                    let kind = ForwardKind::Exec { session };
+                    trace = block.writes.then(|| dispatcher.trace_for(partition, self.by)).flatten();
+                    let mut request = Forward::new(partition.id(), kind, block.bytes.clone(), block.count);
+                    if let Some(trace) = &trace {
+                        request = Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request };
+                    }
+                    Submission::Later(dispatcher.routes.forward(node, request)).outcome().await
+                }
+                (None, Some(watched)) => {
+                    // The lease is checked against the clock as read at the beginning of the batch, or after the pause.
+                    let moment = if search.is_none() { self.seen.moment } else { dispatcher.moment() };
+                    match dispatcher.run_in_turn(partition, block, Some(watched), moment).await {
+                        SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {
+                            dispatcher.exec_at_leader(partition, block, watched, session).await
+                        }
+                        outcome => outcome,
+                    }
+                }
+            };
+            match outcome {
+                SubBatchOutcome::Applied(replies) => {
+                    replies.lookups.count_into(&dispatcher.stats);
+                    return Delivery::Applied(replies);
+                }
+                SubBatchOutcome::Uncertain => match dispatcher.recover_outcome(trace, |_| true).await {
+                    RecoveredOutcome::Applied(replies) if replies.len() == block.count as usize => {
+                        return Delivery::Applied(replies);
+                    }
+                    RecoveredOutcome::Lost if here.is_some() => there = None,
+                    RecoveredOutcome::Lost => return Delivery::Dirty,
+                    _ => return Delivery::Failed(Failure::Uncertain),
+                },
+                SubBatchOutcome::Refused(Refusal::Unreachable) if there.is_some() && here.is_some() => there = None,
+                SubBatchOutcome::Refused(Refusal::OutOfMemory) => return Delivery::Failed(Failure::OutOfMemory),
+                SubBatchOutcome::Refused(Refusal::DiskFull) => return Delivery::Failed(Failure::DiskFull),
+                SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {}
+                // It is no longer known whether the keys have changed.
+                SubBatchOutcome::Dirty | SubBatchOutcome::Refused(_) => return Delivery::Dirty,
+            }
+            if partition.extent().is_in_transit() {
+                dispatcher.complete_merge_or_split().await;
+            }
+            let search = search.get_or_insert_with(|| LeaderSearch::new(self.session.port, dispatcher, partition));
+            if !search.pause(dispatcher).await {
+                return Delivery::Failed(Failure::Down);
+            }
+        }
+    }
+
+    pub(super) async fn watch_keys(&mut self, candidate: &Candidate<'_>) -> Result<(), Rejection> {
+        let Keys::OnePartition(slot) = candidate.keys else { return Err(Rejection::CrossSlot) };
+        self.meter.stop();
+        let keys = candidate.args.from(1);
+        let (before, count) = match self.watch.take() {
+            Some(watch) => (Some(watch.place), watch.keys),
+            None => (None, 0),
+        };
+        let partition = self.dispatcher.routes.partition_of(slot);
+        let along = |watched| self.dispatcher.watch_on_follower(partition, (self.options(), keys), watched);
+        let place = match before {
+            None => self.watch_somewhere(slot, candidate).await?,
+            Some(WatchLocation::Local(watched)) => match self.watch_after_expiry(slot, keys, Some(watched)).await {
+                Ok(watched) => WatchLocation::Local(watched),
+                Err((_, Some(watched))) => along(watched).map_or(WatchLocation::Lost, WatchLocation::Local),
+                Err((_, None)) => WatchLocation::Lost,
+            },
+            Some(WatchLocation::Remote(node, watched)) => {
+                let watched = watched.and_then(along);
+                match self.watch_there(node, candidate, slot).await {
+                    SubBatchOutcome::Applied(_) => WatchLocation::Remote(node, watched),
+                    _ => {
+                        self.dispatcher.unwatch_there(node, partition.id(), self.session.client.id);
+                        watched.map_or(WatchLocation::Lost, WatchLocation::Local)
+                    }
+                }
+            }
+            Some(WatchLocation::Lost) => WatchLocation::Lost,
+        };
+        let (keys, partition) = (count + keys.len(), partition.id());
+        self.session.client.watching.store(keys as u64, Ordering::Relaxed);
+        self.watch = Some(Box::new(Watch { slot, partition, place, keys }));
+        Ok(())
+    }
+
+    /// Handles the first WATCH: watches the keys on whichever node leads their partition.
+    pub(super) async fn watch_somewhere(
+        &self,
+        slot: Slot,
+        candidate: &Candidate<'_>,
+    ) -> Result<WatchLocation, Rejection> {
+        let mut search =
+            LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(slot));
+        loop {
+            if self.seen.together && !self.dispatcher.routes.is_merged() {
+                // As if the keys had been split again just after this command.
+                return Ok(WatchLocation::Lost);
+            }
+            // Keys may be merged meanwhile.
+            let partition = self.dispatcher.routes.partition_of(slot);
+            let role = match self.watch_after_expiry(slot, candidate.args.from(1), None).await {
+                Ok(watched) => return Ok(WatchLocation::Local(watched)),
+                Err((role, _)) => role,
+            };
+            match (self.dispatcher.leader_elsewhere(partition, role), self.port_for(partition, false)) {
+                (Some(leader), PortKind::Cluster) => {
+                    return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
+                }
+                (Some(leader), PortKind::Client) => {
+                    if let SubBatchOutcome::Applied(_) = self.watch_there(leader, candidate, slot).await {
+                        let keys = (self.options(), candidate.args.from(1));
+                        return Ok(WatchLocation::Remote(
+                            leader,
+                            self.dispatcher.watch_on_follower(partition, keys, WatchedKeys::default()),
+                        ));
+                    }
+                }
+                (None, _) => {}
+            }
+            if partition.extent().is_in_transit() {
+                self.dispatcher.complete_merge_or_split().await;
+            }
+            if !search.pause(&self.dispatcher).await {
+                return Err(Rejection::Down);
+            }
+        }
+    }
+
+    /// Watches keys on the local replica, once expired ones are removed. On error, returns the role of the replica,
+    /// which does not lead, and the earlier watches.
+    pub(super) async fn watch_after_expiry(
+        &self,
+        slot: Slot,
+        keys: Args<'_>,
+        mut watched: Option<WatchedKeys>,
+    ) -> Result<WatchedKeys, (Role, Option<WatchedKeys>)> {
+        let partition = self.dispatcher.routes.partition_of(slot);
+        for pauses in 0.. {
+            let even_due = pauses >= EXPIRY_PAUSES_MAX;
+            match self.dispatcher.watch_here(
+                partition,
+                (self.options(), keys),
+                watched,
+                self.dispatcher.moment().wall(),
+                even_due,
+            ) {
+                Ok(watched) => return Ok(watched),
+                Err((WatchRefusal::Role(role), before)) => return Err((role, before)),
+                Err((WatchRefusal::Busy, before)) => {
+                    watched = before;
+                    drop(partition.turn().await);
+                    continue;
+                }
+                Err((WatchRefusal::Due, before)) => watched = before,
+            }
+            (self.dispatcher.env.sleep)(EXPIRY_PAUSE).await;
+        }
+        Err((Role::Absent, watched))
+    }
+
+    pub(super) async fn watch_there(&self, node: NodeNo, candidate: &Candidate<'_>, slot: Slot) -> SubBatchOutcome {
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(&mut bytes, candidate.entry.spec, self.options(), candidate.args);
+        let request = Forward::new(
+            self.dispatcher.routes.partition_of(slot).id(),
+            ForwardKind::Watch { session: self.session.client.id },
+            bytes.freeze(),
+            1,
+        );
+        Submission::Later(self.dispatcher.routes.forward(node, request)).outcome().await
+    }
+}
