@@ -21,6 +21,10 @@ fix:
 test crate="":
     cargo test {{ if crate == "" { "--workspace" } else { "-p " + crate } }}
 
+# The long suites
+test-long *args:
+    cargo test-long {{args}}
+
 # Upgrade a cluster of an earlier version, node by node and under load
 upgrade-from commit:
     cluster-tests/upgrade-from {{commit}}
@@ -35,10 +39,10 @@ bench-cluster *args:
 
 # Micro-benchmarks
 micro *args:
-    cargo bench -p benches -- {{args}}
+    cargo bench -p micro-benches -- {{args}}
 
 # The tests of what handles bytes, under AddressSanitizer (needs a nightly toolchain)
 address-sanitizer:
-    RUSTFLAGS=-Zsanitizer=address ASAN_OPTIONS=detect_leaks=0 cargo +nightly test -p larder --lib \
-        --target x86_64-unknown-linux-gnu --target-dir target/address-sanitizer -- \
-        keyspace:: fuzzing:: commands:: rdb:: conversation:: dispatch:: raft::log raft::machine
+    RUSTFLAGS=-Zsanitizer=address ASAN_OPTIONS=detect_leaks=0 cargo +nightly test --lib \
+        --target x86_64-unknown-linux-gnu --target-dir target/address-sanitizer \
+        -p larder -p larder-keyspace -p larder-rdb -p larder-commands -p larder-replication

@@ -1,6 +1,6 @@
 //! Finds out which node leads which keys.
 
-use cluster_tests::process::{Client, SlotRange, slot_ranges};
+use cluster_harness::process::{Client, SlotRange, slot_ranges};
 use larder_protocol::slot_of;
 use std::collections::BTreeMap;
 use std::io;

@@ -102,7 +102,7 @@ fn run(target: &Target, requests: &Requests) -> io::Result<()> {
         requests,
         security: None,
     })?;
-    let client = cluster_tests::process::Client::connect(target.address, std::time::Duration::from_secs(30));
+    let client = cluster_harness::process::Client::connect(target.address, std::time::Duration::from_secs(30));
     let size = client?.words("DBSIZE")?.integer();
     if size < i64::from(keys) {
         return Err(io::Error::other(format!("{} holds {size} of {keys} keys", target.name)));

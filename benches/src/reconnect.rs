@@ -10,7 +10,7 @@ use crate::machine::Machine;
 use crate::memory::fill;
 use crate::security::Certificates;
 use crate::target::Target;
-use cluster_tests::process::Security;
+use cluster_harness::process::Security;
 use larder_client::{Address, Connection, Error, Options, Tls};
 use std::cell::Cell;
 use std::rc::Rc;

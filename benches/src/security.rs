@@ -1,6 +1,6 @@
 //! Certificates for servers that are measured over TLS, and for their clients.
 
-use cluster_tests::process::{Authority, Security};
+use cluster_harness::process::{Authority, Security};
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use std::io;

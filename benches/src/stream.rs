@@ -1,6 +1,6 @@
 //! Measures the throughput of one TCP connection, which bounds that of log replication.
 
-use cluster_tests::process::late;
+use cluster_harness::process::late;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::thread;

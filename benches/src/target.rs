@@ -2,7 +2,7 @@
 
 use crate::leaders::{Shards, leaders, settled};
 use crate::security::Certificates;
-use cluster_tests::process::{
+use cluster_harness::process::{
     Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, free_ports, late,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -401,11 +401,10 @@ fn client_port(address: SocketAddr) -> io::Result<SocketAddr> {
 pub fn identify(address: SocketAddr) -> io::Result<(String, Option<u32>)> {
     let info = Client::connect(address, REPLY_TIMEOUT)?.words("INFO server")?.text();
     let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim);
-    let version = match (field("larder_version"), field("redis_version")) {
-        (Some(larder), _) => format!("larder {larder}"),
-        (None, Some(redis)) => format!("redis {redis}"),
-        (None, None) => "unknown".into(),
-    };
+    let version = ["larder", "valkey", "redis"]
+        .into_iter()
+        .find_map(|server| Some(format!("{server} {}", field(&format!("{server}_version"))?)))
+        .unwrap_or_else(|| "unknown".into());
     Ok((version, field("process_id").and_then(|pid| pid.parse().ok())))
 }
 

@@ -9,7 +9,7 @@ use crate::memory::fill;
 use crate::messages::Subscribers;
 use crate::target::Target;
 use crate::types::Effort;
-use cluster_tests::process::Client;
+use cluster_harness::process::Client;
 use std::time::Duration;
 use std::{fmt, io};
 

@@ -9,7 +9,7 @@ use crate::generator::{self, Plan, Requests};
 use crate::machine::Machine;
 use crate::memory::fill;
 use crate::target::Target;
-use cluster_tests::process::Client;
+use cluster_harness::process::Client;
 use std::time::Duration;
 use std::{fmt, io};
 

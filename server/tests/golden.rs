@@ -15,14 +15,14 @@ mod connection;
 mod databases;
 #[path = "golden/generate.rs"]
 mod generate;
-#[path = "../../cluster-tests/src/process/left_out.rs"]
+#[path = "../../cluster-tests/harness/src/process/left_out.rs"]
 mod left_out;
 #[path = "golden/local.rs"]
 mod local;
 #[path = "golden/nodes.rs"]
 mod nodes;
 #[expect(dead_code, reason = "shared with the tests of clusters")]
-#[path = "../../cluster-tests/src/process/ports.rs"]
+#[path = "../../cluster-tests/harness/src/process/ports.rs"]
 mod ports;
 #[path = "golden/redis.rs"]
 mod redis;

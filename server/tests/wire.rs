@@ -24,7 +24,7 @@ mod forward;
 mod harness;
 #[path = "wire/hostile.rs"]
 mod hostile;
-#[path = "../../cluster-tests/src/process/left_out.rs"]
+#[path = "../../cluster-tests/harness/src/process/left_out.rs"]
 mod left_out;
 #[path = "wire/long.rs"]
 mod long;
@@ -37,7 +37,7 @@ mod partitions;
 #[path = "wire/pipeline.rs"]
 mod pipeline;
 #[expect(dead_code, reason = "redis-server needs one port")]
-#[path = "../../cluster-tests/src/process/ports.rs"]
+#[path = "../../cluster-tests/harness/src/process/ports.rs"]
 mod ports;
 #[path = "wire/redis.rs"]
 mod redis;

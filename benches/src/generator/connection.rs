@@ -3,7 +3,7 @@
 use super::link::Link;
 use super::reply::Replies;
 use super::request::ConnectionRequests;
-use cluster_tests::process::Security;
+use cluster_harness::process::Security;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;

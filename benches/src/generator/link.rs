@@ -1,6 +1,6 @@
 //! The socket of a connection, with or without TLS.
 
-use cluster_tests::process::Security;
+use cluster_harness::process::Security;
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
 use std::io::{self, ErrorKind, Read, Write};

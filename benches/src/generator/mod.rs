@@ -11,7 +11,7 @@ mod reply;
 mod request;
 
 use crate::leaders::Shards;
-use cluster_tests::process::Security;
+use cluster_harness::process::Security;
 use connection::Connection;
 use hdrhistogram::Histogram;
 pub use paced::{Pace, Paced, PacedStats};

@@ -5,7 +5,7 @@
 
 use super::connection::Connection;
 use super::{EVENTS, LATENCY_NS_MAX, Requests};
-use cluster_tests::process::Security;
+use cluster_harness::process::Security;
 use hdrhistogram::Histogram;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use std::collections::VecDeque;

@@ -10,7 +10,7 @@ pub mod trace;
 use crate::cpu::resident_bytes;
 use crate::machine::Machine;
 use crate::target::Target;
-use cluster_tests::process::Client;
+use cluster_harness::process::Client;
 use replay::{ReplayResult, replay};
 use std::time::Duration;
 use std::{fmt, io};

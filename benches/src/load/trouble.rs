@@ -2,7 +2,7 @@
 
 use super::Size;
 use crate::target::Target;
-use cluster_tests::process::{Client, Node, NodeOptions, Value, wait_until};
+use cluster_harness::process::{Client, Node, NodeOptions, Value, wait_until};
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -4,7 +4,7 @@
 use super::{LIMIT, SAVE, STOP_LIMIT, count, fill};
 use crate::figures::median;
 use crate::machine::Machine;
-use cluster_tests::process::{Node, NodeOptions};
+use cluster_harness::process::{Node, NodeOptions};
 use rustix::process::Signal;
 use std::time::Instant;
 use std::{fmt, io};

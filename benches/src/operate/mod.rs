@@ -9,7 +9,7 @@ pub use full_restart::{FullRestart, full_restart};
 use crate::figures::median;
 use crate::machine::Machine;
 use clients::{ClientStats, Clients};
-use cluster_tests::process::{Client, Cluster, RedisServer, run_larder};
+use cluster_harness::process::{Client, Cluster, RedisServer, run_larder};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use std::{fmt, io};

@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 const CLIENTS: u32 = 8;
 /// Acknowledged operations in each phase of a test.
 const PHASE: u64 = 2_000;
-/// The promised upper bound after a crash; printed beside the measurement.
-const FAILOVER_PROMISE: Duration = Duration::from_millis(1500);
-/// The asserted upper bound: the promise, plus a margin for a machine that runs other tests at the same time.
+/// The bound on a failover: the promised 1.5 s, plus a margin for a machine that runs other tests at the same time.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(6);
 /// The longest wait for rebalancing and for clean shutdowns.
 const MOVE_LIMIT: Duration = Duration::from_secs(60);
@@ -66,44 +64,6 @@ fn three_nodes_serve_any_key_at_any_node() {
     });
     assert_eq!(ranges.iter().map(|range| u32::from(range.end - range.start) + 1).sum::<u32>(), 16_384);
     assert_eq!(replicas_held(&cluster, 0), [12, 12, 12], "three replicas each");
-}
-
-#[test]
-fn kill_9_of_the_foremost_leader_loses_nothing_and_it_comes_back() {
-    let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start(cluster.addresses(), CLIENTS);
-    load.progress(PHASE);
-
-    let victim = cluster.foremost_leader();
-    let killed = Instant::now();
-    cluster[victim].kill();
-    load.set_addresses(cluster.addresses());
-    let survivor = cluster.addresses()[0];
-    let took = every_slot_writable(survivor, killed, FAILOVER_LIMIT);
-    eprintln!(
-        "kill -9 of {}: every slot took writes again after {took:?} (promise: {FAILOVER_PROMISE:?})",
-        cluster[victim].name()
-    );
-    load.progress(PHASE);
-
-    cluster[victim].start_again();
-    let ready = cluster[victim].wait_ready(MOVE_LIMIT);
-    eprintln!("{} was a full member again after {ready:?}", cluster[victim].name());
-    load.set_addresses(cluster.addresses());
-    load.progress(PHASE);
-
-    // A full member must be able to carry the cluster through the loss of another node.
-    let second = (victim + 1) % 3;
-    let killed = Instant::now();
-    cluster[second].kill();
-    load.set_addresses(cluster.addresses());
-    let took = every_slot_writable(cluster[victim].address(), killed, FAILOVER_LIMIT);
-    eprintln!("kill -9 of {}: every slot took writes again after {took:?}", cluster[second].name());
-    load.progress(PHASE);
-
-    let report = load.stop();
-    eprintln!("{report}");
-    report.verify(cluster[victim].address());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Generates `docs/reference/commands.md` from the command table.
 //!
-//! A test compares the two; `UPDATE_DOCS=1 cargo test -p larder docs::` writes the page.
+//! A test compares the two; `UPDATE_DOCS=1 cargo test --workspace docs` writes the page.
 
 use larder_engine::spec::{CommandSpec, Family, table};
 use std::fmt::Write;
@@ -29,7 +29,7 @@ const FAMILIES: &[Family] = &[
 fn page() -> String {
     let mut page = String::from(
         "# Commands\n\n\
-         Written from the command table (`UPDATE_DOCS=1 cargo test -p larder docs::`). Options, replies and errors are those of \
+         Written from the command table (`UPDATE_DOCS=1 cargo test --workspace docs`). Options, replies and errors are those of \
          Redis 7.4, except where a difference is given. In the syntax, `[..]` may be left out, `<..>` groups, `|` separates \
          alternatives, and `...` means that the part before it may be repeated. `O(N)` says how the time of a command grows.\n",
     );
@@ -64,11 +64,11 @@ fn write_family(page: &mut String, family: &str, rows: &[(String, &CommandSpec)]
 
 #[test]
 fn the_page_of_commands_is_fresh() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/commands.md");
     let page = page();
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, &page).expect("docs/reference/commands.md is written");
     }
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(stored == page, "docs/reference/commands.md is stale: run UPDATE_DOCS=1 cargo test -p larder docs::");
+    assert!(stored == page, "docs/reference/commands.md is stale: run UPDATE_DOCS=1 cargo test --workspace docs");
 }

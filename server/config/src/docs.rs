@@ -1,4 +1,4 @@
-//! Generates `docs/reference/configuration.md` from the settings table: `UPDATE_DOCS=1 cargo test -p larder docs::`.
+//! Generates `docs/reference/configuration.md` from the settings table: `UPDATE_DOCS=1 cargo test --workspace docs`.
 
 use super::setting::{Change, Kind, Setting};
 use super::table::SETTINGS;
@@ -8,7 +8,7 @@ use std::path::Path;
 const HEAD: &str = "\
 # Configuration
 
-Generated from the settings table (`UPDATE_DOCS=1 cargo test -p larder docs::`).
+Generated from the settings table (`UPDATE_DOCS=1 cargo test --workspace docs`).
 
 A setting has the same name everywhere: as a flag (`larder serve --maxmemory 2gb`), in the file (`larder serve node.toml`, with
 `maxmemory = \"2gb\"`), and in `CONFIG GET` and `CONFIG SET`. Flags win over the file, the file over the
@@ -131,11 +131,11 @@ fn values(setting: &Setting) -> String {
 
 #[test]
 fn the_page_of_settings_is_fresh() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     let page = page();
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, &page).expect("docs/reference/configuration.md is written");
     }
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(stored == page, "docs/reference/configuration.md is stale: run UPDATE_DOCS=1 cargo test -p larder docs::");
+    assert!(stored == page, "docs/reference/configuration.md is stale: run UPDATE_DOCS=1 cargo test --workspace docs");
 }

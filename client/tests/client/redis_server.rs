@@ -1,8 +1,6 @@
 //! Tests the clients with a real `redis-server`. If none is installed, the tests print that and pass.
 
-mod common;
-
-use common::{Redis, free_port, options};
+use crate::common::{Redis, free_port, options};
 use larder_client::{Client, ClusterClient, Connection, Error, Options, ProtocolVersion, Value};
 
 #[tokio::test]

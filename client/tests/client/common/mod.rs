@@ -1,8 +1,7 @@
 //! Servers for the tests.
 
-#![allow(dead_code)] // Each test binary uses a part.
-
-#[path = "../../../cluster-tests/src/process/ports.rs"]
+#[allow(dead_code)]
+#[path = "../../../../cluster-tests/harness/src/process/ports.rs"]
 mod ports;
 
 use std::io::ErrorKind;

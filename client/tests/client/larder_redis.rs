@@ -1,11 +1,9 @@
 //! Tests [`Larder`](larder_client::Larder) with a real redis-server.
 
-mod common;
-
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use common::{Redis, options};
+use crate::common::{Redis, options};
 use larder_client::{Batch, Error, Event, Larder, Options, ProtocolVersion, Script, Settings, Value};
 
 async fn connect(redis: &Redis) -> Larder {
@@ -166,7 +164,7 @@ async fn blocking_commands_do_not_delay_other_calls() {
         let larder = larder.clone();
         async move { larder.call::<(String, String)>(("BLPOP", "queue", 0)).await }
     });
-    common::until("the wait", async || {
+    crate::common::until("the wait", async || {
         larder.call::<String>(("INFO", "clients")).await.unwrap().contains("blocked_clients:1")
     })
     .await;
@@ -191,7 +189,7 @@ async fn pooled_connections_work_across_runtimes() {
             let messages = runtime.block_on(larder.subscribe("news"));
             (popped, messages, runtime)
         });
-        common::until("the end of the calls", async || call.is_finished()).await;
+        crate::common::until("the end of the calls", async || call.is_finished()).await;
         let (popped, messages, runtime) = call.join().unwrap();
         assert_eq!(popped.unwrap(), ("queue".to_owned(), expected));
         subscriptions.push(messages.unwrap());
@@ -223,7 +221,7 @@ async fn subscriptions_come_back_and_say_so() {
     assert!(matches!(news.next().await, Some(Event::Message(message)) if message.payload == "2"));
 
     drop(news);
-    common::until("the end of the subscription", async || {
+    crate::common::until("the end of the subscription", async || {
         larder.call::<(String, i64)>(("PUBSUB", "NUMSUB", "news")).await.unwrap().1 == 0
     })
     .await;
@@ -238,7 +236,7 @@ async fn a_near_cache_receives_invalidations() {
     let near = larder.near_cache(1 << 20);
     for value in ["1", "2"] {
         larder.run(("SET", "k", value)).await.unwrap();
-        common::until("the value", async || near.get(b"k").await.unwrap().is_some_and(|now| now == value)).await;
+        crate::common::until("the value", async || near.get(b"k").await.unwrap().is_some_and(|now| now == value)).await;
     }
     near.get(b"k").await.unwrap();
     assert!(near.figures().hits > 0);

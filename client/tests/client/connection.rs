@@ -1,11 +1,9 @@
 //! Tests [`Connection`](larder_client::Connection) and [`Client`](larder_client::Client) with a server that misbehaves
 //! on purpose.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Answer, Mock, options, reply};
+use crate::common::{Answer, Mock, options, reply};
 use larder_client::{Address, Client, Connection, Error, Options, ProtocolVersion, Value};
 
 #[tokio::test]

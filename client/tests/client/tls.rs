@@ -1,12 +1,10 @@
 //! Tests TLS, and the errors that clients report when one side does not trust the other.
 
-mod common;
-
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use common::{Redis, free_port, options};
+use crate::common::{Redis, free_port, options};
 use larder_client::{Error, Options, Settings, Tls};
 
 /// Makes an authority `NAME.pem` and a certificate `NAME-server.pem` for 127.0.0.1. False if openssl is not installed.

@@ -1,10 +1,8 @@
 //! Tests the cluster client with nodes that redirect, refuse and disappear.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Answer, Mock, options, reply, slots};
+use crate::common::{Answer, Mock, options, reply, slots};
 use larder_client::{Address, ClusterClient, Error, Options};
 use larder_protocol::{SLOTS, slot_of};
 

@@ -1,10 +1,8 @@
 //! Tests [`Larder`](larder_client::Larder) with servers that redirect, hang and disappear.
 
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::{Answer, Mock, options, reply};
+use crate::common::{Answer, Mock, options, reply};
 use larder_client::{Batch, Command, Error, Larder, Options, Settings, Value};
 
 /// Answers as a server on which every command succeeds.
@@ -102,7 +100,7 @@ async fn a_server_that_is_only_slow_is_waited_for() {
     let looks = a.count("HELLO 3");
     let slow = larder.call::<String>("SLOW");
     let fast = async {
-        common::until("a look at the server", async || a.count("HELLO 3") > looks).await;
+        crate::common::until("a look at the server", async || a.count("HELLO 3") > looks).await;
         larder.call::<String>(("GET", "k")).await
     };
     let (slow, fast) = tokio::join!(slow, fast);
@@ -266,14 +264,14 @@ async fn unreachable_servers_are_tried_until_the_deadline() {
 
 #[tokio::test]
 async fn the_connection_ends_with_the_last_clone() {
-    let Some(redis) = common::Redis::start(&[]) else { return };
+    let Some(redis) = crate::common::Redis::start(&[]) else { return };
     let larder = Larder::connect([redis.address.to_string()]).await.unwrap();
     let clone = larder.clone();
     drop(larder);
     clone.run("PING").await.unwrap();
     drop(clone);
     let observer = Larder::connect([redis.address.to_string()]).await.unwrap();
-    common::until("the end of the connection", async || {
+    crate::common::until("the end of the connection", async || {
         observer.call::<String>(("CLIENT", "LIST")).await.unwrap().lines().count() == 1
     })
     .await;

@@ -9,7 +9,7 @@ use std::process::Command;
 const HEAD: &str = "\
 # Metrics
 
-Written from what a node answers at `/metrics` on its HTTP port (`UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics`).
+Written from what a node answers at `/metrics` on its HTTP port (`UPDATE_DOCS=1 cargo test --workspace docs`).
 The format is Prometheus's. A counter begins at 0 when the node starts; `CONFIG RESETSTAT` sets
 many of them back to 0.
 
@@ -39,7 +39,7 @@ fn page(metrics: &str) -> String {
 }
 
 #[test]
-fn the_page_of_metrics_is_fresh() {
+fn docs_of_metrics_are_fresh() {
     // So that metrics with labels have samples.
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new(directory.path());
@@ -60,10 +60,7 @@ fn the_page_of_metrics_is_fresh() {
         std::fs::write(&path, &page).unwrap();
     }
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(
-        stored == page,
-        "docs/reference/metrics.md is stale: run UPDATE_DOCS=1 cargo test -p cluster-tests --test metrics"
-    );
+    assert!(stored == page, "docs/reference/metrics.md is stale: run UPDATE_DOCS=1 cargo test --workspace docs");
 }
 
 /// The expressions that Grafana sends, with a time in place of its variable.

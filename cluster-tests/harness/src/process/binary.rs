@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
-/// The variable in which cargo names the program that it built for this crate's integration tests.
+/// The variable in which cargo names the program that it built for the tests of `cluster-tests`.
 const BUILT_WITH_TESTS: &str = "CARGO_BIN_EXE_larder-under-test";
 
 /// The path of the `larder` program: `LARDER_BIN` if that is set, else the program that was built with the tests of
-/// this crate. Tools, which have neither, let cargo build it from this workspace in their own profile, once a run.
+/// `cluster-tests`. Tools, which have neither, let cargo build it from this workspace in their own profile, once a run.
 ///
 /// # Panics
 /// If it does not build.
@@ -22,13 +22,13 @@ pub fn larder_binary() -> &'static Path {
 }
 
 /// Builds the program and asks cargo for its path, so that target directories and profiles need no guessing. It builds
-/// the whole workspace, so that the features are the same, and with them the dependencies already built for the tests.
+/// the package `larder` alone, as users do: a build of the workspace would enable the planted bugs.
 fn build() -> io::Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let profile = if cfg!(debug_assertions) { "test" } else { "release" };
     let output = Command::new(cargo)
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
-        .args(["build", "--workspace", "--bin", "larder", "--message-format", "json", "--profile", profile])
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+        .args(["build", "--package=larder", "--bin", "larder", "--message-format", "json", "--profile", profile])
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()?;

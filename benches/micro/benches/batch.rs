@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use larder::dispatch::Lookup;
 use larder_base::clock::{tick_of, unix_ms};
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions, encode};
+use larder_engine::spec::lookup::Lookup;
 use larder_engine::{Context, Handler};
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
@@ -26,6 +26,7 @@ fn requests() -> (Vec<u8>, CommandBatch) {
 }
 
 fn encode_all(buffer: &[u8], batch: &CommandBatch, out: &mut BytesMut) {
+    larder_commands::install();
     let lookup = Lookup::global();
     for args in batch.iter(buffer) {
         let entry = lookup.find(args).expect("SET is known");

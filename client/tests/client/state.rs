@@ -1,10 +1,8 @@
 //! Tests commands that belong to one connection: transactions, subscriptions and their like.
 
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::{Answer, Mock, Redis, options, reply, slots};
+use crate::common::{Answer, Mock, Redis, options, reply, slots};
 use larder_client::{Client, ClusterClient, Connection, Error, NearCache, Options, ProtocolVersion, Value};
 
 #[tokio::test]

@@ -1,11 +1,9 @@
 //! No write takes effect twice, and no result is wrong, whatever servers do.
 
-mod common;
-
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use common::{Answer, Mock, options, reply};
+use crate::common::{Answer, Mock, options, reply};
 use larder_client::{Batch, Client, Error, Larder, Settings};
 
 /// A seeded RNG.

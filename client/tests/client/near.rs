@@ -1,12 +1,10 @@
 //! Tests [`NearCache`](larder_client::NearCache).
 
-mod common;
-
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
-use common::{Answer, Mock, Redis, options, reply, until};
+use crate::common::{Answer, Mock, Redis, options, reply, until};
 use larder_client::{Client, Error, NearCache};
 
 #[tokio::test]

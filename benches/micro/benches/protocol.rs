@@ -1,8 +1,8 @@
 //! Measures how long it takes to get from the bytes of a request to its command's table row and its slot.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use larder::dispatch::Lookup;
 use larder_base::ids::PartitionId;
+use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{CommandBatch, RequestDecoder, slot_of};
 use std::hint::black_box;
 
@@ -56,6 +56,7 @@ fn route(criterion: &mut Criterion) {
         bencher.iter(|| batch.iter(&buffer).map(|args| u64::from(slot_of(black_box(&args[1])))).sum::<u64>());
     });
     group.bench_function("row, slot and partition", |bencher| {
+        larder_commands::install();
         let lookup = Lookup::global();
         bencher.iter(|| {
             batch
