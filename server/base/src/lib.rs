@@ -1,15 +1,19 @@
 //! Ids, clocks, limits and other types that all crates of the server share.
 
+pub mod byte_reader;
 pub mod clock;
 pub mod decimal;
 pub mod env;
 pub mod feature_level;
+pub mod hex;
 pub mod ids;
 pub mod libraries;
 pub mod limits;
 pub mod map_epoch;
 pub mod planted;
+pub mod random;
 pub mod shared_map;
 pub mod text;
 pub mod topology;
 pub mod users;
+pub mod varint;

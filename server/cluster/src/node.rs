@@ -320,7 +320,3 @@ impl ClusterNode {
         }
     }
 }
-
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}

@@ -8,6 +8,7 @@ use super::store::SetError;
 use super::table::{SETTINGS, find};
 use super::text_file::read_text;
 use super::value;
+use larder_base::hex;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
@@ -167,7 +168,7 @@ impl Directives {
     fn check_password(&self) -> Result<(), ConfigFileError> {
         let Some((hash, place)) = &self.password_hash else { return Ok(()) };
         let password = self.find("requirepass").map_or("", |at| &self.list[at].text);
-        let expected: String = Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect();
+        let expected = hex::encode(&Sha256::digest(password));
         if *hash == expected { Ok(()) } else { Err(ConfigFileError::Syntax(place.into(), USERS.to_owned())) }
     }
 

@@ -9,12 +9,13 @@ use super::arena::{Mark, Ref};
 use super::changes::{self, ChangeKind};
 use super::items::Items;
 use super::order::{Ranked, Walk};
-use super::store::{Region, item_digest, mark_of, mix, victim};
+use super::store::{Region, item_digest, mark_of, victim};
 use super::watch::Watches;
 use super::{EvictionGroup, EvictionOrder, Victim};
 use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
+use larder_base::random::mix;
 use smallvec::SmallVec;
 use std::sync::Arc;
 

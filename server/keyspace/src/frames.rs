@@ -320,7 +320,7 @@ mod tests {
             let mut runs: Vec<Run> = Vec::new();
             let mut state = seed;
             let mut dice = |below: u64| {
-                state = crate::store::mix(state);
+                state = larder_base::random::mix(state);
                 (state % below) as u32
             };
             for step in 0..steps {

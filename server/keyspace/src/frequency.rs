@@ -96,7 +96,7 @@ mod tests {
             let mut count = new_count(AccessTracking::Counter);
             let mut random = 1u64;
             for _ in 0..hits {
-                random = crate::store::mix(random);
+                random = larder_base::random::mix(random);
                 count = used(AccessTracking::Counter, count, 0, lfu, random);
             }
             assert!(expected.contains(&count), "factor {log_factor}: {count} after {hits}");

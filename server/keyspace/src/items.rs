@@ -13,10 +13,10 @@ use super::heap::Heap;
 use super::item_deadlines::ItemDeadlines;
 use super::order::{Ranked, Walk};
 use super::recency::{AccessTracking, Recency};
-use super::store::mix;
 use super::table::{Table, TablePosition};
 use crate::overflow::{Body, OverflowValues};
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::random::mix;
 
 /// The longest buffer that is kept in [`Items::scratch`] for the next use.
 pub(super) const SCRATCH_BYTES_MAX: usize = 4096;

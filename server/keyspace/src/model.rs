@@ -1,9 +1,10 @@
 //! A naive keyspace with the same contract, with which the tests compare the real one.
 
 use super::recency::COARSE;
-use super::store::{item_digest, mix};
+use super::store::item_digest;
 use super::{Deadline, EvictionPolicy, HashSeed, ItemRef, Keyspace, ValueRef, WatchToken};
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::random::mix;
 use siphasher::sip::SipHasher13;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hasher;

@@ -284,7 +284,7 @@ mod tests {
             let mut live: Vec<Ref> = Vec::new();
             let mut state = seed;
             let mut dice = |below: u64| {
-                state = crate::store::mix(state);
+                state = larder_base::random::mix(state);
                 state % below
             };
             for step in 0..steps {

@@ -15,8 +15,10 @@
 use super::collections::encoding::{self, Position};
 use super::{ItemRef, MalformedPart, ValueRef};
 use bytes::BufMut;
+use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
+use larder_base::varint;
 
 /// The first byte of a snapshot part that belongs to database 0.
 pub(super) const VERSION: u8 = 1;
@@ -31,12 +33,8 @@ const UNFINISHED: u8 = 1 << 6;
 /// This fragment continues a value that started earlier.
 const CONTINUED: u8 = 1 << 5;
 
-fn write_varint(out: &mut impl BufMut, mut number: u64) {
-    while number >= 0x80 {
-        out.put_u8(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.put_u8(number as u8);
+fn write_varint(out: &mut impl BufMut, number: u64) {
+    varint::write(number, |byte| out.put_u8(byte));
 }
 
 /// Writes the header of a snapshot part. All of its items belong to `database`.
@@ -97,71 +95,40 @@ pub(super) struct PartItem<'a> {
 
 /// Reads the items of a snapshot part; ends after the first that is malformed.
 pub(super) struct PartReader<'a> {
-    items: &'a [u8],
+    items: ByteReader<'a>,
     pub(super) database: DatabaseNo,
 }
 
 impl<'a> PartReader<'a> {
     pub(super) fn new(snapshot_part: &'a [u8]) -> Result<Self, MalformedPart> {
-        let (version, items) = snapshot_part.split_first().ok_or(MalformedPart)?;
-        let mut reader = Self { items, database: DatabaseNo::FIRST };
-        match *version {
-            VERSION => {}
-            VERSION_DATABASE => {
-                reader.database = DatabaseNo(u16::try_from(reader.varint()?).map_err(|_| MalformedPart)?);
-            }
-            _ => return Err(MalformedPart),
-        }
-        Ok(reader)
+        let mut items = ByteReader::new(snapshot_part);
+        let database = match items.byte() {
+            Some(VERSION) => Some(DatabaseNo::FIRST),
+            Some(VERSION_DATABASE) => items.varint().and_then(|number| u16::try_from(number).ok()).map(DatabaseNo),
+            _ => None,
+        };
+        Ok(Self { items, database: database.ok_or(MalformedPart)? })
     }
 
-    fn byte(&mut self) -> Result<u8, MalformedPart> {
-        let (byte, rest) = self.items.split_first().ok_or(MalformedPart)?;
-        self.items = rest;
-        Ok(*byte)
-    }
-
-    fn varint(&mut self) -> Result<u64, MalformedPart> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7F);
-            if bits << shift >> shift != bits {
-                return Err(MalformedPart);
-            }
-            number |= bits << shift;
-            if byte < 0x80 {
-                return Ok(number);
-            }
-        }
-        Err(MalformedPart)
-    }
-
-    fn bytes(&mut self, length: u64) -> Result<&'a [u8], MalformedPart> {
-        let length = usize::try_from(length).map_err(|_| MalformedPart)?;
-        let (bytes, rest) = self.items.split_at_checked(length).ok_or(MalformedPart)?;
-        self.items = rest;
-        Ok(bytes)
-    }
-
-    fn item(&mut self) -> Result<PartItem<'a>, MalformedPart> {
-        let kind = self.byte()?;
+    fn item(&mut self) -> Option<PartItem<'a>> {
+        let items = &mut self.items;
+        let kind = items.byte()?;
         let (continued, unfinished) = (kind & CONTINUED != 0, kind & UNFINISHED != 0);
         let collection = match kind & !WITH_DEADLINE & !CONTINUED & !UNFINISHED {
             KIND_STRING => false,
             KIND_COLLECTION => true,
-            _ => return Err(MalformedPart),
+            _ => return None,
         };
         let (mut deadline, mut last_access) = (None, 0);
         if !continued {
-            last_access = self.bytes(8)?.try_into().map(Tick::from_le_bytes).map_err(|_| MalformedPart)?;
-            deadline = if kind & WITH_DEADLINE == 0 { None } else { Some(self.varint()?) };
+            last_access = items.u64()?;
+            deadline = if kind & WITH_DEADLINE == 0 { None } else { Some(items.varint()?) };
         } else if kind & WITH_DEADLINE != 0 {
-            return Err(MalformedPart);
+            return None;
         }
-        let (key, value) = (self.varint()?, self.varint()?);
-        let (key, value) = (self.bytes(key)?, self.bytes(value)?);
-        Ok(PartItem { key, value, collection, continued, unfinished, deadline, last_access })
+        let (key, value) = (usize::try_from(items.varint()?).ok()?, usize::try_from(items.varint()?).ok()?);
+        let (key, value) = (items.take(key)?, items.take(value)?);
+        Some(PartItem { key, value, collection, continued, unfinished, deadline, last_access })
     }
 }
 
@@ -172,9 +139,9 @@ impl<'a> Iterator for PartReader<'a> {
         if self.items.is_empty() {
             return None;
         }
-        let item = self.item();
+        let item = self.item().ok_or(MalformedPart);
         if item.is_err() {
-            self.items = &[];
+            self.items = ByteReader::new(&[]);
         }
         Some(item)
     }

@@ -17,6 +17,7 @@ use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
+use larder_base::random::mix;
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 use std::hash::Hasher;
@@ -459,14 +460,6 @@ pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>) -> u64 {
     }
     hasher.write_u64(item.deadline.unwrap_or(u64::MAX));
     hasher.finish()
-}
-
-/// Spreads the bits of a seed (the finalizer of SplitMix64).
-pub(super) fn mix(seed: u64) -> u64 {
-    let mut bits = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    bits = (bits ^ bits >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    bits = (bits ^ bits >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-    bits ^ bits >> 31
 }
 
 #[cfg(any(test, feature = "testing"))]

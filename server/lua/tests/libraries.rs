@@ -1,6 +1,7 @@
 //! Compares the libraries with those of a real redis-server: the same scripts run in both, and must return the same
 //! bytes.
 
+use larder_base::random::SplitMix;
 use larder_lua::library;
 use mlua::{Error, Function, IntoLuaMulti, Lua, LuaString, MultiValue};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -58,7 +59,7 @@ fn libraries_answer_as_in_redis() {
     }
     for seed in 0..SEEDS {
         let name = format!("seed {seed}");
-        let mut random = Random(seed);
+        let mut random = Random(SplitMix::new(seed));
         let value = random.value(0);
         compare(&name, &format!("local v = {value} return cmsgpack.pack(v), cjson.encode(v)"), b"");
         let text = random.json(0);
@@ -177,15 +178,12 @@ impl Drop for Redis {
     }
 }
 
-/// Random input that a seed repeats (SplitMix64).
-struct Random(u64);
+/// Random input that a seed repeats.
+struct Random(SplitMix);
 
 impl Random {
     fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ mixed >> 31) % end as u64) as usize
+        self.0.below(end)
     }
 
     fn pick<T: Copy>(&mut self, from: &[T]) -> T {

@@ -14,6 +14,7 @@
 use crate::tls::{HANDSHAKE_RECORD, Stream};
 use hmac::{Hmac, KeyInit, Mac};
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
+use larder_base::random::secure_bytes;
 use sha2::Sha256;
 use std::io;
 use std::time::Duration;
@@ -164,7 +165,7 @@ pub(super) async fn dial(
     me: &PeerIdentity,
 ) -> Result<PeerIdentity, HandshakeError> {
     let exchange = async {
-        let mine = nonce()?;
+        let mine = secure_bytes::<32>()?;
         stream.write_all(&hello(&mine)).await?;
         stream.flush().await?;
         let theirs = read_hello(stream).await?;
@@ -197,7 +198,7 @@ pub(super) async fn accept(
 ) -> Result<PeerIdentity, HandshakeError> {
     let exchange = async {
         let theirs = read_hello(stream).await?;
-        let mine = nonce()?;
+        let mine = secure_bytes::<32>()?;
         stream.write_all(&hello(&mine)).await?;
         stream.flush().await?;
         let message = read_message(stream).await?;
@@ -224,12 +225,6 @@ pub(super) async fn accept(
         Ok(other)
     };
     tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)?
-}
-
-fn nonce() -> io::Result<[u8; 32]> {
-    let mut nonce = [0; 32];
-    rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
-    Ok(nonce)
 }
 
 fn hello(nonce: &[u8; 32]) -> Vec<u8> {

@@ -5,8 +5,8 @@
 //! start performs it.
 
 use super::node::Node;
-use super::system::random_hex;
 use super::takeover::{ADVICE, Evictions, HOLDING, Hold, Origin, Phase, RELEASING, Server, SourceFollower, Status};
+use larder_base::random::secure_hex;
 use larder_client::{Address, Options, Tls};
 use larder_config::{Settings, setting};
 use larder_engine::node::{FollowState, NodePort, ReplicationSource};
@@ -112,7 +112,7 @@ impl ReplicaOf {
         user: &[u8],
         work: impl AsyncFnOnce(Server) -> Arc<Hold> + Send + 'static,
     ) -> Result<(), String> {
-        let password = random_hex(32).map_err(|error| error.to_string())?;
+        let password = secure_hex(64).map_err(|error| error.to_string())?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let (target, weak, marker) = (own_server(node, user, &password), node.me.clone(), marker(node));

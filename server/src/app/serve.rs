@@ -27,6 +27,7 @@ use clap::ArgMatches;
 use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
+use larder_base::random::secure_hex;
 use larder_base::topology::HostPort;
 use larder_cluster::Waiting;
 use larder_cluster::membership::identity::DataDir;
@@ -327,7 +328,7 @@ async fn merge_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
 
 fn facts(settings: &Settings, bound: &BoundSockets) -> std::io::Result<NodeFacts> {
     Ok(NodeFacts {
-        run_id: system::random_hex(20)?,
+        run_id: secure_hex(40)?,
         started_ms: clock::unix_ms(),
         started_boot_ns: clock::boot_ns(),
         bind: bound.addresses.iter().map(ToString::to_string).collect(),

@@ -3,9 +3,9 @@
 use super::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
 use super::node::Node;
 use super::replicaof::own_server;
-use super::system::random_hex;
 use super::takeover::Server;
 use bytes::Bytes;
+use larder_base::random::secure_hex;
 use larder_config::setting;
 use larder_engine::client::session::Client;
 use larder_engine::node::SentKeys;
@@ -42,7 +42,7 @@ impl SyncSender {
         let busy = Arc::clone(&self.0)
             .try_lock_owned()
             .map_err(|_| "ERR another client is being sent all items: try again later")?;
-        let password = random_hex(32).map_err(|error| format!("ERR {error}"))?;
+        let password = secure_hex(64).map_err(|error| format!("ERR {error}"))?;
         let server = own_server(&node, user, &password);
         let path = node.settings.text(setting!("data-dir")).map_or_else(std::env::temp_dir, PathBuf::from).join(NAME);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -44,13 +44,6 @@ fn kilobytes(path: &str, field: &str) -> Option<u64> {
     Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
 }
 
-/// Random hex digits, two a byte.
-pub(super) fn random_hex(bytes: usize) -> std::io::Result<String> {
-    let mut random = vec![0u8; bytes];
-    rustix::rand::getrandom(&mut random[..], rustix::rand::GetRandomFlags::empty())?;
-    Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -60,7 +53,5 @@ mod tests {
         assert!(resident_bytes().unwrap() > 100_000);
         assert!(machine_bytes().unwrap() >= resident_bytes().unwrap());
         assert!((10_000..resident_bytes().unwrap()).contains(&(own_resident_bytes().unwrap() as u64)));
-        assert_eq!(random_hex(20).unwrap().len(), 40);
-        assert_ne!(random_hex(20).unwrap(), random_hex(20).unwrap());
     }
 }

@@ -37,6 +37,7 @@ use blocking::RemoteWaits;
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::env::Env;
+use larder_base::random;
 use larder_cluster::routing::routes::Routes;
 use larder_engine::exec::cost;
 use larder_engine::node::NodePort;
@@ -147,15 +148,8 @@ impl Dispatcher {
 
     /// A seed for a sequence of random numbers, different for every caller.
     pub(crate) fn next_seed(&self) -> u64 {
-        splitmix(self.seeds.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed))
+        random::finalize(self.seeds.fetch_add(random::GAMMA, Ordering::Relaxed))
     }
-}
-
-/// The finalizer of SplitMix64: spreads a counter over all bits.
-pub(crate) fn splitmix(mut z: u64) -> u64 {
-    z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ z >> 31
 }
 
 /// The clocks as read for one batch, after all of its bytes had arrived.

@@ -3,12 +3,13 @@
 use super::busy::{ScriptBusy, busy};
 use super::keys::KeysScan;
 use super::watch::WatchedKeys;
-use super::{ClockReading, Dispatcher, splitmix};
+use super::{ClockReading, Dispatcher};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::NodeNo;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
+use larder_base::random;
 use larder_engine::CommandSpec;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{Cost, OFFLOAD_COST};
@@ -163,7 +164,7 @@ impl EncodedBatch {
             }
             let key_hash = keys.next().flatten().map(|(_, hash)| hash);
             out.set_version(command.options.version);
-            seed = splitmix(seed.wrapping_add(1));
+            seed = random::finalize(seed.wrapping_add(1));
             match command.spec.handler.data() {
                 Some(run) => {
                     let mut context = state.context(moment.wall(), moment.tick, command.options, seed);

@@ -45,7 +45,7 @@ mod watching;
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::watch::Watch;
-use crate::dispatch::{ClockReading, Dispatcher, splitmix};
+use crate::dispatch::{ClockReading, Dispatcher};
 use blocking::Parked;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -53,6 +53,7 @@ use gates::{Candidate, GateState, Keys};
 use keyed::Cursor;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
+use larder_base::random::SplitMix;
 use larder_commands::scripting::eval::unknown_digest;
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -101,7 +102,7 @@ pub struct ClientExecutor {
     written: WrittenPartitions,
     /// Whether memory was full when its last script came.
     is_full: bool,
-    rng: Rng,
+    rng: SplitMix,
     /// See [`Context::by`](larder_engine::Context::by).
     by: u64,
     closing: bool,
@@ -132,17 +133,6 @@ struct RetryState {
     busy: Option<(usize, bool)>,
 }
 
-/// The connection's RNG.
-struct Rng(u64);
-
-impl Rng {
-    #[inline]
-    fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        splitmix(self.0)
-    }
-}
-
 /// How a batch continues after a command.
 enum Next<'a> {
     /// With the next command.
@@ -163,7 +153,7 @@ enum Next<'a> {
 
 impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
-        let rng = Rng(dispatcher.next_seed());
+        let rng = SplitMix::new(dispatcher.next_seed());
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
         let seen = NodeView { moment: dispatcher.moment(), together: false, stores_events: false, scripts_run: false };
         let by = u64::from(dispatcher.routes.topology().me.0) << 40 | session.client.id;

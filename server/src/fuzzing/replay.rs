@@ -1,29 +1,13 @@
 //! The corpus, and a bounded number of mutations of it, as tests.
 
 use super::{Target, target};
+use larder_base::random::SplitMix;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Mutated inputs are cut off at this length.
 const INPUT_BYTES_MAX: usize = 4096;
-
-/// A SplitMix64 random number generator.
-struct TestRng(u64);
-
-impl TestRng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound.max(1) as u64) as usize
-    }
-}
 
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
@@ -32,7 +16,7 @@ fn corpus(name: &str) -> Vec<Vec<u8>> {
     files.iter().map(|file| std::fs::read(file).unwrap()).collect()
 }
 
-fn mutate(rng: &mut TestRng, corpus: &[Vec<u8>]) -> Vec<u8> {
+fn mutate(rng: &mut SplitMix, corpus: &[Vec<u8>]) -> Vec<u8> {
     const WORDS: &[&[u8]] = &[
         b"\0\0\0\0",
         b"\xff\xff\xff\xff",
@@ -50,9 +34,9 @@ fn mutate(rng: &mut TestRng, corpus: &[Vec<u8>]) -> Vec<u8> {
     for _ in 0..1 + rng.below(6) {
         let at = rng.below(input.len() + 1);
         match rng.below(7) {
-            0 | 1 if at < input.len() => input[at] = rng.next() as u8,
+            0 | 1 if at < input.len() => input[at] = rng.next_u64() as u8,
             2 if at < input.len() => input[at] ^= 1 << rng.below(8),
-            3 => input.insert(at, rng.next() as u8),
+            3 => input.insert(at, rng.next_u64() as u8),
             4 if !input.is_empty() => {
                 let end = (at + 1 + rng.below(8)).min(input.len());
                 input.drain(at.min(end)..end);
@@ -87,7 +71,7 @@ fn replay(name: &str) {
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_nanos() as u64);
     let seed = std::env::var("LARDER_FUZZ_SEED").map_or(now, |seed| seed.parse().expect("a seed is a number"));
-    let mut rng = TestRng(seed);
+    let mut rng = SplitMix::new(seed);
     for _ in 0..target.rounds {
         feed(target, &mutate(&mut rng, &corpus), &format!("LARDER_FUZZ_SEED={seed}"));
     }

@@ -4,6 +4,7 @@ use crate::Command;
 use crate::compare::{Mask, STALL_MS};
 use crate::shapes::{self, Family};
 use larder_base::clock;
+use larder_base::random::SplitMix;
 use std::collections::HashSet;
 
 /// Commands, each with the shape of its arguments: `k` key, `v` value, `i` integer, `r` index, `f` float, `s`/`m` TTL
@@ -73,7 +74,7 @@ const INTEGERS: &[&str] = &[
 
 /// A seeded generator of commands.
 pub struct Generator {
-    state: u64,
+    rng: SplitMix,
     start_ms: u64,
     blind: bool,
     ttls: HashSet<u64>,
@@ -83,7 +84,7 @@ pub struct Generator {
 impl Generator {
     pub fn new(seed: u64) -> Self {
         Self {
-            state: seed,
+            rng: SplitMix::new(seed),
             start_ms: clock::unix_ms(),
             blind: seed.is_multiple_of(3),
             ttls: HashSet::new(),
@@ -128,18 +129,9 @@ impl Generator {
         }
     }
 
-    /// SplitMix64.
-    fn next(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
     /// A number below `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
+        self.rng.below(bound)
     }
 
     /// True with a probability of 1 / `n`.
@@ -215,7 +207,7 @@ impl Generator {
     /// same on both sides, whatever the delay between them.
     fn far_s(&mut self) -> u64 {
         loop {
-            let ttl = 100_000 + 1_000 * self.next().rem_euclid(1_000_000);
+            let ttl = 100_000 + 1_000 * self.rng.next_u64().rem_euclid(1_000_000);
             if self.ttls.insert(ttl) {
                 return ttl;
             }

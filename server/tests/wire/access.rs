@@ -1,8 +1,8 @@
 //! ACL users and their permissions.
 
-use super::events::Rng;
 use super::harness::{Node, Wire, array, until};
 use super::redis::Redis;
+use larder_base::random::SplitMix;
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::table;
 use larder_protocol::Flags;
@@ -70,7 +70,7 @@ fn rules_and_refusals_are_those_of_redis() {
     let node = Node::alone(&[]);
     let mut wires = [redis.address, node.address(PortKind::Client)].map(Wire::connect);
     let (seed, mut different) = (RandomState::new().hash_one(0), Vec::new());
-    let mut rng = Rng(seed);
+    let mut rng = SplitMix::new(seed);
     // A wrong rule makes no user, and the first ones may all be wrong.
     wires.iter_mut().for_each(|wire| wire.ask(b"acl setuser u\r\n", b"+OK\r\n"));
     for _ in 0..400 {

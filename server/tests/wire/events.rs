@@ -2,6 +2,7 @@
 
 use super::harness::{Node, Wire, array};
 use super::redis::Redis;
+use larder_base::random::SplitMix;
 use larder_engine::client::session::PortKind;
 use std::hash::{BuildHasher, RandomState};
 
@@ -23,19 +24,7 @@ const COMMANDS: &[&str] = &[
     "eval \"redis.call('set', KEYS[1], 1) return redis.call('del', KEYS[1])\" 1 %",
 ];
 
-/// Random numbers by SplitMix64.
-pub(super) struct Rng(pub(super) u64);
-
-impl Rng {
-    pub(super) fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ mixed >> 31) % limit as u64) as usize
-    }
-}
-
-fn command(rng: &mut Rng) -> Vec<u8> {
+fn command(rng: &mut SplitMix) -> Vec<u8> {
     let mut line = String::new();
     for part in COMMANDS[rng.below(COMMANDS.len())].chars() {
         match part {
@@ -73,7 +62,7 @@ fn key_events_are_those_of_redis() {
         reader.ask(b"psubscribe __key*\r\n", b"*3\r\n$10\r\npsubscribe\r\n$6\r\n__key*\r\n:1\r\n");
     }
     let seed = RandomState::new().hash_one(0);
-    let mut rng = Rng(seed);
+    let mut rng = SplitMix::new(seed);
     let mut different = Vec::new();
     for _ in 0..6000 {
         let line = command(&mut rng);

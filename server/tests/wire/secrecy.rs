@@ -1,7 +1,7 @@
 //! A user without permission for a key learns nothing about it: not its value, not its type, not whether it exists.
 
-use super::events::Rng;
 use super::harness::{Node, Wire, array};
+use larder_base::random::SplitMix;
 use larder_commands::usage;
 use larder_commands::usage::{Argument, Kind};
 use larder_engine::CommandSpec;
@@ -27,7 +27,7 @@ const KINDS: [&str; 7] = [
 ];
 
 /// Some arguments of these, as the usage of a command has them.
-fn append(arguments: &[Argument], rng: &mut Rng, words: &mut Vec<&'static str>) {
+fn append(arguments: &[Argument], rng: &mut SplitMix, words: &mut Vec<&'static str>) {
     for argument in arguments {
         if argument.optional && rng.below(3) > 0 {
             continue;
@@ -44,7 +44,7 @@ fn append(arguments: &[Argument], rng: &mut Rng, words: &mut Vec<&'static str>) 
 
 /// The replies to all calls, each with its command.
 fn replies(wire: &mut Wire, seed: u64) -> Vec<(&'static str, String, String)> {
-    let (mut rng, mut replies) = (Rng(seed), Vec::new());
+    let (mut rng, mut replies) = (SplitMix::new(seed), Vec::new());
     // SUNSUBSCRIBE only ends what the client has begun itself.
     let with_keys = |(name, spec): &&(String, &CommandSpec)| spec.keys != KeySpec::None && name != "sunsubscribe";
     for (name, spec) in table::named().iter().filter(with_keys) {
@@ -157,7 +157,7 @@ fn keyless_commands_reveal_no_data() {
     let values = ["0", "1", "*", "100", slot];
     wire.ask(b"auth keyless x\r\n", b"+OK\r\n");
     let seed = RandomState::new().hash_one(0);
-    let (mut rng, mut namers, mut tried) = (Rng(seed), BTreeSet::new(), 0);
+    let (mut rng, mut namers, mut tried) = (SplitMix::new(seed), BTreeSet::new(), 0);
     let is_tried = |(name, spec): &&(String, &CommandSpec)| {
         spec.keys == KeySpec::None && !spec.name.is_empty() && !LEFT_OUT.contains(&name.as_str())
     };

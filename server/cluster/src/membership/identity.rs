@@ -5,6 +5,7 @@
 //! Files are replaced atomically: write a temporary file, fsync it, rename it, fsync the data directory.
 
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
+use larder_base::random::secure_bytes;
 use larder_persist::wal::release_earlier;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -227,13 +228,7 @@ pub(crate) fn replace(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()>
 }
 
 fn random_name(dir: &Path) -> Result<NodeName, DataDirError> {
-    let mut name = [0; 20];
-    let mut filled = 0;
-    while filled < name.len() {
-        filled += rustix::rand::getrandom(&mut name[filled..], rustix::rand::GetRandomFlags::empty())
-            .map_err(|error| DataDirError::from_io(dir, error.into()))?;
-    }
-    Ok(NodeName(name))
+    secure_bytes().map(NodeName).map_err(|error| DataDirError::from_io(dir, error))
 }
 
 #[cfg(test)]

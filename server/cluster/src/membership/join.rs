@@ -6,10 +6,11 @@ use super::startup_status::{Stage, Waiting};
 use crate::metadata::{
     Generation, MetadataCommand, MetadataError, MetadataGroup, MetadataState, Refused, Registration,
 };
-use crate::node::{ClusterError, hex};
+use crate::node::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
 use futures::future::join_all;
+use larder_base::hex;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_peer::{HandshakeError, PeerIdentity, Peers};
@@ -73,7 +74,7 @@ pub(crate) async fn join(
             waiting.enter(Stage::Joining(asked.clone()));
             asked[position].1 = match ask(peers, seed, &request, JOIN_TIMEOUT).await {
                 Ok((_, ControlReply::Registered { cluster, no, .. })) => {
-                    tracing::info!(node = no.0, cluster = hex(&cluster), %seed, "joined a cluster");
+                    tracing::info!(node = no.0, cluster = hex::encode(&cluster), %seed, "joined a cluster");
                     return Ok(Some(ClusterMembership { cluster, no }));
                 }
                 Ok((_, ControlReply::Refused(reason))) => return Err(ClusterError::Refused(reason)),
@@ -215,8 +216,8 @@ async fn later_generation(
                 if registration.cluster.is_some_and(|own| own != cluster) {
                     let reason = format!(
                         "it is a node of cluster {}; this node's data directory is one of cluster {}",
-                        hex(&cluster),
-                        hex(&registration.cluster.unwrap_or_default())
+                        hex::encode(&cluster),
+                        hex::encode(&registration.cluster.unwrap_or_default())
                     );
                     return Err(ClusterError::NotOurCluster { at: other.clone(), reason });
                 }

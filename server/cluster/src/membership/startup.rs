@@ -16,13 +16,15 @@ use super::startup_status::Stage;
 use crate::health::stats;
 use crate::member::{Member, MemberDependencies};
 use crate::metadata::{MetadataCommand, MetadataGroup, MetadataState, MetadataTiming, Registration, Settings};
-use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataLink, hex};
+use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataLink};
 use crate::recovery::inspection::{Inspection, OpenParams};
 use crate::replicas::manager::Spawn;
 use crate::rpc::dispatcher::PeerDispatcher;
 use larder_base::env::Env;
+use larder_base::hex;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::libraries::Libraries;
+use larder_base::random::secure_bytes;
 use larder_base::topology::NodeState;
 use larder_base::users::Users;
 use larder_peer::{PeerIdentity, PeerService, Peers};
@@ -70,7 +72,7 @@ impl Startup {
     async fn start_node(config: ClusterConfig, listeners: Vec<TcpListener>) -> Result<Arc<ClusterNode>, ClusterError> {
         let identity = config.data_dir.identity().clone();
         let mut who = PeerIdentity {
-            cluster: identity.membership.map_or_else(String::new, |membership| hex(&membership.cluster)),
+            cluster: identity.membership.map_or_else(String::new, |membership| hex::encode(&membership.cluster)),
             no: identity.membership.map_or(NodeNo(0), |membership| membership.no),
             name: identity.name,
             incarnation: identity.incarnation,
@@ -100,7 +102,7 @@ impl Startup {
         }
         let mut starting = Self { config, registration, peers };
         let (origin, membership) = starting.find_cluster(identity.membership).await?;
-        who.cluster = hex(&membership.cluster);
+        who.cluster = hex::encode(&membership.cluster);
         who.no = membership.no;
         starting.peers.set_me(who);
         let metadata = starting.open_metadata(origin, membership.no).await?;
@@ -309,8 +311,5 @@ async fn stop_on_divergence(member: Arc<Member>) {
 }
 
 fn random<const N: usize>() -> Result<[u8; N], ClusterError> {
-    let mut bytes = [0; N];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| ClusterError::Random(error.into()))?;
-    Ok(bytes)
+    secure_bytes().map_err(ClusterError::Random)
 }

@@ -8,6 +8,7 @@ use super::disk::Disk;
 use super::log::MetadataLog;
 use super::types::{EncodedCommand, Entry, LogId, MetadataTypes, Vote};
 use bytes::Bytes;
+use larder_base::random::SplitMix;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
@@ -123,18 +124,6 @@ impl StorageBackend for FailingDisk {
     }
 }
 
-/// A generator of pseudo-random numbers (SplitMix64).
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let z = (self.0 ^ self.0 >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let z = (z ^ z >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ z >> 31) % end
-    }
-}
-
 impl FailingDisk {
     fn failing_after(operations: u64) -> Self {
         let disk = Self::default();
@@ -143,7 +132,7 @@ impl FailingDisk {
     }
 
     /// The disk after a power cut: each sector that was not synced is there or not, at random.
-    fn after_a_power_cut(&self, dice: &mut Dice) -> Self {
+    fn after_a_power_cut(&self, rng: &mut SplitMix) -> Self {
         let platter = self.0.lock();
         let mut data = platter.synced.clone();
         for change in &platter.unsynced {
@@ -153,7 +142,7 @@ impl FailingDisk {
                 Unsynced::Write { offset, data: written } => {
                     for (number, sector) in written.chunks(SECTOR_BYTES).enumerate() {
                         let from = offset + number * SECTOR_BYTES;
-                        if dice.below(2) == 0 && data.len() >= from + sector.len() {
+                        if rng.below(2) == 0 && data.len() >= from + sector.len() {
                             data[from..from + sector.len()].copy_from_slice(sector);
                         }
                     }
@@ -186,10 +175,10 @@ struct Expected {
 }
 
 /// Votes, appends and truncates until the disk fails.
-async fn work(log: &mut MetadataLog, dice: &mut Dice) -> Expected {
+async fn work(log: &mut MetadataLog, rng: &mut SplitMix) -> Expected {
     let mut expected = Expected::default();
     for term in 1..200 {
-        match dice.below(5) {
+        match rng.below(5) {
             0 => {
                 expected.vote_asked = Some(vote(term));
                 if log.save_vote(&vote(term)).await.is_err() {
@@ -198,7 +187,7 @@ async fn work(log: &mut MetadataLog, dice: &mut Dice) -> Expected {
                 expected.vote = expected.vote_asked.take();
             }
             1 if expected.log.len() > 2 => {
-                let keep = expected.log.len() - 1 - dice.below(2) as usize;
+                let keep = expected.log.len() - 1 - rng.below(2);
                 expected.log_asked = Some(expected.log[..keep].to_vec());
                 if log.truncate_after(Some(expected.log[keep - 1].log_id)).await.is_err() {
                     return expected;
@@ -207,7 +196,7 @@ async fn work(log: &mut MetadataLog, dice: &mut Dice) -> Expected {
             }
             _ => {
                 let first = expected.log.len() as u64;
-                let new: Vec<Entry> = (first..=first + dice.below(3)).map(|index| entry(index, term)).collect();
+                let new: Vec<Entry> = (first..=first + rng.below(3) as u64).map(|index| entry(index, term)).collect();
                 expected.log_asked = Some(expected.log.iter().chain(&new).cloned().collect());
                 if log.blocking_append(new).await.is_err() {
                     return expected;
@@ -223,18 +212,18 @@ async fn work(log: &mut MetadataLog, dice: &mut Dice) -> Expected {
 async fn what_was_acknowledged_outlives_a_power_cut() {
     let mut failed = 0;
     for seed in 0..SEEDS {
-        let mut dice = Dice(seed);
-        let platter = FailingDisk::failing_after(20 + dice.below(400));
+        let mut rng = SplitMix::new(seed);
+        let platter = FailingDisk::failing_after(20 + rng.below(400) as u64);
         let mut expected = Expected::default();
         // The very first commit may fail as well: then nothing was acknowledged.
         if let Ok((disk, closed)) = Disk::open_backend(platter.clone()) {
             let mut log = MetadataLog::new(disk);
-            expected = work(&mut log, &mut dice).await;
+            expected = work(&mut log, &mut rng).await;
             drop(log);
             closed.wait().await;
         }
         failed += u32::from(expected.log_asked.is_some() || expected.vote_asked.is_some());
-        let after = platter.after_a_power_cut(&mut dice);
+        let after = platter.after_a_power_cut(&mut rng);
         let (disk, _closed) = Disk::open_backend(after).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let mut log = MetadataLog::new(disk);
         let found = log.read_vote().await.unwrap();
@@ -275,13 +264,13 @@ async fn a_disk_that_fails_says_so_and_goes_on_saying_so() {
 #[tokio::test]
 async fn a_full_disk_is_waited_for() {
     for seed in 0..40 {
-        let mut dice = Dice(seed);
+        let mut rng = SplitMix::new(seed);
         let platter = FailingDisk::failing_after(u64::MAX);
         let (disk, closed) = Disk::open_backend(platter.clone()).unwrap();
         let mut log = MetadataLog::new(disk.fork());
         log.save_vote(&vote(1)).await.unwrap();
-        let entries: Vec<Entry> = (0..20 + dice.below(60)).map(|index| entry(index, 1)).collect();
-        let (before, after) = entries.split_at(entries.len() - 1 - dice.below(3) as usize);
+        let entries: Vec<Entry> = (0..20 + rng.below(60) as u64).map(|index| entry(index, 1)).collect();
+        let (before, after) = entries.split_at(entries.len() - 1 - rng.below(3));
         log.blocking_append(before.to_vec()).await.unwrap();
         platter.0.lock().full = if seed % 2 == 0 { Full::AtOnce } else { Full::Late };
         let mut other = log.clone();
@@ -302,7 +291,7 @@ async fn a_full_disk_is_waited_for() {
         drop((log, disk));
         closed.wait().await;
         // Acknowledged means on disk.
-        let (disk, _closed) = Disk::open_backend(platter.after_a_power_cut(&mut dice)).unwrap();
+        let (disk, _closed) = Disk::open_backend(platter.after_a_power_cut(&mut rng)).unwrap();
         let mut log = MetadataLog::new(disk);
         assert_eq!(log.read_vote().await.unwrap(), Some(vote(2)), "seed {seed}");
         assert_eq!(log.try_get_log_entries(0..u64::MAX).await.unwrap(), entries, "seed {seed}");
@@ -339,15 +328,15 @@ async fn damage_anywhere_is_an_error() {
     drop(disk);
     closed.wait().await;
     let whole = std::fs::read(&path).unwrap();
-    let mut dice = Dice(SEED);
+    let mut rng = SplitMix::new(SEED);
     for turn in 0..200 {
         let mut bytes = whole.clone();
         if turn % 4 == 0 {
-            bytes.truncate(dice.below(whole.len() as u64) as usize);
+            bytes.truncate(rng.below(whole.len()));
         } else {
             for _ in 0..1 << (turn % 9) {
-                let at = dice.below(whole.len() as u64) as usize;
-                bytes[at] = dice.below(256) as u8;
+                let at = rng.below(whole.len());
+                bytes[at] = rng.below(256) as u8;
             }
         }
         let is_empty = bytes.is_empty();

@@ -6,12 +6,13 @@ use super::service;
 use crate::health::clock_skew::ClockReading;
 use crate::membership::addresses::{MemberAddress, MemberAddresses};
 use crate::metadata::{Applied, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused};
-use crate::node::{ClusterNode, hex};
+use crate::node::ClusterNode;
 use crate::routing::forwarding;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::hex;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use larder_engine::exec::cost::REPLY_BYTES_MAX;
@@ -199,7 +200,7 @@ impl ControlHandler {
                 hears: self.hears(),
             },
             ControlRequest::Recall { no } => ControlReply::Recalled { confirmed: self.metadata.confirmed_by(no) },
-            ControlRequest::Returned(place) if self.from.cluster == hex(&cluster.id) => {
+            ControlRequest::Returned(place) if self.from.cluster == hex::encode(&cluster.id) => {
                 self.answer_returned(place, &state).await
             }
             ControlRequest::Returned(_) => ControlReply::Later("this is another cluster".into()),

@@ -2,10 +2,11 @@
 
 use super::RuleError;
 use super::selector::{Call, Refused, Selector};
+use larder_base::hex;
 use larder_base::ids::UserNo;
 pub use larder_base::users::DEFAULT;
 use sha2::{Digest, Sha256};
-use std::fmt::Write;
+use subtle::ConstantTimeEq;
 
 /// A user, as ACL SETUSER makes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,15 +26,7 @@ pub struct User {
 
 /// SHA-256 in hexadecimal digits.
 pub fn digest(password: &[u8]) -> String {
-    Sha256::digest(password).iter().fold(String::with_capacity(64), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-/// Compares two strings in constant time for a given length.
-fn is_same(one: &str, other: &str) -> bool {
-    one.len() == other.len() && one.bytes().zip(other.bytes()).fold(0, |all, (one, other)| all | (one ^ other)) == 0
+    hex::encode(&Sha256::digest(password))
 }
 
 impl User {
@@ -69,7 +62,8 @@ impl User {
     /// Whether it may log in with this password.
     pub fn accepts(&self, password: &[u8]) -> bool {
         let given = digest(password);
-        let is_known = self.passwords.iter().fold(false, |known, one| known | is_same(one, &given));
+        let is_known =
+            self.passwords.iter().fold(false, |known, one| known | bool::from(one.as_bytes().ct_eq(given.as_bytes())));
         self.is_on && (self.needs_no_password || is_known)
     }
 

@@ -9,6 +9,7 @@ use crate::spec::{CommandSpec, table};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{DatabaseNo, UserNo};
 use larder_base::limits::DATABASES_DEFAULT;
+use larder_base::varint;
 use larder_keyspace::Scope;
 use larder_protocol::{Args, ProtocolVersion};
 use smallvec::SmallVec;
@@ -280,23 +281,17 @@ impl<'a> BatchReader<'a> {
     }
 
     fn varint(&mut self) -> Result<usize, BatchError> {
-        let mut value = 0usize;
-        for shift in (0..35).step_by(7) {
-            let byte = *self.block.get(self.at).ok_or(BatchError::Malformed)?;
+        // Five bytes hold any 32-bit number.
+        let number = varint::read(5, || {
+            let byte = *self.block.get(self.at)?;
             self.at += 1;
-            value |= usize::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Ok(value);
-            }
-        }
-        Err(BatchError::Malformed)
+            Some(byte)
+        });
+        number.map(|number| number as usize).ok_or(BatchError::Malformed)
     }
 }
 
-fn put_varint(out: &mut BytesMut, mut value: usize) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
+#[inline]
+fn put_varint(out: &mut BytesMut, number: usize) {
+    varint::write(number as u64, |byte| out.put_u8(byte));
 }

@@ -2,27 +2,20 @@
 
 use super::number;
 use crate::{CommandError, Context};
+use larder_base::random::SplitMix;
 use std::collections::HashSet;
 
-/// A pseudo-random number generator (SplitMix64).
-pub struct SeededRng(u64);
+/// The random choices of one command, derived from its seed.
+pub struct SeededRng(SplitMix);
 
 impl SeededRng {
     pub fn new(context: &Context<'_>) -> Self {
-        Self(context.seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
+        Self(SplitMix::new(context.seed))
     }
 
     /// A number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        ((u128::from(self.next()) * bound as u128) >> 64) as usize
+        ((u128::from(self.0.next_u64()) * bound as u128) >> 64) as usize
     }
 
     /// `count` different numbers below `bound`, which must be larger than `count`.

@@ -6,14 +6,12 @@ use crate::exec::encoded_batch::CommandOptions;
 use crate::internal::settle::SETTLE;
 use crate::pubsub::transactional::is_message;
 use bytes::{Bytes, BytesMut};
+use larder_base::random;
 use larder_protocol::Args;
 
 /// The seed for the random choices of a command: the one of its entry, and its position among the entry's commands.
 pub fn seed_of(entry_seed: u64, number: u64) -> u64 {
-    let mut z = entry_seed.wrapping_add(number + 1).wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    random::mix(entry_seed.wrapping_add(number + 1))
 }
 
 /// The executed write commands, in order. Replayed on the same state with the same clock and seed, they have the same

@@ -7,6 +7,7 @@ use super::sorted_set::{self, LargeSortedSet, Scoring};
 use super::stream::encoding::StreamDecoder;
 use super::{Large, StoredCollection, compact, form, listpack};
 use crate::HashSeed;
+use larder_base::byte_reader::ByteReader;
 
 /// Decodes a collection from [`encode`](super::encoding::encode). Returns `None` if the bytes are something else. Never
 /// panics, and takes no more memory than a small multiple of their length.
@@ -65,21 +66,21 @@ impl Decoder {
 
     /// Decodes all complete elements; returns how many bytes they took.
     fn read(&mut self, bytes: &[u8]) -> Option<usize> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         let mut read = 0;
         while !reader.is_empty() {
             match self.element(&mut reader) {
                 // A small collection is decoded when all of it is there.
                 _ if matches!(self.body, Body::Small) => return Some(0),
-                Some(()) => read = bytes.len() - reader.left(),
-                None if reader.is_short => break,
+                Some(()) => read = bytes.len() - reader.rest().len(),
+                None if reader.is_short() => break,
                 None => return None,
             }
         }
         Some(read)
     }
 
-    fn element(&mut self, reader: &mut Reader<'_>) -> Option<()> {
+    fn element(&mut self, reader: &mut ByteReader<'_>) -> Option<()> {
         let (large, left) = match &mut self.body {
             Body::Unknown => {
                 self.body = begin(reader, self.seed)?;
@@ -95,7 +96,7 @@ impl Decoder {
         match &mut **large {
             PartialCollection::Hash { hash, timed } => {
                 let (field, value) = (reader.bytes()?, reader.bytes()?);
-                let deadline = if *timed { reader.varint()? as u64 } else { 0 };
+                let deadline = if *timed { reader.length()? as u64 } else { 0 };
                 hash.add(field, value, Some(deadline).filter(|deadline| *deadline != 0)).then_some(())?;
             }
             PartialCollection::Set(set) => set.add(reader.bytes()?).then_some(())?,
@@ -105,7 +106,7 @@ impl Decoder {
                 (!score.is_nan() && set.set(member, score) == Scoring::Added).then_some(())?;
             }
             PartialCollection::List(list) => {
-                let (count, entries) = (reader.varint()?, reader.bytes()?);
+                let (count, entries) = (reader.length()?, reader.bytes()?);
                 (count > 0 && listpack::check(entries) == Some(count)).then_some(())?;
                 list.push_node(entries, count);
             }
@@ -134,12 +135,12 @@ impl Decoder {
 }
 
 /// Decodes the header that precedes the elements.
-fn begin(reader: &mut Reader<'_>, seed: HashSeed) -> Option<Body> {
+fn begin(reader: &mut ByteReader<'_>, seed: HashSeed) -> Option<Body> {
     let form = reader.take(1)?[0];
     if form & form::LARGE == 0 {
         return Some(Body::Small);
     }
-    let count = reader.varint()?;
+    let count = reader.length()?;
     let mut left = count;
     let large = match form & !form::LARGE {
         form::HASH => PartialCollection::Hash { hash: LargeHash::new(seed), timed: false },
@@ -171,52 +172,5 @@ pub(crate) fn is_valid(bytes: &[u8]) -> bool {
         form::TIMED_HASH => compact::is_valid(bytes) && compact::count(bytes) > 0 && timed::is_valid(bytes),
         form::SORTED_SET => compact::is_valid(bytes) && compact::count(bytes) > 0 && sorted_set::are_scores(bytes),
         _ => false,
-    }
-}
-
-/// Reads what a `Sink` has written.
-pub(crate) struct Reader<'a> {
-    bytes: &'a [u8],
-    /// Whether a read failed only because bytes are missing, so that it may succeed with more of them.
-    is_short: bool,
-}
-
-impl<'a> Reader<'a> {
-    fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, is_short: false }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
-    }
-
-    fn left(&self) -> usize {
-        self.bytes.len()
-    }
-
-    pub(super) fn varint(&mut self) -> Option<usize> {
-        let mut number = 0usize;
-        for shift in (0..56).step_by(7) {
-            let byte = self.take(1)?[0];
-            number |= usize::from(byte & 0x7F) << shift;
-            if byte & 0x80 == 0 {
-                return Some(number);
-            }
-        }
-        None
-    }
-
-    pub(super) fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let Some((bytes, rest)) = self.bytes.split_at_checked(length) else {
-            self.is_short = true;
-            return None;
-        };
-        self.bytes = rest;
-        Some(bytes)
-    }
-
-    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length = self.varint()?;
-        self.take(length)
     }
 }

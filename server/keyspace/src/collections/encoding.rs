@@ -22,6 +22,7 @@ use super::set::SetRef;
 use super::sorted_set::SortedSetRef;
 use super::{form, stream};
 use crate::ValueRef;
+use larder_base::varint;
 
 /// How many elements ahead are prefetched, so that encoding a large collection does not wait for memory at each
 /// element: a change of the collection may have to encode all of it, under the lock.
@@ -74,15 +75,13 @@ impl Sink<'_> {
         self.is_cut |= fits < bytes.len();
     }
 
-    pub(super) fn varint(&mut self, mut number: usize) {
-        let (mut bytes, mut length) = ([0; 10], 0);
-        while number >= 0x80 {
-            bytes[length] = number as u8 | 0x80;
-            number >>= 7;
+    pub(super) fn varint(&mut self, number: usize) {
+        let (mut bytes, mut length) = ([0; varint::BYTES_MAX], 0);
+        varint::write(number as u64, |byte| {
+            bytes[length] = byte;
             length += 1;
-        }
-        bytes[length] = number as u8;
-        self.raw(&bytes[..=length]);
+        });
+        self.raw(&bytes[..length]);
     }
 
     /// Writes the length, then the bytes.

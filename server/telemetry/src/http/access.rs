@@ -1,6 +1,11 @@
 //! Authentication of HTTP requests with `http-token`.
 
+use base64::Engine;
+use base64::alphabet::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
 
 /// Whether a request carries `token`. An empty token admits all requests.
 pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
@@ -14,44 +19,42 @@ pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
         return constant_time_eq(given, token.as_bytes());
     }
     scheme.eq_ignore_ascii_case(b"Basic")
-        && base64(given).is_some_and(|pair| {
+        && decode_base64(given).is_some_and(|pair| {
             let password = pair.iter().position(|byte| *byte == b':').map_or(&[][..], |at| &pair[at + 1..]);
             constant_time_eq(password, token.as_bytes())
         })
 }
 
-/// Compares in constant time.
+/// Compares in constant time. It compares digests, since `ct_eq` returns early if the lengths differ.
 fn constant_time_eq(given: &[u8], token: &[u8]) -> bool {
-    let differences = (0..token.len()).fold(0, |all, at| all | (given.get(at).copied().unwrap_or(0) ^ token[at]));
-    differences == 0 && given.len() == token.len()
+    Sha256::digest(given)[..].ct_eq(&Sha256::digest(token)[..]).into()
 }
 
-/// Decodes base 64 (RFC 4648), padded or not.
-fn base64(text: &[u8]) -> Option<Vec<u8>> {
-    let digits = text.iter().rposition(|byte| *byte != b'=').map_or(&[][..], |last| &text[..=last]);
-    let (mut bits, mut count, mut bytes) = (0u32, 0, Vec::with_capacity(digits.len() * 3 / 4));
-    for digit in digits {
-        let value = match digit {
-            b'A'..=b'Z' => digit - b'A',
-            b'a'..=b'z' => digit - b'a' + 26,
-            b'0'..=b'9' => digit - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        bits = bits << 6 | u32::from(value);
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            bytes.push((bits >> count) as u8);
-        }
-    }
-    Some(bytes)
+/// Decodes base64 (RFC 4648) with any amount of padding. Bits that do not fill a byte are ignored.
+fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(&STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
+    let digits = match str::from_utf8(text).ok()?.trim_end_matches('=') {
+        // The decoder refuses a last group of a single digit.
+        digits if digits.len() % 4 == 1 => digits.strip_suffix(|digit: char| STANDARD.as_str().contains(digit))?,
+        digits => digits,
+    };
+    LENIENT.decode(digits).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn padding_and_surplus_bits_are_ignored() {
+        for text in ["Zg", "Zg=", "Zg==", "Zg=====", "Zh"] {
+            assert_eq!(decode_base64(text.as_bytes()).unwrap(), b"f", "{text}");
+        }
+        assert_eq!(decode_base64(b"Zm9vY").unwrap(), b"foo");
+        for text in ["Zm9v!", "Zg==Zg", "Zg==Z", "Zm 9v"] {
+            assert_eq!(decode_base64(text.as_bytes()), None, "{text}");
+        }
+    }
 
     #[test]
     fn the_token_is_a_bearer_token_or_a_password() {

@@ -1,5 +1,7 @@
 //! The dashboard: one HTML document with inline style and script, which fetches `/status.json` and `/keys.json`.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
 
@@ -38,16 +40,7 @@ pub(super) fn page() -> &'static Dashboard {
 
 /// The Content-Security-Policy hash source for an inline element.
 fn hash(content: &str) -> String {
-    format!("'sha256-{}'", base64(&Sha256::digest(content)))
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let groups = bytes.chunks(3).flat_map(|group| {
-        let bits = (0..3).fold(0, |bits, at| bits << 8 | usize::from(group.get(at).copied().unwrap_or(0)));
-        (0..4).map(move |at| if at > group.len() { '=' } else { char::from(DIGITS[bits >> (18 - 6 * at) & 63]) })
-    });
-    groups.collect()
+    format!("'sha256-{}'", STANDARD.encode(Sha256::digest(content)))
 }
 
 #[cfg(test)]
@@ -65,11 +58,5 @@ mod tests {
         let script = SCRIPTS.concat();
         assert!(!STYLE.contains("</") && !script.contains("</") && !script.contains("<!--"));
         assert!(!page.policy.contains("unsafe"), "{}", page.policy);
-    }
-
-    #[test]
-    fn bytes_are_encoded_as_rfc_4648_has_it() {
-        let encoded = ["", "f", "fo", "foo", "foob", "fooba", "foobar"].map(|text| base64(text.as_bytes()));
-        assert_eq!(encoded, ["", "Zg==", "Zm8=", "Zm9v", "Zm9vYg==", "Zm9vYmE=", "Zm9vYmFy"]);
     }
 }

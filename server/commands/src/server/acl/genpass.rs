@@ -1,6 +1,7 @@
 //! ACL GENPASS.
 
 use super::NON_ADMIN;
+use larder_base::random::secure_hex;
 use larder_engine::exec::number;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -39,10 +40,5 @@ fn genpass(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffe
 /// # Errors
 /// If the system has no random numbers.
 pub fn random(digits: usize) -> Result<String, String> {
-    let mut random = vec![0u8; digits.div_ceil(2)];
-    rustix::rand::getrandom(&mut random[..], rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| format!("no random numbers: {error}"))?;
-    let mut text: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-    text.truncate(digits);
-    Ok(text)
+    secure_hex(digits).map_err(|error| format!("no random numbers: {error}"))
 }

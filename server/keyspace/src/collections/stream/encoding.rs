@@ -19,8 +19,8 @@ use super::id::StreamId;
 use super::producers::Producers;
 use super::sequence::Keyed;
 use super::{LargeStream, StreamRef};
-use crate::collections::decoding::Reader;
 use crate::collections::encoding::Sink;
+use larder_base::byte_reader::ByteReader;
 
 /// A flag added to the number of groups if producers follow them.
 const WITH_PRODUCERS: usize = 1 << 40;
@@ -139,11 +139,11 @@ pub(in crate::collections) fn write(StreamRef(stream): StreamRef<'_>, step: Step
     }
 }
 
-fn number(reader: &mut Reader<'_>) -> Option<u64> {
+fn number(reader: &mut ByteReader<'_>) -> Option<u64> {
     reader.take(8)?.try_into().ok().map(u64::from_le_bytes)
 }
 
-fn id(reader: &mut Reader<'_>) -> Option<StreamId> {
+fn id(reader: &mut ByteReader<'_>) -> Option<StreamId> {
     Some(StreamId::new(number(reader)?, number(reader)?))
 }
 
@@ -189,7 +189,7 @@ impl StreamDecoder {
     }
 
     /// Decodes the next step. Returns `None` if it is incomplete, which changes nothing, or invalid. Never panics.
-    pub(crate) fn element(&mut self, reader: &mut Reader<'_>) -> Option<()> {
+    pub(crate) fn element(&mut self, reader: &mut ByteReader<'_>) -> Option<()> {
         self.next = match self.next {
             NextStep::Blocks(left) => {
                 let id = id(reader)?;
@@ -198,7 +198,7 @@ impl StreamDecoder {
             }
             NextStep::Counters => {
                 let ids = (id(reader)?, id(reader)?);
-                let (entries_added, groups) = (number(reader)?, reader.varint()?);
+                let (entries_added, groups) = (number(reader)?, reader.length()?);
                 (self.builder.last_id, self.builder.max_deleted_id) = ids;
                 (self.builder.entries_added, self.groups_left) = (entries_added, groups % WITH_PRODUCERS);
                 self.has_producers = groups >= WITH_PRODUCERS;
@@ -207,7 +207,7 @@ impl StreamDecoder {
             NextStep::Group => {
                 let (name, last_id) = (reader.bytes()?, id(reader)?);
                 let read = number(reader)?.cast_signed();
-                let consumers = reader.varint()?;
+                let consumers = reader.length()?;
                 self.group = self.builder.stream.place_of(name).err()?;
                 self.builder.group(name, last_id, (read != -1).then_some(read))?;
                 self.groups_left -= 1;
@@ -223,12 +223,12 @@ impl StreamDecoder {
                 self.consumers.push(of);
                 if left > 1 { NextStep::Consumers(left - 1) } else { NextStep::PendingCount }
             }
-            NextStep::PendingCount => match reader.varint()? {
+            NextStep::PendingCount => match reader.length()? {
                 0 => self.next_group(),
                 count => NextStep::Pending(count),
             },
             NextStep::Pending(left) => {
-                let (id, consumer) = (id(reader)?, reader.varint()?);
+                let (id, consumer) = (id(reader)?, reader.length()?);
                 let (delivered_ms, deliveries) = (number(reader)?.cast_signed(), number(reader)?);
                 let of = self.consumers.get(consumer).copied();
                 let is_released = consumer == self.consumers.len();
@@ -245,14 +245,14 @@ impl StreamDecoder {
                 let limits = number(reader)?;
                 let (seconds, size_max) = (limits as u32, (limits >> 32) as u32);
                 let (added, duplicates) = (number(reader)?, number(reader)?);
-                let (next, count) = (reader.varint()?, reader.varint()?);
+                let (next, count) = (reader.length()?, reader.length()?);
                 let producers = self.builder.producers();
                 (producers.seconds, producers.size_max) = (seconds, size_max);
                 (producers.added, producers.duplicates, producers.next) = (added, duplicates, next);
                 if count > 0 { NextStep::Producer(count) } else { NextStep::Nothing }
             }
             NextStep::Producer(left) => {
-                let (name, count) = (reader.bytes()?, reader.varint()?);
+                let (name, count) = (reader.bytes()?, reader.length()?);
                 let mut sent = Vec::new();
                 for _ in 0..count {
                     sent.push((reader.bytes()?, id(reader)?));
