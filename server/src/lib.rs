@@ -9,3 +9,4 @@ pub mod executor;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod net;
+mod resp;

@@ -10,6 +10,7 @@
 use super::super::{Failure, failed};
 use super::Server;
 use super::spool::Spool;
+use crate::resp::{self, Reply, ReplyDecoder};
 use bytes::BytesMut;
 use larder_client::{BytesLink, Connection, Error, Value};
 use std::fs::File;
@@ -119,8 +120,8 @@ async fn read(bytes: &mut BytesLink) -> io::Result<BytesMut> {
     if read.is_empty() { Err(closed()) } else { Ok(read) }
 }
 
-/// The next line that is not empty.
-async fn line(bytes: &mut BytesLink) -> Result<String, LinkError> {
+/// The next line that is not empty, with its end.
+async fn line(bytes: &mut BytesLink) -> Result<BytesMut, LinkError> {
     let mut seen = BytesMut::new();
     loop {
         seen.unsplit(read(bytes).await?);
@@ -129,7 +130,7 @@ async fn line(bytes: &mut BytesLink) -> Result<String, LinkError> {
         if let Some(end) = memchr::memchr(b'\n', &seen) {
             let line = seen.split_to(end + 1);
             bytes.unread(seen);
-            return Ok(String::from_utf8_lossy(line.trim_ascii_end()).into_owned());
+            return Ok(line);
         }
         if seen.len() > LINE_BYTES_MAX {
             return Err(foreign(&seen));
@@ -146,6 +147,35 @@ async fn ask(connection: &mut Connection, words: &[&[u8]]) -> Result<Option<Valu
     }
 }
 
+/// Decodes the reply to a PSYNC that asked to resume at `requested`. Returns the position at which the stream begins,
+/// and whether a full sync comes first.
+fn psync_reply(line: &[u8], requested: Option<&ReplicationOffset>) -> Result<(ReplicationOffset, bool), LinkError> {
+    let unexpected = || foreign(line.trim_ascii_end());
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.trim_ascii_end()).into_owned();
+    let status = match ReplyDecoder::default().decode(&mut BytesMut::from(line)) {
+        Ok(Some(Reply::Status(status))) => text(&status),
+        Ok(Some(Reply::Error(error))) => {
+            let error = text(&error);
+            let is_transient = matches!(error.split(' ').next(), Some("NOMASTERLINK" | "LOADING" | "MASTERDOWN"));
+            return Err(if is_transient { LinkError::NotNow(error) } else { LinkError::Refused(error) });
+        }
+        _ => return Err(unexpected()),
+    };
+    let mut words = status.split(' ');
+    match (words.next(), words.next(), requested) {
+        (Some("FULLRESYNC"), Some(history), _) => {
+            let offset = words.next().and_then(|offset| offset.parse().ok()).ok_or_else(unexpected)?;
+            Ok((ReplicationOffset { history: history.into(), offset }, true))
+        }
+        // After a failover the same writes may belong to a new replication id.
+        (Some("CONTINUE"), history, Some(requested)) => {
+            let history = history.unwrap_or(&requested.history).into();
+            Ok((ReplicationOffset { history, ..*requested }, false))
+        }
+        _ => Err(unexpected()),
+    }
+}
+
 impl Link {
     /// Sends PSYNC: resumes at `place`, or requests a full sync.
     pub async fn open(mut connection: Connection, place: Option<&ReplicationOffset>) -> Result<Self, LinkError> {
@@ -159,30 +189,15 @@ impl Link {
         let (history, next) =
             place.map_or(("?", "-1".into()), |place| (place.history.as_str(), (place.offset + 1).to_string()));
         let mut bytes = connection.into_bytes();
-        in_time(bytes.write(&command(&["PSYNC", history, &next]))).await?;
-        let answer = line(&mut bytes).await?;
-        let mut words = answer.split(' ');
-        let (place, is_whole) = match (words.next().unwrap_or_default(), words.next(), place) {
-            ("+FULLRESYNC", Some(history), _) => {
-                let offset = words.next().and_then(|offset| offset.parse().ok());
-                let offset = offset.ok_or_else(|| foreign(answer.as_bytes()))?;
-                (ReplicationOffset { history: history.into(), offset }, true)
-            }
-            // After a failover the same writes may belong to a new replication id.
-            ("+CONTINUE", history, Some(place)) => {
-                let history = history.unwrap_or(&place.history).into();
-                (ReplicationOffset { history, ..*place }, false)
-            }
-            ("-NOMASTERLINK" | "-LOADING" | "-MASTERDOWN", ..) => return Err(LinkError::NotNow(answer[1..].into())),
-            (first, ..) if first.starts_with('-') => return Err(LinkError::Refused(answer[1..].into())),
-            _ => return Err(foreign(answer.as_bytes())),
-        };
+        in_time(bytes.write(&resp::encode_command(&[b"PSYNC", history.as_bytes(), next.as_bytes()]))).await?;
+        let (place, is_whole) = psync_reply(&line(&mut bytes).await?, place)?;
         Ok(Self { bytes, place, is_whole })
     }
 
     /// Receives the RDB snapshot. `on_progress` is called with the bytes received and, if known, the total.
     pub async fn items(&mut self, mut file: &File, on_progress: impl Fn(u64, Option<u64>)) -> Result<(), LinkError> {
-        let head = line(&mut self.bytes).await?;
+        // The snapshot is no RESP frame: it has no line end, and its length may be unknown.
+        let head = String::from_utf8_lossy(line(&mut self.bytes).await?.trim_ascii_end()).into_owned();
         let length = match head.strip_prefix('$') {
             Some(length) => length,
             None if head.starts_with('-') => return Err(LinkError::NotNow(head[1..].into())),
@@ -235,8 +250,9 @@ impl Link {
                 }),
                 _ = acks.tick() => {
                     let offset = repeated.load(Ordering::Relaxed).to_string();
-                    let on_progress = in_time(self.bytes.write(&command(&["REPLCONF", "ACK", &offset]))).await;
-                    if last_received.elapsed() > IDLE_TIMEOUT { Err(silent()) } else { on_progress }
+                    let ack = resp::encode_command(&[b"REPLCONF", b"ACK", offset.as_bytes()]);
+                    let sent = in_time(self.bytes.write(&ack)).await;
+                    if last_received.elapsed() > IDLE_TIMEOUT { Err(silent()) } else { sent }
                 }
             };
             if let Err(error) = step {
@@ -246,8 +262,22 @@ impl Link {
     }
 }
 
-fn command(words: &[&str]) -> Vec<u8> {
-    let head = format!("*{}\r\n", words.len());
-    let words = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
-    std::iter::once(head).chain(words).collect::<String>().into_bytes()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn psync_replies_are_told_apart() {
+        let at = |history: &str, offset| ReplicationOffset { history: history.into(), offset };
+        let reply = |line: &str| psync_reply(line.as_bytes(), Some(&at("old", 7)));
+        assert_eq!(reply("+FULLRESYNC new 9\r\n").unwrap(), (at("new", 9), true));
+        assert_eq!(reply("+CONTINUE\r\n").unwrap(), (at("old", 7), false));
+        assert_eq!(reply("+CONTINUE new\r\n").unwrap(), (at("new", 7), false));
+        assert!(matches!(reply("-LOADING wait\r\n"), Err(LinkError::NotNow(text)) if text == "LOADING wait"));
+        assert!(matches!(reply("-ERR no\r\n"), Err(LinkError::Refused(text)) if text == "ERR no"));
+        for line in ["+OK\r\n", "+FULLRESYNC new x\r\n", "*1000000000000\r\n", "$5\r\n", "SSH-2.0\r\n"] {
+            assert!(matches!(reply(line), Err(LinkError::Lost(_))), "{line}");
+        }
+        assert!(matches!(psync_reply(b"+CONTINUE\r\n", None), Err(LinkError::Lost(_))));
+    }
 }
