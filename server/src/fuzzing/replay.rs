@@ -108,6 +108,11 @@ fn strings_are_what_the_model_says() {
 }
 
 #[test]
+fn scripts_do_no_harm() {
+    replay("scripts");
+}
+
+#[test]
 fn settings_do_no_harm() {
     replay("settings");
 }
