@@ -388,25 +388,26 @@ fn main() -> ExitCode {
     }
 }
 
-fn compare(arguments: &Compare) -> Result<(), Box<dyn Error>> {
-    type Spawn = fn() -> io::Result<Target>;
+type Spawn = fn() -> io::Result<Target>;
+/// For each target, the function that starts another one like it; `None` if it was running already.
+type Spawners = Vec<Option<Spawn>>;
+
+/// Starts the servers to compare, or connects to them. The one with a memory limit takes part only if `is_plain`.
+fn compared_targets(arguments: &Compare, is_plain: bool) -> Result<(Vec<Target>, Spawners), Box<dyn Error>> {
     let mut targets = Vec::new();
-    let mut spawned: Vec<Option<Spawn>> = Vec::new();
-    let (nobody, spawned_here) = ("none".to_owned(), "spawn".to_owned());
+    let mut spawned: Spawners = Vec::new();
+    let (left_out, spawned_here) = ("none".to_owned(), "spawn".to_owned());
     let (larder, redis): (Spawn, Spawn) = match (arguments.tls, arguments.log) {
         (true, _) => (Target::spawn_secure_larder, Target::spawn_secure_redis),
         (false, true) => (Target::spawn_logging_larder, Target::spawn_logging_redis),
         (false, false) => (Target::spawn_larder, Target::spawn_redis),
     };
-    let subject = subject(arguments.scripts, arguments.transactions);
-    let subject = subject.or(arguments.events.then_some(together::Subject::Events));
-    let is_plain = !(arguments.types || subject.is_some() || arguments.tls || arguments.log);
     for (name, place, spawn) in [
         ("larder", &arguments.larder, larder),
-        ("larder, limited", if is_plain { &arguments.limited } else { &nobody }, Target::spawn_limited_larder),
+        ("larder, limited", if is_plain { &arguments.limited } else { &left_out }, Target::spawn_limited_larder),
         (
             "larder, cluster port",
-            if arguments.cluster_port { &spawned_here } else { &nobody },
+            if arguments.cluster_port { &spawned_here } else { &left_out },
             Target::spawn_larder_by_cluster_port,
         ),
         ("redis-server", &arguments.redis, redis),
@@ -438,6 +439,14 @@ fn compare(arguments: &Compare) -> Result<(), Box<dyn Error>> {
     if targets.is_empty() {
         return Err("nothing to measure".into());
     }
+    Ok((targets, spawned))
+}
+
+fn compare(arguments: &Compare) -> Result<(), Box<dyn Error>> {
+    let subject = subject(arguments.scripts, arguments.transactions);
+    let subject = subject.or(arguments.events.then_some(together::Subject::Events));
+    let is_plain = !(arguments.types || subject.is_some() || arguments.tls || arguments.log);
+    let (mut targets, spawned) = compared_targets(arguments, is_plain)?;
     let fresh = |index: usize| spawned[index].map(|spawn| spawn());
     if let Some(subject) = subject {
         let report = together::compare(&mut targets, subject, types_effort(arguments.quick, arguments.rounds))?;

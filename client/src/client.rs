@@ -115,8 +115,7 @@ impl Client {
         let mut has_lost_reads = false;
         while !pending.is_empty() {
             if self.has_lost_session() {
-                let places = pending.into_iter().flat_map(|unit| unit.commands);
-                places.for_each(|index| results[index] = Err(Error::Unsent(LOST.into())));
+                fail_units(&mut results, pending, &Error::Unsent(LOST.into()));
                 return results;
             }
             let was_bound = self.session.is_bound;
@@ -124,15 +123,10 @@ impl Client {
                 pending.iter().flat_map(|unit| &commands[unit.commands.clone()]).map(AsRef::as_ref).collect();
             let mut attempted = match self.connection().await {
                 Ok(connection) => connection.pipeline(&attempt).await,
+                Err(error) if error.is_refusal() => attempt.iter().map(|_| Err(error.clone())).collect(),
                 Err(error) => {
-                    let is_final = !error.is_refusal();
-                    let failed = attempt.iter().map(|_| Err(error.clone())).collect();
-                    if is_final {
-                        let places = pending.into_iter().flat_map(|unit| unit.commands);
-                        places.zip(failed).for_each(|(index, result)| results[index] = result);
-                        return results;
-                    }
-                    failed
+                    fail_units(&mut results, pending, &error);
+                    return results;
                 }
             }
             .into_iter();
@@ -205,6 +199,11 @@ impl Client {
             }
         }
     }
+}
+
+/// Makes `error` the result of every command of `units`.
+fn fail_units(results: &mut [Result<Value, Error>], units: Vec<Unit>, error: &Error) {
+    units.into_iter().flat_map(|unit| unit.commands).for_each(|index| results[index] = Err(error.clone()));
 }
 
 /// Whether a unit certainly did not take effect, and may be sent again.

@@ -34,21 +34,7 @@ impl ClusterClient {
         C: AsRef<[A]>,
         A: AsRef<[u8]>,
     {
-        let mut again = Vec::new();
-        let mut groups: Vec<Group> = Vec::new();
-        for mut command in pending {
-            match self.target(commands[command.index].as_ref(), command.redirect.as_ref()) {
-                Ok(address) => match groups.iter_mut().find(|group| group.address == address) {
-                    Some(group) => group.members.push(command),
-                    None => groups.push(Group { address, members: vec![command] }),
-                },
-                Err(error) => {
-                    self.refresh_wanted = true;
-                    command.refusal = Some(error);
-                    again.push(command);
-                }
-            }
-        }
+        let (groups, mut again) = self.group_by_node(commands, pending);
         // Everything is sent before the first reply is awaited, so that the nodes work at the same time. Meanwhile the
         // connections are not in the map: if this future is dropped half-way, they are closed.
         let mut sent = Vec::new();
@@ -69,21 +55,7 @@ impl ClusterClient {
         }
         for (group, connection) in &mut sent {
             let Ok(connection) = connection else { continue };
-            for member in &group.members {
-                if matches!(member.redirect, Some((_, true))) {
-                    // Encoding only fails for commands without a name, and there are none here.
-                    let _ = connection.encode(&["ASKING"]);
-                }
-                let _ = connection.encode(commands[member.index].as_ref());
-            }
-            tokio::select! {
-                biased;
-                () = connection.flush() => {}
-                topology = self.successor(&group.address) => {
-                    connection.give_up("another node has replaced this one");
-                    successor = Some(topology);
-                }
-            }
+            successor = self.send_group(connection, group, commands).await.or(successor);
         }
         for (group, connection) in sent {
             match connection {
@@ -114,6 +86,54 @@ impl ClusterClient {
         }
         again.sort_by_key(|command| command.index);
         again
+    }
+
+    /// Groups the pending commands by their node. Returns those that have no known node separately.
+    fn group_by_node<C, A>(&mut self, commands: &[C], pending: Vec<Pending>) -> (Vec<Group>, Vec<Pending>)
+    where
+        C: AsRef<[A]>,
+        A: AsRef<[u8]>,
+    {
+        let mut unrouted = Vec::new();
+        let mut groups: Vec<Group> = Vec::new();
+        for mut command in pending {
+            match self.target(commands[command.index].as_ref(), command.redirect.as_ref()) {
+                Ok(address) => match groups.iter_mut().find(|group| group.address == address) {
+                    Some(group) => group.members.push(command),
+                    None => groups.push(Group { address, members: vec![command] }),
+                },
+                Err(error) => {
+                    self.refresh_wanted = true;
+                    command.refusal = Some(error);
+                    unrouted.push(command);
+                }
+            }
+        }
+        (groups, unrouted)
+    }
+
+    /// Sends a group's commands. If another node takes over meanwhile, closes the connection and returns the new
+    /// topology.
+    async fn send_group<C, A>(&self, connection: &mut Connection, group: &Group, commands: &[C]) -> Option<Topology>
+    where
+        C: AsRef<[A]>,
+        A: AsRef<[u8]>,
+    {
+        for member in &group.members {
+            if matches!(member.redirect, Some((_, true))) {
+                // Encoding only fails for commands without a name, and there are none here.
+                let _ = connection.encode(&["ASKING"]);
+            }
+            let _ = connection.encode(commands[member.index].as_ref());
+        }
+        tokio::select! {
+            biased;
+            () = connection.flush() => None,
+            topology = self.successor(&group.address) => {
+                connection.give_up("another node has replaced this one");
+                Some(topology)
+            }
+        }
     }
 
     /// Receives the replies to a group. If another node takes over meanwhile, the connection is closed, and the new

@@ -1,5 +1,7 @@
 //! A cluster: its machines, the network between them, the metadata group, and the histories that clients record.
 
+mod settling;
+
 use super::caches::CacheHit;
 use super::client::{Command, PORT, exchange};
 use super::disk::{Disk, Persistence};
@@ -7,27 +9,22 @@ use super::judge::{Event, Scene};
 use super::metadata::MetadataGroup;
 use super::network::{Network, NetworkConditions, below};
 use super::node::{self, Connection, Identity, Node, NodeSettings};
-use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
+use super::runtime::{ENV, MachineClock, Pid, current, ms, sleep, spawn_on};
 use crate::linearizability::{
     History, Operation, Outcome, PairInput, PairOutput, QueueInput, QueueOutput, StringInput,
 };
 use crate::serializability::{Transaction, TransactionOutcome};
 use larder_base::clock::SkewCorrection;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{NodeName, NodeNo, PartitionId, ReplicaId};
+use larder_base::ids::{NodeName, NodeNo};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::{MetadataCommand, MetadataState};
-use larder_replication::partition::Role;
-use openraft::AsyncRuntime;
+use larder_cluster::metadata::MetadataCommand;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-/// How long a cluster may take to settle once the faults are over.
-const SETTLE_MS_MAX: u64 = 90_000;
 
 /// A machine and the contents of its disk.
 #[derive(Debug)]
@@ -406,139 +403,6 @@ impl Cluster {
         }
     }
 
-    /// Removes nodes that will not come back, as an operator does: if partitions have lost their majority with them, or
-    /// if no new node has taken their address. Only an operator can know that they are lost.
-    async fn remove_the_lost(&self) {
-        let state = self.metadata.latest_state();
-        let running: BTreeSet<NodeNo> = self.running().into_iter().map(|(_, no)| no).collect();
-        let is_stuck = state.partitions.iter().any(|record| {
-            [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().any(|voters| {
-                let lives = |replica: &&ReplicaId| running.contains(&replica.node) && !state.is_dead(record, **replica);
-                2 * voters.iter().filter(lives).count() <= voters.len()
-            })
-        });
-        let is_replaced = |lost: &NodeNo| {
-            let peer = &state.nodes[lost].peer;
-            state.nodes.values().any(|node| node.no > *lost && node.peer == *peer)
-        };
-        let lost = state.nodes.keys().copied().filter(|no| !running.contains(no));
-        for no in lost.filter(|no| is_stuck || !is_replaced(no)) {
-            self.network.judge.note(|| format!("an operator removes node {no}"));
-            let command = MetadataCommand::SetNodeState { no, state: NodeState::Down };
-            let _ = self.metadata.propose(None, command).await;
-        }
-    }
-
-    /// Waits until the cluster has settled; `Err` says why it did not.
-    pub async fn settle(&self) -> Result<(), String> {
-        self.remove_the_lost().await;
-        let deadline_ns = current().now_ns() + SETTLE_MS_MAX * 1_000_000;
-        loop {
-            sleep(ms(50)).await;
-            let reason = match self.unsettled_reason() {
-                None => return Ok(()),
-                Some(reason) => reason,
-            };
-            if self.network.judge.is_broken() {
-                return Ok(());
-            }
-            if current().now_ns() > deadline_ns {
-                self.network.judge.note(|| self.describe());
-                return Err(reason);
-            }
-        }
-    }
-
-    /// Waits until no node has an entry in flight, such as one for clients that disconnected while they waited in line.
-    /// It gives up after a while: if memory reserved for entries is never released, the memory invariant reports it.
-    pub async fn until_nothing_is_proposed(&self) {
-        const LOOKS: usize = 200;
-        for _ in 0..LOOKS {
-            let busy = |node: &Arc<Node>| {
-                let limit = node.member.room.limit_bytes();
-                limit > 0 && node.member.room.free_bytes() < limit.saturating_sub(node.member.room.used_bytes()) as u64
-            };
-            if !self.network.nodes().iter().any(busy) {
-                return;
-            }
-            sleep(ms(5)).await;
-        }
-    }
-
-    /// The leaders, the missing links, and the metadata group's records: for the trace of a run that does not settle.
-    fn describe(&self) -> String {
-        let nodes = self.network.nodes();
-        let cut_off = |node: &Arc<Node>| {
-            let others = nodes.iter().map(|other| other.member.me.node);
-            others.filter(|other| !self.network.is_linked(node.member.me.node, *other)).collect::<Vec<_>>()
-        };
-        let mut text = format!("metadata: {:?} leads, members {:?}", self.metadata.leader(), self.metadata.members());
-        for node in &nodes {
-            let roles: Vec<Role> =
-                node.member.routes.partitions().iter().map(|partition| partition.lock().role).collect();
-            text += &format!("\n    {:?} {roles:?}, without a link to {:?}", node.member.me, cut_off(node));
-        }
-        for record in &self.metadata.latest_state().partitions {
-            text += &format!("\n    {record:?}");
-        }
-        text
-    }
-
-    /// Waits until the WAL of every node covers all its replicas; a replica loaded from a snapshot needs a checkpoint
-    /// first. False on timeout.
-    pub async fn until_logged(&self) -> bool {
-        const LOOKS: usize = 400;
-        for _ in 0..LOOKS {
-            let has_gaps = |node: &Arc<Node>| node.member.replicas.wal().is_some_and(|log| log.has_gaps());
-            if self.off().is_empty() && self.unsettled_reason().is_none() && !self.network.nodes().iter().any(has_gaps)
-            {
-                return true;
-            }
-            sleep(ms(20)).await;
-        }
-        false
-    }
-
-    /// Waits until all machines are on and every partition has a leader, or for some seconds.
-    pub async fn until_served(&self) {
-        const LOOKS: usize = 400;
-        for _ in 0..LOOKS {
-            let nodes = self.network.nodes();
-            let is_led = |index: usize| {
-                let leads = |node: &Arc<Node>| {
-                    matches!(node.member.routes.partitions()[index].role(), Role::Leader | Role::Solo)
-                };
-                nodes.iter().any(leads)
-            };
-            if self.off().is_empty() && (0..self.metadata.latest_state().partitions.len()).all(is_led) {
-                return;
-            }
-            sleep(ms(20)).await;
-        }
-    }
-
-    /// Why the cluster has not settled yet.
-    fn unsettled_reason(&self) -> Option<String> {
-        let state = self.metadata.latest_state();
-        let nodes = self.network.nodes();
-        if nodes.iter().any(|node| node.member.replicas.is_stopped()) {
-            return Some("a node is shutting down".into());
-        }
-        if self.machines.lock().iter().any(|machine| !machine.gone && machine.identity.no.is_none()) {
-            return Some("a machine has not joined".into());
-        }
-        for node in state.nodes.values() {
-            let runs = nodes
-                .iter()
-                .any(|running| running.member.me == ReplicaId { node: node.no, incarnation: node.incarnation });
-            match node.state {
-                NodeState::Up if runs && !node.away => {}
-                state => return Some(format!("node {} is {state:?}, running: {runs}", node.no)),
-            }
-        }
-        (0..state.partitions.len()).find_map(|index| unrest_of(&state, &nodes, PartitionId(index as u16)))
-    }
-
     /// Reads every key of the run, retrying until each read succeeds, and returns the number of the connection that
     /// did.
     pub async fn read_all(&self) -> Result<u64, String> {
@@ -573,44 +437,4 @@ impl Cluster {
         }
         Ok(id)
     }
-
-    /// Waits until `count` nodes are up and the cluster has settled; false after a minute.
-    pub async fn until_up(&self, count: usize) -> bool {
-        let done = async {
-            loop {
-                let state = self.metadata.latest_state();
-                let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
-                if up >= count && self.unsettled_reason().is_none() {
-                    return;
-                }
-                sleep(ms(20)).await;
-            }
-        };
-        Sim::timeout(ms(60_000), done).await.is_ok()
-    }
-}
-
-fn unrest_of(state: &MetadataState, nodes: &[Arc<Node>], id: PartitionId) -> Option<String> {
-    let record = state.partition(id)?;
-    let wanted: BTreeSet<ReplicaId> = record.target.iter().filter_map(|no| state.replica_on(record, *no)).collect();
-    let voters: BTreeSet<ReplicaId> = record.voters.iter().copied().collect();
-    if record.planned.is_some() || wanted != voters || wanted.is_empty() {
-        return Some(format!("partition {id}: voters {voters:?}, planned {:?}, wanted {wanted:?}", record.planned));
-    }
-    let mut applied = BTreeMap::new();
-    let mut leaders = 0;
-    for node in nodes.iter().filter(|node| voters.contains(&node.member.replicas.replica(id))) {
-        let partition = &node.member.routes.partitions()[id.index()];
-        let state = partition.lock();
-        leaders += usize::from(matches!(state.role, Role::Leader | Role::Solo));
-        applied.insert(node.member.me, state.applied());
-        let solo = state.role == Role::Solo;
-        drop(state);
-        if !solo && !node.member.replicas.group(id).is_some_and(|group| group.is_caught_up_voter()) {
-            return Some(format!("partition {id}: the replica of {:?} is not caught up", node.member.me));
-        }
-    }
-    let alike = applied.values().all(|one| Some(one) == applied.values().next());
-    (leaders != 1 || applied.len() != voters.len() || !alike)
-        .then(|| format!("partition {id}: {leaders} leaders, applied {applied:?}"))
 }

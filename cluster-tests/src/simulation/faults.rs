@@ -166,7 +166,7 @@ pub async fn run(cluster: Arc<Cluster>, plan: Plan) {
             continue;
         }
         let fault = plan.kinds[below(plan.kinds.len() as u64) as usize];
-        commit(&cluster, fault, &plan).await;
+        inject(&cluster, fault, &plan).await;
     }
 }
 
@@ -210,90 +210,21 @@ fn some_node(cluster: &Cluster) -> Option<(usize, NodeNo, Pid)> {
     Some((index, no, cluster.pid(index)?))
 }
 
-async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
+async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
     let Some((index, no, pid)) = some_node(cluster) else { return };
-    let counters = &cluster.network.counters;
     match fault {
-        Fault::Crash => {
-            if tolerates_crash(cluster, no) {
-                counters.crash.add(1);
-                crash(cluster, index, no, ms(below(1500)));
-            }
-        }
-        Fault::CrashTwo => {
-            let Some((other, other_no, _)) = some_node(cluster).filter(|(other, ..)| *other != index) else { return };
-            counters.crash_double.add(1);
-            crash(cluster, index, no, ms(below(1500)));
-            sleep(ms(below(50))).await;
-            crash(cluster, other, other_no, ms(below(1500)));
-        }
-        Fault::Pause => {
-            counters.pause.add(1);
-            let time = ms(50 + below(2500));
-            record_fault(cluster, format!("node {no} is paused for {time:?}"));
-            current().pause(pid);
-            spawn_on(ENV, async move {
-                sleep(time).await;
-                current().resume(pid);
-            });
-        }
+        Fault::Crash => crash_one(cluster, index, no),
+        Fault::CrashTwo => crash_two(cluster, index, no).await,
+        Fault::Pause => pause(cluster, no, pid),
         // A machine that is suspended already cannot be suspended again.
         Fault::Suspend if current().clock_of(pid, |clock, _| clock.suspended_at_ns.is_some()) => {}
-        Fault::Suspend => {
-            counters.suspend.add(1);
-            let time = ms(50 + below(2500));
-            record_fault(cluster, format!("the machine of node {no} is suspended for {time:?}"));
-            current().pause(pid);
-            current().set_clock(pid, MachineClock::suspend);
-            spawn_on(ENV, async move {
-                sleep(time).await;
-                current().set_clock(pid, MachineClock::resume);
-                current().resume(pid);
-            });
-        }
-        Fault::Slow => {
-            counters.slow.add(1);
-            record_fault(cluster, format!("node {no} is slow"));
-            spawn_on(ENV, async move {
-                for _ in 0..40 {
-                    current().pause(pid);
-                    sleep(ms(5 + below(40))).await;
-                    current().resume(pid);
-                    sleep(ms(1 + below(5))).await;
-                }
-            });
-        }
+        Fault::Suspend => suspend(cluster, no, pid),
+        Fault::Slow => slow_down(cluster, no, pid),
         Fault::CutOneWay | Fault::CutPair | Fault::CutOff => cut(cluster, fault, no),
-        Fault::ClockJump => {
-            counters.clock_jump.add(1);
-            // Half of the jumps are small; the others go so far ahead that the node must not follow them.
-            let to_ms = if chance(500) { below(800) as i64 - 400 } else { 2_000 + below(60_000) as i64 };
-            record_fault(cluster, format!("the wall clock of node {no} jumps to {to_ms} ms off"));
-            current().set_clock(pid, |clock, _| clock.wall_offset_ms = to_ms);
-        }
-        Fault::ClockDrift => {
-            counters.clock_drift.add(1);
-            let ppm = below(100_000) as i64 - 50_000;
-            record_fault(cluster, format!("the clocks of node {no} run {ppm} ppm fast for a while"));
-            current().set_clock(pid, |clock, now_ns| clock.set_rate(now_ns, ppm));
-            spawn_on(ENV, async move {
-                // After a while the rate is normal and the error corrected, so that the wall clock never gets too far
-                // off.
-                sleep(ms(3000)).await;
-                current().set_clock(pid, |clock, now_ns| {
-                    clock.set_rate(now_ns, 0);
-                    clock.wall_offset_ms -= 3 * ppm / 1000;
-                });
-            });
-        }
+        Fault::ClockJump => jump_clock(cluster, no, pid),
+        Fault::ClockDrift => drift_clock(cluster, no, pid),
         Fault::Transfer => transfer(cluster),
-        Fault::Join => {
-            if cluster.machine_count() < plan.machines_max {
-                counters.join.add(1);
-                record_fault(cluster, "a machine joins");
-                cluster.add_machine(MachineClock::default());
-            }
-        }
+        Fault::Join => join(cluster, plan),
         Fault::Drain => drain(cluster, no),
         Fault::Stop => {
             for (index, no) in cluster.running().into_iter().take(2) {
@@ -304,38 +235,9 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
             record_fault(cluster, "the metadata group gets another leader");
             cluster.metadata.depose(cluster.metadata.leader());
         }
-        Fault::LoseDisk => {
-            if tolerates_crash(cluster, no) && !is_being_replaced(cluster) && metadata_tolerates_loss_of(cluster, no) {
-                counters.disk_lost.add(1);
-                record_fault(cluster, format!("node {no} loses its disk"));
-                crash(cluster, index, no, ms(below(1500)));
-                cluster.lose_disk(index);
-                cluster.network.judge.on_event(&Event::StateLost(no));
-            }
-        }
-        Fault::Move => {
-            counters.moved.add(1);
-            let all = chance(200);
-            for (index, no) in cluster.running().into_iter().filter(|(other, _)| all || *other == index) {
-                if all || tolerates_crash(cluster, no) {
-                    crash(cluster, index, no, ms(below(1500)));
-                    cluster.move_away(index);
-                }
-            }
-        }
-        Fault::CopyDisk => {
-            if tolerates_crash(cluster, no) {
-                counters.disk_copied.add(1);
-                crash(cluster, index, no, ms(below(1500)));
-                let replica = cluster.copy_disk(index);
-                record_fault(cluster, format!("the disk of node {no} is copied"));
-                let cluster = Arc::clone(cluster);
-                spawn_on(ENV, async move {
-                    sleep(ms(below(1500))).await;
-                    cluster.boot(replica);
-                });
-            }
-        }
+        Fault::LoseDisk => lose_disk(cluster, index, no),
+        Fault::Move => move_away(cluster, index),
+        Fault::CopyDisk => copy_disk(cluster, index, no),
         Fault::PowerCut => power::cut_at_rest(cluster).await,
         Fault::SuddenPowerCut => power::cut_suddenly(cluster).await,
         Fault::BadDisk => power::spoil_disk(cluster, index, no).await,
@@ -347,19 +249,139 @@ async fn commit(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
         Fault::UnfinishedUpgrade => {}
-        Fault::Storm => {
-            counters.storm.add(1);
-            record_fault(cluster, "a storm");
-            let bad =
-                NetworkConditions { delay_us_max: 8_000, late_permille: 60, lost_permille: 80, doubled_permille: 60 };
-            cluster.network.set_conditions(bad);
-            let (network, conditions) = (Arc::clone(&cluster.network), plan.conditions);
-            spawn_on(ENV, async move {
-                sleep(ms(200 + below(1500))).await;
-                network.set_conditions(conditions);
-            });
+        Fault::Storm => storm(cluster, plan),
+    }
+}
+
+fn crash_one(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    if tolerates_crash(cluster, no) {
+        cluster.network.counters.crash.add(1);
+        crash(cluster, index, no, ms(below(1500)));
+    }
+}
+
+async fn crash_two(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    let Some((other, other_no, _)) = some_node(cluster).filter(|(other, ..)| *other != index) else { return };
+    cluster.network.counters.crash_double.add(1);
+    crash(cluster, index, no, ms(below(1500)));
+    sleep(ms(below(50))).await;
+    crash(cluster, other, other_no, ms(below(1500)));
+}
+
+fn pause(cluster: &Cluster, no: NodeNo, pid: Pid) {
+    cluster.network.counters.pause.add(1);
+    let time = ms(50 + below(2500));
+    record_fault(cluster, format!("node {no} is paused for {time:?}"));
+    current().pause(pid);
+    spawn_on(ENV, async move {
+        sleep(time).await;
+        current().resume(pid);
+    });
+}
+
+fn suspend(cluster: &Cluster, no: NodeNo, pid: Pid) {
+    cluster.network.counters.suspend.add(1);
+    let time = ms(50 + below(2500));
+    record_fault(cluster, format!("the machine of node {no} is suspended for {time:?}"));
+    current().pause(pid);
+    current().set_clock(pid, MachineClock::suspend);
+    spawn_on(ENV, async move {
+        sleep(time).await;
+        current().set_clock(pid, MachineClock::resume);
+        current().resume(pid);
+    });
+}
+
+fn slow_down(cluster: &Cluster, no: NodeNo, pid: Pid) {
+    cluster.network.counters.slow.add(1);
+    record_fault(cluster, format!("node {no} is slow"));
+    spawn_on(ENV, async move {
+        for _ in 0..40 {
+            current().pause(pid);
+            sleep(ms(5 + below(40))).await;
+            current().resume(pid);
+            sleep(ms(1 + below(5))).await;
+        }
+    });
+}
+
+fn jump_clock(cluster: &Cluster, no: NodeNo, pid: Pid) {
+    cluster.network.counters.clock_jump.add(1);
+    // Half of the jumps are small; the others go so far ahead that the node must not follow them.
+    let to_ms = if chance(500) { below(800) as i64 - 400 } else { 2_000 + below(60_000) as i64 };
+    record_fault(cluster, format!("the wall clock of node {no} jumps to {to_ms} ms off"));
+    current().set_clock(pid, |clock, _| clock.wall_offset_ms = to_ms);
+}
+
+fn drift_clock(cluster: &Cluster, no: NodeNo, pid: Pid) {
+    cluster.network.counters.clock_drift.add(1);
+    let ppm = below(100_000) as i64 - 50_000;
+    record_fault(cluster, format!("the clocks of node {no} run {ppm} ppm fast for a while"));
+    current().set_clock(pid, |clock, now_ns| clock.set_rate(now_ns, ppm));
+    spawn_on(ENV, async move {
+        // After a while the rate is normal and the error corrected, so that the wall clock never gets too far
+        // off.
+        sleep(ms(3000)).await;
+        current().set_clock(pid, |clock, now_ns| {
+            clock.set_rate(now_ns, 0);
+            clock.wall_offset_ms -= 3 * ppm / 1000;
+        });
+    });
+}
+
+fn join(cluster: &Arc<Cluster>, plan: &Plan) {
+    if cluster.machine_count() < plan.machines_max {
+        cluster.network.counters.join.add(1);
+        record_fault(cluster, "a machine joins");
+        cluster.add_machine(MachineClock::default());
+    }
+}
+
+fn lose_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    if tolerates_crash(cluster, no) && !is_being_replaced(cluster) && metadata_tolerates_loss_of(cluster, no) {
+        cluster.network.counters.disk_lost.add(1);
+        record_fault(cluster, format!("node {no} loses its disk"));
+        crash(cluster, index, no, ms(below(1500)));
+        cluster.lose_disk(index);
+        cluster.network.judge.on_event(&Event::StateLost(no));
+    }
+}
+
+fn move_away(cluster: &Arc<Cluster>, index: usize) {
+    cluster.network.counters.moved.add(1);
+    let all = chance(200);
+    for (index, no) in cluster.running().into_iter().filter(|(other, _)| all || *other == index) {
+        if all || tolerates_crash(cluster, no) {
+            crash(cluster, index, no, ms(below(1500)));
+            cluster.move_away(index);
         }
     }
+}
+
+fn copy_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    if tolerates_crash(cluster, no) {
+        cluster.network.counters.disk_copied.add(1);
+        crash(cluster, index, no, ms(below(1500)));
+        let replica = cluster.copy_disk(index);
+        record_fault(cluster, format!("the disk of node {no} is copied"));
+        let cluster = Arc::clone(cluster);
+        spawn_on(ENV, async move {
+            sleep(ms(below(1500))).await;
+            cluster.boot(replica);
+        });
+    }
+}
+
+fn storm(cluster: &Cluster, plan: &Plan) {
+    cluster.network.counters.storm.add(1);
+    record_fault(cluster, "a storm");
+    let bad = NetworkConditions { delay_us_max: 8_000, late_permille: 60, lost_permille: 80, doubled_permille: 60 };
+    cluster.network.set_conditions(bad);
+    let (network, conditions) = (Arc::clone(&cluster.network), plan.conditions);
+    spawn_on(ENV, async move {
+        sleep(ms(200 + below(1500))).await;
+        network.set_conditions(conditions);
+    });
 }
 
 pub(super) fn crash(cluster: &Arc<Cluster>, index: usize, no: NodeNo, off: std::time::Duration) {

@@ -137,6 +137,45 @@ impl Shape {
         self.plan.kinds.contains(&Fault::ClockJump)
     }
 
+    /// Whether the run may have a fault of one of these kinds.
+    fn has(&self, kinds: &[Fault]) -> bool {
+        self.plan.kinds.iter().any(|kind| kinds.contains(kind))
+    }
+
+    fn draw_extras(&self, seed: u64) -> Extras {
+        let mut extras = if self.long { Extras::none(seed) } else { Extras::draw(seed, self.limited, self.jumps()) };
+        if self.has(&[Fault::SuddenPowerCut, Fault::BadDisk]) || self.has(&RESTART_FAULTS) {
+            // Such runs are long, and have so many commands of unknown outcome that the check of a queue takes minutes.
+            extras.queues = 0;
+        }
+        extras
+    }
+
+    fn draw_persistence(&self, seed: u64) -> Option<Persistence> {
+        let modes = [Persistence::Checkpoints, Persistence::Log, Persistence::SyncedLog];
+        match self.has(&RESTART_FAULTS) {
+            true => Some(modes[Stream::new(seed, 5 << 8).below(3) as usize]),
+            false => self.has(&DISK_FAULTS).then_some(Persistence::Log),
+        }
+    }
+
+    /// Whether the WAL survives all faults of the run, so that none excuses a lost write.
+    fn has_wal(&self, persistence: Option<Persistence>) -> bool {
+        !self.has(&[Fault::LoseDisk])
+            && (persistence == Some(Persistence::SyncedLog)
+                || persistence == Some(Persistence::Log) && !self.has(&[Fault::Reboot]))
+    }
+
+    /// By how much the clocks of two nodes may differ.
+    fn skew_ms(&self) -> u64 {
+        match (self.skewed, self.jumps()) {
+            (false, _) => 0,
+            // Twice what each clock may be off, plus drift, plus how far a node follows a clock that jumps ahead.
+            (true, false) => 2 * SKEW_MS + 300,
+            (true, true) => 2 * SKEW_MS + 1300,
+        }
+    }
+
     fn clock(&self) -> MachineClock {
         let mut clock = MachineClock::default();
         if self.skewed {
@@ -179,16 +218,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         focus.as_mut().is_some_and(|kinds| kinds.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0);
     let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
     let shape = focus.map_or_else(Shape::draw_long, |focus| Shape::draw(&focus));
-    let mut extras = if shape.long { Extras::none(seed) } else { Extras::draw(seed, shape.limited, shape.jumps()) };
-    if shape
-        .plan
-        .kinds
-        .iter()
-        .any(|kind| matches!(kind, Fault::SuddenPowerCut | Fault::BadDisk) || RESTART_FAULTS.contains(kind))
-    {
-        // Such runs are long, and have so many commands of unknown outcome that the check of a queue takes minutes.
-        extras.queues = 0;
-    }
+    let extras = shape.draw_extras(seed);
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
@@ -198,35 +228,10 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
     let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = repair_after(seed, shape.long);
     judge.note(|| format!("repair-after is {repair_after}"));
-    let has = |kinds: &[Fault]| shape.plan.kinds.iter().any(|kind| kinds.contains(kind));
-    let modes = [Persistence::Checkpoints, Persistence::Log, Persistence::SyncedLog];
-    let persistence = match has(&RESTART_FAULTS) {
-        true => Some(modes[Stream::new(seed, 5 << 8).below(3) as usize]),
-        false => has(&DISK_FAULTS).then_some(Persistence::Log),
-    };
+    let persistence = shape.draw_persistence(seed);
     judge.note(|| format!("persistence: {persistence:?}"));
     let cluster = Cluster::new(Arc::clone(&network), (create, level), node_settings, repair_after, persistence);
-    // The clients start while the nodes join, so they experience the joins.
-    for _ in 0..shape.machines {
-        cluster.add_machine(shape.clock());
-        sleep(ms(below(200))).await;
-    }
-    let mut clients: Vec<Handle<()>> =
-        (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(&cluster), shape.load))).collect();
-    clients.extend(extras.start(&cluster));
-    let formed = cluster.until_up(shape.machines).await;
-    network.set_conditions(shape.plan.conditions);
-    if shape.long {
-        absences::run(Arc::clone(&cluster)).await;
-    } else {
-        faults::run(Arc::clone(&cluster), shape.plan.clone()).await;
-    }
-    sleep(ms(shape.load_ms)).await;
-    cluster.mend();
-    cluster.end_load();
-    for client in clients {
-        let _ = client.await;
-    }
+    let formed = run_load(&cluster, &shape, extras).await;
     let settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
     let before = leaders(&cluster);
     let read = match &settled {
@@ -258,16 +263,9 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         metadata: &metadata,
         nodes: &nodes,
         unsettled: settled.as_ref().err().or(read.as_ref().err()).map(String::as_str),
-        skew_ms: match (shape.skewed, shape.jumps()) {
-            (false, _) => 0,
-            // Twice what each clock may be off, plus drift, plus how far a node follows a clock that jumps ahead.
-            (true, false) => 2 * SKEW_MS + 300,
-            (true, true) => 2 * SKEW_MS + 1300,
-        },
+        skew_ms: shape.skew_ms(),
         evicts: shape.limited,
-        has_wal: !has(&[Fault::LoseDisk])
-            && (persistence == Some(Persistence::SyncedLog)
-                || persistence == Some(Persistence::Log) && !has(&[Fault::Reboot])),
+        has_wal: shape.has_wal(persistence),
         counters: &counters,
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,
@@ -277,6 +275,32 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
     counters.loss.add(metadata.partitions.iter().map(|record| u64::from(record.losses)).sum());
     counters.replica_resynced.add(cluster.replicas_resynced());
     counters.virtual_ms.add(current().now_ns() / 1_000_000);
+}
+
+/// Starts the machines and clients, injects the faults, and undoes them. Returns whether the cluster has formed.
+async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> bool {
+    // The clients start while the nodes join, so they experience the joins.
+    for _ in 0..shape.machines {
+        cluster.add_machine(shape.clock());
+        sleep(ms(below(200))).await;
+    }
+    let mut clients: Vec<Handle<()>> =
+        (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();
+    clients.extend(extras.start(cluster));
+    let formed = cluster.until_up(shape.machines).await;
+    cluster.network.set_conditions(shape.plan.conditions);
+    if shape.long {
+        absences::run(Arc::clone(cluster)).await;
+    } else {
+        faults::run(Arc::clone(cluster), shape.plan.clone()).await;
+    }
+    sleep(ms(shape.load_ms)).await;
+    cluster.mend();
+    cluster.end_load();
+    for client in clients {
+        let _ = client.await;
+    }
+    formed
 }
 
 /// After how many seconds the replicas of a node are rebuilt on others. In some runs that is so soon that it happens

@@ -6,6 +6,7 @@ use super::collections::hash::HashMut;
 use super::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, kind_of, large_ref};
 use super::items::{Content, Items, SCRATCH_BYTES_MAX};
 use super::store::{Region, is_expired};
+use super::table::TablePosition;
 use super::{Deadline, ItemRef, ValueRef};
 use crate::overflow::Body;
 use larder_base::clock::{Tick, UnixMs};
@@ -121,17 +122,7 @@ impl Region {
             self.items.give_back(at, stored);
             self.items.write((place, at), key, Content::Kept, deadline, touch, |_| {});
         } else {
-            match stored {
-                StoredCollection::Compact(bytes) => {
-                    self.items.write((place, at), key, Content::Compact(&bytes), deadline, touch, |_| {});
-                    if bytes.capacity() <= SCRATCH_BYTES_MAX {
-                        self.items.scratch = bytes;
-                    }
-                }
-                StoredCollection::Large(large) => {
-                    self.items.write((place, at), key, Content::Large(large), deadline, touch, |_| {});
-                }
-            }
+            self.items.write_back((place, at), key, stored, deadline, touch);
         }
         Ok(Some(result))
     }
@@ -280,6 +271,29 @@ impl Items {
         bytes.clear();
         bytes.extend_from_slice(parts.value(chunk));
         StoredCollection::Compact(bytes)
+    }
+
+    /// Stores an edited collection that was compact, and so is part of its chunk, before the edit.
+    #[inline]
+    fn write_back(
+        &mut self,
+        found: (TablePosition, Ref),
+        key: &[u8],
+        stored: StoredCollection,
+        deadline: Option<UnixMs>,
+        touch: Option<Tick>,
+    ) {
+        match stored {
+            StoredCollection::Compact(bytes) => {
+                self.write(found, key, Content::Compact(&bytes), deadline, touch, |_| {});
+                if bytes.capacity() <= SCRATCH_BYTES_MAX {
+                    self.scratch = bytes;
+                }
+            }
+            StoredCollection::Large(large) => {
+                self.write(found, key, Content::Large(large), deadline, touch, |_| {});
+            }
+        }
     }
 
     /// Puts a collection or string back into the item's overflow value.

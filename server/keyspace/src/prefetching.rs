@@ -4,8 +4,49 @@
 
 use super::items::Items;
 use super::memory::prefetch::{prefetch, prefetch_line};
+use super::regions::Keyspace;
 use super::store::Region;
 use crate::overflow::{Body, OverflowValue};
+use larder_protocol::Slot;
+
+impl Keyspace {
+    /// Step 1 for a key of this slot and hash: prefetches the hash table's bucket.
+    #[inline]
+    pub fn prefetch_bucket(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_bucket(hash);
+    }
+
+    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Keyspace::prefetch_bucket`].
+    #[inline]
+    pub fn prefetch_page(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_page(hash);
+    }
+
+    /// Step 3: prefetches the item. Reads the entry of [`Keyspace::prefetch_page`].
+    #[inline]
+    pub fn prefetch_item(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_item(hash);
+    }
+
+    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
+    /// [`Keyspace::prefetch_item`].
+    #[inline]
+    pub fn prefetch_overflow(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_overflow(hash);
+    }
+
+    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_overflow`].
+    #[inline]
+    pub fn prefetch_value(&self, slot: Slot, hash: u64) {
+        self.of_slot(|| slot).prefetch_value(hash);
+    }
+
+    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
+    /// [`Keyspace::prefetch_value`].
+    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.of_slot(|| slot).prefetch_members(hash, members);
+    }
+}
 
 impl Region {
     /// Step 1: prefetches the hash table's bucket.

@@ -50,7 +50,7 @@ impl Keyspace {
 
     /// The region of a slot. Only the check for the common case, a single region, is inlined into callers.
     #[inline]
-    fn of_slot(&self, slot: impl FnOnce() -> Slot) -> &Region {
+    pub(super) fn of_slot(&self, slot: impl FnOnce() -> Slot) -> &Region {
         if self.others.is_empty() { &self.own } else { self.among_several(slot()) }
     }
 
@@ -520,7 +520,7 @@ impl Keyspace {
 
     /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
     /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
-    /// [`Arriving::load`](super::Arriving::load), in order.
+    /// [`SnapshotLoader::load`](super::SnapshotLoader::load), in order.
     ///
     /// # Panics
     /// If no snapshot reader is open.
@@ -550,43 +550,6 @@ impl Keyspace {
     /// replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
         self.all().fold(0, |sum, region| sum.wrapping_add(region.digest()))
-    }
-
-    /// Step 1 for a key of this slot and hash: prefetches the hash table's bucket.
-    #[inline]
-    pub fn prefetch_bucket(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_bucket(hash);
-    }
-
-    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Keyspace::prefetch_bucket`].
-    #[inline]
-    pub fn prefetch_page(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_page(hash);
-    }
-
-    /// Step 3: prefetches the item. Reads the entry of [`Keyspace::prefetch_page`].
-    #[inline]
-    pub fn prefetch_item(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_item(hash);
-    }
-
-    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
-    /// [`Keyspace::prefetch_item`].
-    #[inline]
-    pub fn prefetch_overflow(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_overflow(hash);
-    }
-
-    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_overflow`].
-    #[inline]
-    pub fn prefetch_value(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_value(hash);
-    }
-
-    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
-    /// [`Keyspace::prefetch_value`].
-    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.of_slot(|| slot).prefetch_members(hash, members);
     }
 }
 

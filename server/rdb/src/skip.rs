@@ -69,18 +69,7 @@ pub(super) fn skip_value(reader: &mut Reader<'_>, type_byte: u8, version: u16) -
             let count = reader.length()?;
             skip_strings(reader, count.checked_mul(2).ok_or(Malformed)?)
         }
-        super::TYPE_SORTED_SET_TEXT | super::TYPE_SORTED_SET => {
-            let is_text = type_byte == super::TYPE_SORTED_SET_TEXT;
-            for _ in 0..reader.length()? {
-                reader.skip_string()?;
-                if is_text {
-                    reader.double_text()?
-                } else {
-                    reader.double()?
-                };
-            }
-            Ok(())
-        }
+        super::TYPE_SORTED_SET_TEXT | super::TYPE_SORTED_SET => skip_sorted_set(reader, type_byte),
         super::TYPE_LIST_QUICKLIST => {
             for _ in 0..reader.length()? {
                 reader.length()?;
@@ -109,18 +98,7 @@ pub(super) fn skip_value(reader: &mut Reader<'_>, type_byte: u8, version: u16) -
             reader.milliseconds()?;
             reader.skip_string()
         }
-        super::TYPE_HASH_TEMPLATE_LISTPACK | super::TYPE_HASH_TEMPLATE => {
-            let names = match reader.length()? {
-                0 => packed::listpack(&reader.string()?)?.len() as u64,
-                1 => {
-                    let count = reader.length()?;
-                    skip_strings(reader, count)?;
-                    count
-                }
-                _ => return Err(Malformed),
-            };
-            skip_strings(reader, if type_byte == super::TYPE_HASH_TEMPLATE { names } else { 1 })
-        }
+        super::TYPE_HASH_TEMPLATE_LISTPACK | super::TYPE_HASH_TEMPLATE => skip_template_hash(reader, type_byte),
         super::TYPE_STREAM
         | super::TYPE_STREAM_2
         | super::TYPE_STREAM_3
@@ -128,4 +106,31 @@ pub(super) fn skip_value(reader: &mut Reader<'_>, type_byte: u8, version: u16) -
         | super::TYPE_STREAM_5 => stream::Stream::read(reader, type_byte).map(drop),
         _ => Err(Malformed),
     }
+}
+
+fn skip_sorted_set(reader: &mut Reader<'_>, type_byte: u8) -> Result<(), Malformed> {
+    let is_text = type_byte == super::TYPE_SORTED_SET_TEXT;
+    for _ in 0..reader.length()? {
+        reader.skip_string()?;
+        if is_text {
+            reader.double_text()?
+        } else {
+            reader.double()?
+        };
+    }
+    Ok(())
+}
+
+/// Skips a hash that stores its field names first, and then its values.
+fn skip_template_hash(reader: &mut Reader<'_>, type_byte: u8) -> Result<(), Malformed> {
+    let names = match reader.length()? {
+        0 => packed::listpack(&reader.string()?)?.len() as u64,
+        1 => {
+            let count = reader.length()?;
+            skip_strings(reader, count)?;
+            count
+        }
+        _ => return Err(Malformed),
+    };
+    skip_strings(reader, if type_byte == super::TYPE_HASH_TEMPLATE { names } else { 1 })
 }

@@ -41,129 +41,20 @@ pub(super) fn command() -> Command {
         .after_help(format!("{STARTING}\n\n{EXIT_CODES}"))
         .subcommand(serve())
         .subcommand(dev())
+        .subcommand(status())
+        .subcommand(operator("top").about("Show the cluster's hot keys, big keys, and memory use by key prefix"))
         .subcommand(
-            operator("status").about("Show the nodes of a cluster, its partitions, and rebalancing progress").arg(
-                Arg::new("watch")
-                    .long("watch")
-                    .action(ArgAction::SetTrue)
-                    .help("Refresh each second until Ctrl-C; with --json, print one line each time"),
-            ),
+            operator("health").about("Check that one node answers, regardless of the others: for liveness probes"),
         )
-        .subcommand(
-            operator("top")
-                .about("Show the cluster's hot keys, big keys, and memory use by key prefix"),
-        )
-        .subcommand(operator("health").about("Check that one node answers, regardless of the others: for liveness probes"))
-        .subcommand(
-            operator("drain")
-                .about("Move all replicas off a node, and wait until it may be stopped")
-                .after_help("Ctrl-C only ends the wait. --cancel keeps the node, and data is rebalanced back to it.")
-                .arg(node_argument())
-                .arg(
-                    Arg::new("cancel")
-                        .long("cancel")
-                        .action(ArgAction::SetTrue)
-                        .help("Cancel a drain in progress"),
-                ),
-        )
-        .subcommand(
-            operator("plan")
-                .about("Preview the rebalancing for a join or drain: data moved, duration, and whether it fits in memory")
-                .arg(Arg::new("CHANGE").required(true).value_parser([
-                    PossibleValue::new("join").help("A node joins, described by --maxmemory and --zone"),
-                    PossibleValue::new("drain").help("The NODE is drained"),
-                ]))
-                .arg(node_argument().required(false).required_if_eq("CHANGE", "drain"))
-                .arg(
-                    Arg::new("maxmemory")
-                        .long("maxmemory")
-                        .value_name("BYTES")
-                        .value_parser(|text: &str| match parse_bytes(text) {
-                            Some(_) => Ok(text.to_owned()),
-                            None => Err("give a number of bytes, such as 800mb or 8gb"),
-                        })
-                        .help("Memory limit of the node that joins [default: that of the last one]"),
-                )
-                .arg(Arg::new("zone").long("zone").value_name("NAME").help("Zone of the node that joins")),
-        )
-        .subcommand(operator("keys").about("Merge all keys into one partition, or split them again over all nodes").arg(
-            Arg::new("PLACE").required(true).value_parser([
-                PossibleValue::new("auto").help("Merge them when a command needs keys of several slots"),
-                PossibleValue::new("together").help("Merge them now"),
-                PossibleValue::new("spread").help("Split them again, and refuse commands that need several slots"),
-            ]),
-        ))
-        .subcommand(
-            operator("import")
-                .about("Import data from Redis or Valkey: an RDB file, an AOF, or a running server")
-                .arg(
-                    Arg::new("SOURCE")
-                        .required_unless_present("finish")
-                        .help("The file, an appendonlydir, or redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; rediss:// for TLS"),
-                )
-                .arg(
-                    Arg::new("replace")
-                        .long("replace")
-                        .action(ArgAction::SetTrue)
-                        .help("Replace keys that exist; otherwise they stay as they are"),
-                )
-                .arg(
-                    Arg::new("fast")
-                        .long("fast")
-                        .action(ArgAction::SetTrue)
-                        .help("Import in half the time at the cost of other clients' latency, for a cluster that is not in use yet"),
-                )
-                .arg(Arg::new("follow").long("follow").action(ArgAction::SetTrue).help(
-                    "Then replicate the server's writes until Ctrl-C. With --replace, all data in the cluster is \
-                     deleted first",
-                ))
-                .arg(
-                    Arg::new("master-name")
-                        .long("master-name")
-                        .value_name("NAME")
-                        .help("Which primary to take, if SOURCE is a Sentinel that monitors several"),
-                )
-                .arg(
-                    Arg::new("finish")
-                        .long("finish")
-                        .action(ArgAction::SetTrue)
-                        .conflicts_with_all(["SOURCE", "follow", "replace"])
-                        .help("Import nothing, but restore the TTLs that a killed import has left on hold"),
-                ),
-        )
-        .subcommand(
-            operator("export")
-                .about("Write all data to an RDB file, which redis-server and valkey-server load")
-                .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
-                .arg(
-                    Arg::new("valkey")
-                        .long("valkey")
-                        .action(ArgAction::SetTrue)
-                        .help("Write Valkey 9's format, which Valkey needs if hash fields have TTLs"),
-                ),
-        )
+        .subcommand(drain())
+        .subcommand(plan())
+        .subcommand(keys())
+        .subcommand(import())
+        .subcommand(export())
         .subcommand(backup())
         .subcommand(restore())
-        .subcommand(
-            operator("upgrade").about("Show the progress of a rolling upgrade, or finish it").arg(
-                Arg::new("finish")
-                    .long("finish")
-                    .action(ArgAction::SetTrue)
-                    .help("Enable this version's new features; nodes of older versions are refused from then on"),
-            ),
-        )
-        .subcommand(
-            operator("remove")
-                .about("Remove a node that is dead and will stay stopped")
-                .after_help(format!("{REMOVAL}{EXIT_CODES}"))
-                .arg(node_argument())
-                .arg(
-                    Arg::new("force-quorum")
-                        .long("force-quorum")
-                        .action(ArgAction::SetTrue)
-                        .help("Remove even if the metadata group has lost its quorum; state that only the lost nodes had is gone"),
-                ),
-        )
+        .subcommand(upgrade())
+        .subcommand(remove())
         .subcommand(unlock())
         .subcommand(
             Command::new("completions")
@@ -216,6 +107,105 @@ fn dev() -> Command {
         )
 }
 
+fn status() -> Command {
+    operator("status")
+        .about("Show the nodes of a cluster, its partitions, and rebalancing progress")
+        .arg(flag("watch", "Refresh each second until Ctrl-C; with --json, print one line each time"))
+}
+
+fn drain() -> Command {
+    operator("drain")
+        .about("Move all replicas off a node, and wait until it may be stopped")
+        .after_help("Ctrl-C only ends the wait. --cancel keeps the node, and data is rebalanced back to it.")
+        .arg(node_argument())
+        .arg(flag("cancel", "Cancel a drain in progress"))
+}
+
+fn plan() -> Command {
+    operator("plan")
+        .about("Preview the rebalancing for a join or drain: data moved, duration, and whether it fits in memory")
+        .arg(Arg::new("CHANGE").required(true).value_parser([
+            PossibleValue::new("join").help("A node joins, described by --maxmemory and --zone"),
+            PossibleValue::new("drain").help("The NODE is drained"),
+        ]))
+        .arg(node_argument().required(false).required_if_eq("CHANGE", "drain"))
+        .arg(
+            Arg::new("maxmemory")
+                .long("maxmemory")
+                .value_name("BYTES")
+                .value_parser(|text: &str| match parse_bytes(text) {
+                    Some(_) => Ok(text.to_owned()),
+                    None => Err("give a number of bytes, such as 800mb or 8gb"),
+                })
+                .help("Memory limit of the node that joins [default: that of the last one]"),
+        )
+        .arg(Arg::new("zone").long("zone").value_name("NAME").help("Zone of the node that joins"))
+}
+
+fn keys() -> Command {
+    operator("keys").about("Merge all keys into one partition, or split them again over all nodes").arg(
+        Arg::new("PLACE").required(true).value_parser([
+            PossibleValue::new("auto").help("Merge them when a command needs keys of several slots"),
+            PossibleValue::new("together").help("Merge them now"),
+            PossibleValue::new("spread").help("Split them again, and refuse commands that need several slots"),
+        ]),
+    )
+}
+
+fn import() -> Command {
+    operator("import")
+        .about("Import data from Redis or Valkey: an RDB file, an AOF, or a running server")
+        .arg(
+            Arg::new("SOURCE").required_unless_present("finish").help(
+                "The file, an appendonlydir, or redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; rediss:// for TLS",
+            ),
+        )
+        .arg(flag("replace", "Replace keys that exist; otherwise they stay as they are"))
+        .arg(flag(
+            "fast",
+            "Import in half the time at the cost of other clients' latency, for a cluster that is not in use yet",
+        ))
+        .arg(flag(
+            "follow",
+            "Then replicate the server's writes until Ctrl-C. With --replace, all data in the cluster is \
+             deleted first",
+        ))
+        .arg(
+            Arg::new("master-name")
+                .long("master-name")
+                .value_name("NAME")
+                .help("Which primary to take, if SOURCE is a Sentinel that monitors several"),
+        )
+        .arg(
+            flag("finish", "Import nothing, but restore the TTLs that a killed import has left on hold")
+                .conflicts_with_all(["SOURCE", "follow", "replace"]),
+        )
+}
+
+fn export() -> Command {
+    operator("export")
+        .about("Write all data to an RDB file, which redis-server and valkey-server load")
+        .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
+        .arg(flag("valkey", "Write Valkey 9's format, which Valkey needs if hash fields have TTLs"))
+}
+
+fn upgrade() -> Command {
+    operator("upgrade")
+        .about("Show the progress of a rolling upgrade, or finish it")
+        .arg(flag("finish", "Enable this version's new features; nodes of older versions are refused from then on"))
+}
+
+fn remove() -> Command {
+    operator("remove")
+        .about("Remove a node that is dead and will stay stopped")
+        .after_help(format!("{REMOVAL}{EXIT_CODES}"))
+        .arg(node_argument())
+        .arg(flag(
+            "force-quorum",
+            "Remove even if the metadata group has lost its quorum; state that only the lost nodes had is gone",
+        ))
+}
+
 fn backup() -> Command {
     operator("backup")
         .about("Back up all keys, functions, users and cluster settings to one file, while the cluster serves clients")
@@ -223,7 +213,6 @@ fn backup() -> Command {
 }
 
 fn restore() -> Command {
-    let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
     operator("restore")
         .about("Load a backup, or the checkpoint of a node, into an empty cluster of any size")
         .arg(Arg::new("FILE").required(true).help("A file of larder backup, or a node's items.saved"))
@@ -247,7 +236,7 @@ fn unlock() -> Command {
                 .value_parser(value_parser!(std::path::PathBuf))
                 .help("The node's data directory"),
         )
-        .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
+        .arg(flag("json", "Print JSON"))
 }
 
 fn operator(name: &'static str) -> Command {
@@ -269,12 +258,16 @@ fn operator(name: &'static str) -> Command {
                 .help("Its password; LARDER_PASSWORD does the same and stays out of the process list"),
         )
         .args([
-            Arg::new("tls").long("tls").action(ArgAction::SetTrue).help("Connect over TLS"),
+            flag("tls", "Connect over TLS"),
             file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls"),
             file("cert", "Client certificate (PEM)").requires("key"),
             file("key", "Its private key (PEM)").requires("cert"),
         ])
-        .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
+        .arg(flag("json", "Print JSON"))
+}
+
+fn flag(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
 fn file(name: &'static str, help: &'static str) -> Arg {

@@ -33,6 +33,7 @@ mod takeover;
 mod unloaded;
 mod unlock;
 mod waiting;
+mod wiring;
 
 use larder_base::text::printable_lines;
 use larder_config::with_joined_values;

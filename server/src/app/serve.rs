@@ -1,4 +1,4 @@
-//! `larder serve`: runs one node, from reading its settings until it serves. `ending` handles the shutdown.
+//! `larder serve`: runs one node, from reading its settings until it serves. `shutdown` handles the shutdown.
 //!
 //! ```text
 //! main thread: settings, logs, sockets -> signals -> graceful stop
@@ -8,53 +8,35 @@
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets, Unreachable};
 use super::certificates::CertificateFiles;
-use super::checkpointer::Checkpointer;
-use super::loading::StartupLoad;
 use super::node::Node;
-use super::replicaof::ReplicaOf;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
-use super::sync_sender::SyncSender;
 use super::unloaded::{self, DEFAULT_DIRECTORY, UnloadedData};
 use super::waiting::{self, WaitingNode};
-use super::{
-    Outcome, checkpointer, descriptors, failed, huge_pages, key_sizes, misconfigured, overview, sampler, secret,
-    shutdown, system, unlock,
-};
-use crate::dispatch::Dispatcher;
+use super::{Outcome, descriptors, failed, huge_pages, misconfigured, overview, secret, shutdown, system, wiring};
 use crate::net::{Certificates, Cores, Listener, Server};
 use clap::ArgMatches;
 use futures::future::BoxFuture;
 use larder_base::clock;
-use larder_base::ids::NodeNo;
 use larder_base::random::secure_hex;
 use larder_base::topology::HostPort;
 use larder_cluster::Waiting;
 use larder_cluster::membership::identity::DataDir;
 use larder_cluster::metadata::MetadataGroup;
-use larder_cluster::node::{ClusterConfig, ClusterNode, ForwardServer};
-use larder_cluster::recovery::checkpoint::Pace;
-use larder_cluster::routing::routes::Forward;
-use larder_commands::server::acl;
+use larder_cluster::node::{ClusterConfig, ClusterNode};
 use larder_config::{SettingName, Settings, explicit, parse_host_port, setting};
 use larder_engine::client::session::{Clients, PortKind};
-use larder_engine::client::{busy, pause};
-use larder_engine::node::{CheckpointRequest, NodeFacts, NodePort};
-use larder_engine::scripting::propagation;
+use larder_engine::node::{NodeFacts, NodePort};
 use larder_engine::spec::table;
-use larder_engine::tracking::watchdog;
-use larder_keyspace::{HashSeed, Keyspace, configure_allocator};
+use larder_keyspace::configure_allocator;
 use larder_peer::{ClusterSecret, PeerCertificates};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
-use larder_replication::partition::SubBatchOutcome;
-use larder_replication::partition::maintenance::Maintenance;
 use larder_telemetry::{Probe, Stats, init_logs, serve_http};
 use rustls::ServerConfig;
 use std::net::{IpAddr, TcpListener as StdListener};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -152,27 +134,11 @@ async fn serve(
     let facts = facts(&settings, &bound).map_err(failed)?;
     announce(&settings, &bound);
     let core = cores.handle(0).clone();
-    let is_wanted = |name| !matches!(settings.get(name).as_str(), "" | "no");
-    let with_tls = !bound.secure.is_empty()
-        || [setting!("tls-cert-file"), setting!("tls-key-file"), setting!("tls-cluster"), setting!("tls-required")]
-            .into_iter()
-            .any(is_wanted);
-    let certificates = with_tls.then(|| Certificates::load(&settings)).transpose().map_err(misconfigured)?;
-    let certificates = certificates.map(Arc::new);
+    let certificates = load_certificates(&settings, &bound).map_err(misconfigured)?;
     let join = seeds(&settings).map_err(misconfigured)?;
     let unreachable = Unreachable::default();
     core.spawn(unreachable.clone().check(advertised.clone()));
-    let (stop, stats) = (Arc::new(StopSwitch::new()), Arc::new(Stats::new(table::named().len())));
-    let either = |kind| {
-        let certificates = certificates.clone();
-        move |socket| Listener::either(socket, kind, certificates.clone())
-    };
-    let client = bound.client.into_iter().map(either(PortKind::Client));
-    let mut listeners: Vec<_> = client.chain(bound.cluster.into_iter().map(either(PortKind::Cluster))).collect();
-    if let Some(certificates) = &certificates {
-        let secure = |socket| Listener::secure(socket, PortKind::Client, Arc::clone(certificates));
-        listeners.extend(bound.secure.into_iter().map(secure));
-    }
+    let listeners = client_listeners(bound.client, bound.cluster, bound.secure, certificates.as_ref());
     let identity = data_dir.identity();
     let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();
@@ -182,26 +148,19 @@ async fn serve(
         CertificateFiles { loaded: certificates.clone(), settings: Arc::clone(&settings), links: Arc::clone(&place) };
     core.spawn(files.clone().watch());
     let waiting = Arc::new(WaitingNode {
-        certificates: files.clone(),
+        certificates: files,
         has_data,
         waiting: place,
         me: waiting::myself(identity.name, identity.incarnation, &advertised, settings.text(setting!("zone"))),
         settings: Arc::clone(&settings),
         clients: Clients::default(),
-        stats: Arc::clone(&stats),
-        facts: facts.clone(),
-        stop: Arc::clone(&stop),
-        unreachable: unreachable.clone(),
+        stats: Arc::new(Stats::new(table::named().len())),
+        facts,
+        stop: Arc::new(StopSwitch::new()),
+        unreachable,
         core: core.clone(),
     });
-    let probe = Arc::new(StartingProbe { waiting: Arc::clone(&waiting), node: OnceLock::new() });
-    for listener in bound.http {
-        let probe = Arc::clone(&probe) as Arc<dyn Probe>;
-        core.spawn(async move {
-            serve_http(TcpListener::from_std(listener)?, probe).await;
-            std::io::Result::Ok(())
-        });
-    }
+    let probe = start_http(&waiting, bound.http, &core);
     let links = Links { secret, certificates: certificates.as_ref().and_then(|certificates| certificates.peers()) };
     let starting =
         start_cluster(&settings, join, links, &advertised, data_dir, bound.peer, &cores, Arc::clone(&waiting.waiting));
@@ -216,92 +175,62 @@ async fn serve(
     };
     let cluster = cluster.map_err(failed)?;
     join_settings(&cluster, &settings, &core).await;
-    let maintenance =
-        Maintenance::new(Arc::clone(cluster.routes().partitions()), Arc::clone(cluster.room()), Arc::clone(&stats));
-    // Memory of the empty partitions' tables, before any item is stored.
-    let startup_bytes =
-        (cluster.routes().partitions().len() * Keyspace::new(HashSeed::default()).memory_bytes()) as u64;
-    let saver = Checkpointer::new(Path::new(&settings.get(setting!("data-dir"))));
-    let node = Arc::new_cyclic(|me| Node {
-        me: Weak::clone(me),
-        settings,
-        clients: Clients::new(cluster.routes().topology().me, cluster.room().clients()),
-        stats: Arc::clone(&stats),
-        facts,
-        cluster: Arc::clone(&cluster),
-        maintenance: Arc::clone(&maintenance),
-        advertised,
-        stop: Arc::clone(&stop),
-        cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
-        startup_bytes,
-        peak_bytes: Default::default(),
-        saver,
-        replica: ReplicaOf::default(),
-        sending: SyncSender::default(),
-        startup_load: StartupLoad::new(has_data),
-        unloaded,
-        certificates: files,
-        unreachable,
-    });
-    checkpointer::warn_of_old_items(&node);
-    // The start may have set files aside.
-    node.unloaded.scan();
-    core.spawn(Arc::clone(&node.unloaded).watch());
-    node.apply_memory_settings();
-    node.apply_limits();
-    node.apply_observers();
-    node.apply_timing();
-    checkpointer::apply(&node);
-    node.apply_key_use();
-    maintenance.set_pause(&node.clients.pause);
-    // This node may lead already, and must not expire keys while the cluster is paused.
-    pause::synchronize(&*node).await;
-    core.spawn(Arc::clone(&maintenance).run());
-    let port = Arc::clone(&node) as Arc<dyn NodePort>;
-    core.spawn(pause::follow(Arc::downgrade(&port)));
-    core.spawn(busy::announce(Arc::downgrade(&port)));
-    core.spawn(propagation::relay(Arc::downgrade(&port)));
-    core.spawn(propagation::learn(Arc::downgrade(&port)));
-    core.spawn(watchdog::run(Arc::downgrade(&port)));
-    let scripts = Arc::clone(&node.clients.scripts);
+    let node = wiring::new_node(&waiting, cluster, &cores, advertised, unloaded);
+    wiring::start_services(&node, &core).await;
     // Before any client is let in.
-    larder_engine::acl::install(&*port, &port.users());
-    acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
-    acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
-    acl::administrators::warn_if_none(&*port);
-    let hearing = Arc::downgrade(&port);
-    core.spawn(Arc::clone(&cluster).follow_metadata(move |state| {
-        scripts.install(&state.libraries);
-        if let Some(node) = hearing.upgrade() {
-            larder_engine::acl::install(&*node, &state.users);
-            if node.settings().adopt(&state.shared_settings) {
-                node.settings_changed();
-            }
-        }
-    }));
-    core.spawn(Arc::clone(&cluster).keep_settings_declared(Arc::clone(&node.settings)));
-    let routes = Arc::clone(cluster.routes());
-    let dispatcher = Dispatcher::new(routes, Arc::clone(&node) as Arc<dyn NodePort>, maintenance, stats);
-    core.spawn(cluster.member().messages.serve(&port));
-    // From here on the node is notified of pauses; it may have missed one so far.
-    pause::synchronize(&*port).await;
-    cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(&node))));
+    wiring::start_acl(&node, is_restart).await?;
+    wiring::follow_metadata(&node, &core);
     let (rejoin, rejoined) = watch::channel(None);
-    cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
-    if node.settings.get(setting!("keys")) == "together" {
-        core.spawn(merge_keys(Arc::clone(&node), Arc::clone(&dispatcher)));
-    }
+    let dispatcher = wiring::start_dispatcher(&node, &core, rejoin).await;
     let server = Server::start(dispatcher, Arc::clone(&cores), listeners).map_err(failed)?;
     let _ = probe.node.set(Arc::clone(&node));
-    core.spawn(sampler::run(Arc::clone(&node)));
-    core.spawn(sampler::watch_resident(Arc::clone(&node)));
-    // Connections gather on the first cores.
-    cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(&node)));
-    core.spawn(Checkpointer::run(Arc::clone(&node)));
-    core.spawn(unlock::watch(Arc::clone(&node)));
-    tracing::info!(node = %cluster.no(), client = %node.advertised.client, "ready to accept connections");
+    wiring::start_background_tasks(&node, &cores);
+    tracing::info!(node = %node.cluster.no(), client = %node.advertised.client, "ready to accept connections");
     system::notify_ready("serving");
     shutdown::run(&node, &server, &cores, signals, rejoined).await
+}
+
+/// Loads the TLS certificates, if a setting or a port asks for TLS.
+fn load_certificates(settings: &Settings, bound: &BoundSockets) -> Result<Option<Arc<Certificates>>, String> {
+    let is_wanted = |name| !matches!(settings.get(name).as_str(), "" | "no");
+    let with_tls = !bound.secure.is_empty()
+        || [setting!("tls-cert-file"), setting!("tls-key-file"), setting!("tls-cluster"), setting!("tls-required")]
+            .into_iter()
+            .any(is_wanted);
+    with_tls.then(|| Certificates::load(settings).map(Arc::new)).transpose()
+}
+
+/// The listeners of the client, cluster and TLS ports.
+fn client_listeners(
+    client: Vec<StdListener>,
+    cluster: Vec<StdListener>,
+    secure: Vec<StdListener>,
+    certificates: Option<&Arc<Certificates>>,
+) -> Vec<Listener> {
+    let either = |kind| {
+        let certificates = certificates.cloned();
+        move |socket| Listener::either(socket, kind, certificates.clone())
+    };
+    let client = client.into_iter().map(either(PortKind::Client));
+    let mut listeners: Vec<_> = client.chain(cluster.into_iter().map(either(PortKind::Cluster))).collect();
+    if let Some(certificates) = certificates {
+        let tls_only = |socket| Listener::secure(socket, PortKind::Client, Arc::clone(certificates));
+        listeners.extend(secure.into_iter().map(tls_only));
+    }
+    listeners
+}
+
+/// Serves the HTTP port, which answers while the node still waits to join.
+fn start_http(waiting: &Arc<WaitingNode>, listeners: Vec<StdListener>, core: &Handle) -> Arc<StartingProbe> {
+    let probe = Arc::new(StartingProbe { waiting: Arc::clone(waiting), node: OnceLock::new() });
+    for listener in listeners {
+        let probe = Arc::clone(&probe) as Arc<dyn Probe>;
+        core.spawn(async move {
+            serve_http(TcpListener::from_std(listener)?, probe).await;
+            std::io::Result::Ok(())
+        });
+    }
+    probe
 }
 
 /// Applies the cluster-wide settings, including edits in this node's file, before the node serves or evicts.
@@ -316,13 +245,6 @@ async fn join_settings(cluster: &Arc<ClusterNode>, settings: &Arc<Settings>, cor
                 "{name} is {in_force:?} for the cluster, not {value:?} as this node is configured: CONFIG SET changes it"
             );
         }
-    }
-}
-
-/// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.
-async fn merge_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
-    while !node.key_plan().stay_spread && dispatcher.merge_or_split_keys(true).await.is_err() {
-        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -455,35 +377,5 @@ impl Probe for StartingProbe {
 
     fn https(&self) -> Option<Arc<ServerConfig>> {
         self.waiting.certificates.loaded.as_ref().map(|certificates| certificates.http())
-    }
-}
-
-/// Runs commands that other nodes forward.
-struct ForwardHandler(Arc<Dispatcher>, Arc<Node>);
-
-impl ForwardServer for ForwardHandler {
-    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome> {
-        let dispatcher = Arc::clone(&self.0);
-        Box::pin(async move { dispatcher.serve_forward(request, from).await })
-    }
-
-    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>> {
-        let dispatcher = Arc::clone(&self.0);
-        Box::pin(async move { dispatcher.serve_reads(requests, from).await })
-    }
-
-    fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>> {
-        let node = Arc::clone(&self.1);
-        Box::pin(async move {
-            match wait {
-                true => Checkpointer::save_now(&node, Pace::Fast).await,
-                false => node.save(CheckpointRequest::Queue, false).await.map(drop),
-            }
-        })
-    }
-
-    fn link_lost(&self, node: NodeNo) {
-        self.0.drop_watches_of(node);
-        self.0.drop_waits_of(node);
     }
 }

@@ -26,6 +26,37 @@ impl Model {
         let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
         (number.to_string().as_bytes() == value).then_some(number)
     }
+
+    /// Applies SETRANGE, and returns its reply.
+    fn set_range(&mut self, key: &[u8], offset: i64, value: &[u8]) -> Vec<u8> {
+        let Ok(at) = usize::try_from(offset) else { return b"-ERR offset is out of range\r\n".to_vec() };
+        if !value.is_empty() {
+            if at > 70_000 {
+                return b"-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n".to_vec();
+            }
+            let old = self.entry(key);
+            old.resize(old.len().max(at + value.len()), 0);
+            old[at..at + value.len()].copy_from_slice(value);
+        }
+        integer(self.value(key).len() as i64)
+    }
+
+    /// Applies INCRBY, and returns its reply.
+    fn increment(&mut self, key: &[u8], by: i64) -> Vec<u8> {
+        let Some(old) = self.number(key) else { return b"-ERR value is not an integer or out of range\r\n".to_vec() };
+        let Some(sum) = old.checked_add(by) else { return b"-ERR increment or decrement would overflow\r\n".to_vec() };
+        *self.entry(key) = sum.to_string().into_bytes();
+        integer(sum)
+    }
+
+    /// The reply of PTTL.
+    fn ttl(&self, key: &[u8], now: u64) -> i64 {
+        match self.0.get(key) {
+            None => -2,
+            Some((_, None)) => -1,
+            Some((_, Some(at))) => (at - now) as i64,
+        }
+    }
 }
 
 pub(super) fn run(input: &[u8]) {
@@ -84,23 +115,7 @@ fn step(source: &mut Source<'_>, bench: &mut Bench, model: &mut Model) {
             model.entry(key).extend_from_slice(&value);
             (vec![b"APPEND", key, &value], integer(model.value(key).len() as i64))
         }
-        5 if (0..=70_000).contains(&number) => {
-            let at = number as usize;
-            if !value.is_empty() {
-                let old = model.entry(key);
-                old.resize(old.len().max(at + value.len()), 0);
-                old[at..at + value.len()].copy_from_slice(&value);
-            }
-            (vec![b"SETRANGE", key, text.as_bytes(), &value], integer(model.value(key).len() as i64))
-        }
-        5 if number > 0 && value.is_empty() => {
-            (vec![b"SETRANGE", key, text.as_bytes(), b""], integer(model.value(key).len() as i64))
-        }
-        5 if number > 0 => (
-            vec![b"SETRANGE", key, text.as_bytes(), &value],
-            b"-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n".to_vec(),
-        ),
-        5 => (vec![b"SETRANGE", key, text.as_bytes(), &value], b"-ERR offset is out of range\r\n".to_vec()),
+        5 => (vec![b"SETRANGE", key, text.as_bytes(), &value], model.set_range(key, number, &value)),
         6 => (vec![b"GETRANGE", key, text.as_bytes(), b"-1"], bulk(Some(range(model.value(key), number)))),
         7 => (vec![b"STRLEN", key], integer(model.value(key).len() as i64)),
         8 => {
@@ -108,18 +123,7 @@ fn step(source: &mut Source<'_>, bench: &mut Bench, model: &mut Model) {
             (vec![b"GETDEL", key], bulk(old.as_deref()))
         }
         9 => (vec![b"DEL", key], integer(i64::from(model.0.remove(key).is_some()))),
-        10 => {
-            let sum = model.number(key).map(|old| old.checked_add(number));
-            let expected = match sum {
-                None => b"-ERR value is not an integer or out of range\r\n".to_vec(),
-                Some(None) => b"-ERR increment or decrement would overflow\r\n".to_vec(),
-                Some(Some(sum)) => {
-                    *model.entry(key) = sum.to_string().into_bytes();
-                    integer(sum)
-                }
-            };
-            (vec![b"INCRBY", key, text.as_bytes()], expected)
-        }
+        10 => (vec![b"INCRBY", key, text.as_bytes()], model.increment(key, number)),
         11 if (-70_000..=70_000).contains(&number) => {
             let at = bench.now.checked_add_signed(number).unwrap_or(0);
             match model.0.get_mut(key) {
@@ -134,12 +138,7 @@ fn step(source: &mut Source<'_>, bench: &mut Bench, model: &mut Model) {
             (vec![b"PERSIST", key], integer(i64::from(had)))
         }
         _ => {
-            let ttl = match model.0.get(key) {
-                None => -2,
-                Some((_, None)) => -1,
-                Some((_, Some(at))) => (at - bench.now) as i64,
-            };
-            assert_eq!(ask(bench, &[b"PTTL", key]), integer(ttl));
+            assert_eq!(ask(bench, &[b"PTTL", key]), integer(model.ttl(key, bench.now)));
             bench.now += u64::from(source.byte()) * 20;
             return;
         }

@@ -108,7 +108,13 @@ impl Options {
             return Err(OWN_ID);
         }
         options.references = references_given.unwrap_or_default();
-        match &mut options.trim {
+        options.set_limit(limit, of, context)?;
+        Ok(options)
+    }
+
+    /// Checks LIMIT against the trimming strategy, and applies it or its default.
+    fn set_limit(&mut self, limit: Option<u64>, of: Of, context: &Context<'_>) -> Result<(), CommandError> {
+        match &mut self.trim {
             None if limit.is_some_and(|limit| limit > 0) => return Err(LIMIT_ALONE),
             None if of == Of::Trim => return Err(NO_STRATEGY),
             None if limit.is_some() => return Err(LIMIT_OF_EXACT),
@@ -120,7 +126,7 @@ impl Options {
             }
             Some(_) => {}
         }
-        Ok(options)
+        Ok(())
     }
 }
 

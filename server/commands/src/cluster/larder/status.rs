@@ -287,37 +287,8 @@ impl Status {
         let mut warnings = Vec::new();
         warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
         warnings.extend(self.trouble.iter().map(|trouble| format!("this node needs attention: {trouble}")));
-        for node in self.nodes.iter().filter(|node| !node.connected && node.state != "left") {
-            let id = node.id.get(..8).unwrap_or(&node.id);
-            if node.state == "down" {
-                warnings.push(format!(
-                    "node {id} ({}) is removed, and listed until its replicas are replaced",
-                    node.client
-                ));
-                continue;
-            }
-            let repair = match node.repair {
-                _ if node.awaited => format!(
-                    ". Partitions wait for it, since it may have their latest items: start it, or go on without them by {}",
-                    self.removal_advice(id)
-                ),
-                None | Some(Repair::Never) => String::new(),
-                Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its replicas".to_owned(),
-                Some(Repair::NoRoom) => ". The others have no room for its replicas".to_owned(),
-                Some(Repair::Due { in_seconds }) => {
-                    format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
-                }
-                Some(Repair::Begun) if node.replicas > 0 => format!(
-                    ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
-                    counted(node.replicas)
-                ),
-                Some(Repair::Begun) => {
-                    ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
-                }
-            };
-            let (client, peer) = (&node.client, &node.peer);
-            warnings.push(format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}"));
-        }
+        let unreachable = self.nodes.iter().filter(|node| !node.connected && node.state != "left");
+        warnings.extend(unreachable.map(|node| self.unreachable_warning(node)));
         let unserved: Vec<String> =
             self.partitions.iter().filter(|p| !p.served).map(|p| p.partition.to_string()).collect();
         if !unserved.is_empty() {
@@ -351,46 +322,61 @@ impl Status {
             ));
         }
         let members = self.nodes.iter().filter(|node| node.state == "up").count();
-        if !self.together && !self.gathering && self.several_slots.as_ref().is_some_and(|several| several.commands > 0)
-        {
-            let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
-            let reason = match self.stay_spread {
-                true => Some("an operator has spread them"),
-                false if members > replicas => Some("there are more nodes than replicas"),
-                false => None,
-            };
-            warnings.extend(reason.map(|reason| {
-                format!(
-                    "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}{}",
-                    self.joining_advice(replicas)
-                )
-            }));
-        }
+        warnings.extend(self.cross_slot_warning(members));
         if members == 2 {
             warnings.push("two nodes need each other for writes; add a third to survive the loss of one".into());
         }
         warnings
     }
-}
 
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let served = self.partitions.iter().filter(|partition| partition.served).count();
-        writeln!(
-            f,
-            "epoch {}, level {}, {} nodes, {} partitions ({served} served){}",
-            self.epoch,
-            self.level,
-            self.nodes.len(),
-            self.partitions.len(),
-            match () {
-                () if self.together => ", keys together",
-                () if self.gathering => ", keys are being brought together",
-                () if self.stay_spread => ", keys stay spread",
-                () => "",
+    /// Names an unreachable node, and says what happens to its replicas.
+    fn unreachable_warning(&self, node: &NodeStatus) -> String {
+        let id = node.id.get(..8).unwrap_or(&node.id);
+        if node.state == "down" {
+            return format!("node {id} ({}) is removed, and listed until its replicas are replaced", node.client);
+        }
+        let repair = match node.repair {
+            _ if node.awaited => format!(
+                ". Partitions wait for it, since it may have their latest items: start it, or go on without them by {}",
+                self.removal_advice(id)
+            ),
+            None | Some(Repair::Never) => String::new(),
+            Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its replicas".to_owned(),
+            Some(Repair::NoRoom) => ". The others have no room for its replicas".to_owned(),
+            Some(Repair::Due { in_seconds }) => {
+                format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
             }
-        )?;
-        writeln!(f)?;
+            Some(Repair::Begun) if node.replicas > 0 => format!(
+                ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
+                counted(node.replicas)
+            ),
+            Some(Repair::Begun) => {
+                ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
+            }
+        };
+        let (client, peer) = (&node.client, &node.peer);
+        format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}")
+    }
+
+    /// Says why cross-slot commands are refused, if clients have sent any. `members` counts the nodes that are up.
+    fn cross_slot_warning(&self, members: usize) -> Option<String> {
+        if self.together || self.gathering || self.several_slots.as_ref().is_none_or(|several| several.commands == 0) {
+            return None;
+        }
+        let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
+        let reason = match self.stay_spread {
+            true => "an operator has spread them",
+            false if members > replicas => "there are more nodes than replicas",
+            false => return None,
+        };
+        Some(format!(
+            "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}{}",
+            self.joining_advice(replicas)
+        ))
+    }
+
+    /// Writes the table of nodes.
+    fn write_nodes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The column is shown only if a node has a zone.
         let zones = self.nodes.iter().any(|node| node.zone.is_some());
         let title = if zones { "  ZONE" } else { "" };
@@ -412,6 +398,11 @@ impl fmt::Display for Status {
                 node.version, node.client, node.cluster, node.peer, node.leads, node.replicas
             )?;
         }
+        Ok(())
+    }
+
+    /// Writes the progress of rebalancing.
+    fn write_moves(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut moves: Vec<&Move> = self.moves.iter().collect();
         // Those that are in progress come first.
         moves.sort_by_key(|step| {
@@ -435,6 +426,30 @@ impl fmt::Display for Status {
         if let Some(RebalanceProgress { replicas, bytes_left, seconds_left }) = self.moving {
             writeln!(f, "{} to come, {}, {}", counted(replicas), size(bytes_left), when(seconds_left))?;
         }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let served = self.partitions.iter().filter(|partition| partition.served).count();
+        writeln!(
+            f,
+            "epoch {}, level {}, {} nodes, {} partitions ({served} served){}",
+            self.epoch,
+            self.level,
+            self.nodes.len(),
+            self.partitions.len(),
+            match () {
+                () if self.together => ", keys together",
+                () if self.gathering => ", keys are being brought together",
+                () if self.stay_spread => ", keys stay spread",
+                () => "",
+            }
+        )?;
+        writeln!(f)?;
+        self.write_nodes(f)?;
+        self.write_moves(f)?;
         self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
         if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {
             writeln!(f, "{} nodes would be better than {}: {}", scaling.wanted, scaling.nodes, scaling.reason)?;

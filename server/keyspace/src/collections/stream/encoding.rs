@@ -116,35 +116,36 @@ pub(in crate::collections) fn write(StreamRef(stream): StreamRef<'_>, step: Step
                 None => group_step(number + 1),
             }
         }
-        Step::Producers => {
-            let producers = producers?;
-            sink.raw(&producers.seconds.to_le_bytes());
-            sink.raw(&producers.size_max.to_le_bytes());
-            sink.raw(&producers.added.to_le_bytes());
-            sink.raw(&producers.duplicates.to_le_bytes());
-            sink.varint(producers.next);
-            sink.varint(producers.counts().0);
-            producers.at(0).map(|_| Step::Producer(0))
-        }
-        Step::Producer(number) => {
-            let (name, sent) = producers?.at(number)?;
-            sink.bytes(name);
-            sink.varint(sent.len());
-            for (name, id) in sent {
-                sink.bytes(name);
-                put_id(sink, id);
-            }
-            producers?.at(number + 1).map(|_| Step::Producer(number + 1))
-        }
+        Step::Producers => write_producers(producers?, sink),
+        Step::Producer(number) => write_producer(producers?, number, sink),
     }
 }
 
-fn number(reader: &mut ByteReader<'_>) -> Option<u64> {
-    reader.take(8)?.try_into().ok().map(u64::from_le_bytes)
+/// Writes [`Step::Producers`].
+fn write_producers(producers: &Producers, sink: &mut Sink<'_>) -> Option<Step> {
+    sink.raw(&producers.seconds.to_le_bytes());
+    sink.raw(&producers.size_max.to_le_bytes());
+    sink.raw(&producers.added.to_le_bytes());
+    sink.raw(&producers.duplicates.to_le_bytes());
+    sink.varint(producers.next);
+    sink.varint(producers.counts().0);
+    producers.at(0).map(|_| Step::Producer(0))
+}
+
+/// Writes a [`Step::Producer`].
+fn write_producer(producers: &Producers, number: usize, sink: &mut Sink<'_>) -> Option<Step> {
+    let (name, sent) = producers.at(number)?;
+    sink.bytes(name);
+    sink.varint(sent.len());
+    for (name, id) in sent {
+        sink.bytes(name);
+        put_id(sink, id);
+    }
+    producers.at(number + 1).map(|_| Step::Producer(number + 1))
 }
 
 fn id(reader: &mut ByteReader<'_>) -> Option<StreamId> {
-    Some(StreamId::new(number(reader)?, number(reader)?))
+    Some(StreamId::new(reader.u64()?, reader.u64()?))
 }
 
 /// Decodes a stream step by step.
@@ -198,7 +199,7 @@ impl StreamDecoder {
             }
             NextStep::Counters => {
                 let ids = (id(reader)?, id(reader)?);
-                let (entries_added, groups) = (number(reader)?, reader.length()?);
+                let (entries_added, groups) = (reader.u64()?, reader.length()?);
                 (self.builder.last_id, self.builder.max_deleted_id) = ids;
                 (self.builder.entries_added, self.groups_left) = (entries_added, groups % WITH_PRODUCERS);
                 self.has_producers = groups >= WITH_PRODUCERS;
@@ -206,7 +207,7 @@ impl StreamDecoder {
             }
             NextStep::Group => {
                 let (name, last_id) = (reader.bytes()?, id(reader)?);
-                let read = number(reader)?.cast_signed();
+                let read = reader.u64()?.cast_signed();
                 let consumers = reader.length()?;
                 self.group = self.builder.stream.place_of(name).err()?;
                 self.builder.group(name, last_id, (read != -1).then_some(read))?;
@@ -216,7 +217,7 @@ impl StreamDecoder {
             }
             NextStep::Consumers(left) => {
                 let name = reader.bytes()?;
-                let (seen_ms, active_ms) = (number(reader)?.cast_signed(), number(reader)?.cast_signed());
+                let (seen_ms, active_ms) = (reader.u64()?.cast_signed(), reader.u64()?.cast_signed());
                 let group = self.group();
                 let of = group.create(name, seen_ms)?;
                 group.set_active(of, active_ms);
@@ -229,7 +230,7 @@ impl StreamDecoder {
             },
             NextStep::Pending(left) => {
                 let (id, consumer) = (id(reader)?, reader.length()?);
-                let (delivered_ms, deliveries) = (number(reader)?.cast_signed(), number(reader)?);
+                let (delivered_ms, deliveries) = (reader.u64()?.cast_signed(), reader.u64()?);
                 let of = self.consumers.get(consumer).copied();
                 let is_released = consumer == self.consumers.len();
                 let group = self.group();
@@ -241,29 +242,35 @@ impl StreamDecoder {
                 }
                 if left > 1 { NextStep::Pending(left - 1) } else { self.next_group() }
             }
-            NextStep::Producers => {
-                let limits = number(reader)?;
-                let (seconds, size_max) = (limits as u32, (limits >> 32) as u32);
-                let (added, duplicates) = (number(reader)?, number(reader)?);
-                let (next, count) = (reader.length()?, reader.length()?);
-                let producers = self.builder.producers();
-                (producers.seconds, producers.size_max) = (seconds, size_max);
-                (producers.added, producers.duplicates, producers.next) = (added, duplicates, next);
-                if count > 0 { NextStep::Producer(count) } else { NextStep::Nothing }
-            }
-            NextStep::Producer(left) => {
-                let (name, count) = (reader.bytes()?, reader.length()?);
-                let mut sent = Vec::new();
-                for _ in 0..count {
-                    sent.push((reader.bytes()?, id(reader)?));
-                }
-                let producers = self.builder.producers();
-                sent.into_iter().for_each(|sent| producers.add(name, sent));
-                if left > 1 { NextStep::Producer(left - 1) } else { NextStep::Nothing }
-            }
+            NextStep::Producers => self.read_producers(reader)?,
+            NextStep::Producer(left) => self.read_producer(reader, left)?,
             NextStep::Nothing => return None,
         };
         Some(())
+    }
+
+    /// Decodes [`Step::Producers`].
+    fn read_producers(&mut self, reader: &mut ByteReader<'_>) -> Option<NextStep> {
+        let limits = reader.u64()?;
+        let (seconds, size_max) = (limits as u32, (limits >> 32) as u32);
+        let (added, duplicates) = (reader.u64()?, reader.u64()?);
+        let (next, count) = (reader.length()?, reader.length()?);
+        let producers = self.builder.producers();
+        (producers.seconds, producers.size_max) = (seconds, size_max);
+        (producers.added, producers.duplicates, producers.next) = (added, duplicates, next);
+        Some(if count > 0 { NextStep::Producer(count) } else { NextStep::Nothing })
+    }
+
+    /// Decodes the first of the `left` producers that remain.
+    fn read_producer(&mut self, reader: &mut ByteReader<'_>, left: usize) -> Option<NextStep> {
+        let (name, count) = (reader.bytes()?, reader.length()?);
+        let mut sent = Vec::new();
+        for _ in 0..count {
+            sent.push((reader.bytes()?, id(reader)?));
+        }
+        let producers = self.builder.producers();
+        sent.into_iter().for_each(|sent| producers.add(name, sent));
+        Some(if left > 1 { NextStep::Producer(left - 1) } else { NextStep::Nothing })
     }
 
     fn group(&mut self) -> &mut Group {

@@ -1,0 +1,195 @@
+//! Builds the [`Node`] once it has joined a cluster, and starts its tasks. `serve` decides the order.
+
+use super::addresses::AdvertisedAddresses;
+use super::checkpointer::Checkpointer;
+use super::loading::StartupLoad;
+use super::node::Node;
+use super::replicaof::ReplicaOf;
+use super::sync_sender::SyncSender;
+use super::unloaded::UnloadedData;
+use super::waiting::WaitingNode;
+use super::{Outcome, checkpointer, failed, key_sizes, misconfigured, sampler, unlock};
+use crate::dispatch::Dispatcher;
+use crate::net::Cores;
+use futures::future::BoxFuture;
+use larder_base::ids::NodeNo;
+use larder_base::topology::HostPort;
+use larder_cluster::node::{ClusterNode, ForwardServer};
+use larder_cluster::recovery::checkpoint::Pace;
+use larder_cluster::routing::routes::Forward;
+use larder_commands::server::acl;
+use larder_config::setting;
+use larder_engine::client::session::Clients;
+use larder_engine::client::{busy, pause};
+use larder_engine::node::{CheckpointRequest, NodePort};
+use larder_engine::scripting::propagation;
+use larder_engine::tracking::watchdog;
+use larder_keyspace::{HashSeed, Keyspace};
+use larder_replication::partition::SubBatchOutcome;
+use larder_replication::partition::maintenance::Maintenance;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// The node that replaces `waiting`, and shares its settings, statistics and stop switch.
+pub(super) fn new_node(
+    waiting: &WaitingNode,
+    cluster: Arc<ClusterNode>,
+    cores: &Cores,
+    advertised: AdvertisedAddresses,
+    unloaded: Arc<UnloadedData>,
+) -> Arc<Node> {
+    let maintenance = Maintenance::new(
+        Arc::clone(cluster.routes().partitions()),
+        Arc::clone(cluster.room()),
+        Arc::clone(&waiting.stats),
+    );
+    // Memory of the empty partitions' tables, before any item is stored.
+    let startup_bytes =
+        (cluster.routes().partitions().len() * Keyspace::new(HashSeed::default()).memory_bytes()) as u64;
+    let saver = Checkpointer::new(Path::new(&waiting.settings.get(setting!("data-dir"))));
+    Arc::new_cyclic(|me| Node {
+        me: Weak::clone(me),
+        settings: Arc::clone(&waiting.settings),
+        clients: Clients::new(cluster.routes().topology().me, cluster.room().clients()),
+        stats: Arc::clone(&waiting.stats),
+        facts: waiting.facts.clone(),
+        cluster,
+        maintenance,
+        advertised,
+        stop: Arc::clone(&waiting.stop),
+        cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
+        startup_bytes,
+        peak_bytes: Default::default(),
+        saver,
+        replica: ReplicaOf::default(),
+        sending: SyncSender::default(),
+        startup_load: StartupLoad::new(waiting.has_data),
+        unloaded,
+        certificates: waiting.certificates.clone(),
+        unreachable: waiting.unreachable.clone(),
+    })
+}
+
+/// Applies the settings, and starts expiry, eviction and the tasks that exchange state with other nodes.
+pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
+    checkpointer::warn_of_old_items(node);
+    // The start may have set files aside.
+    node.unloaded.scan();
+    core.spawn(Arc::clone(&node.unloaded).watch());
+    node.apply_memory_settings();
+    node.apply_limits();
+    node.apply_observers();
+    node.apply_timing();
+    checkpointer::apply(node);
+    node.apply_key_use();
+    node.maintenance.set_pause(&node.clients.pause);
+    // This node may lead already, and must not expire keys while the cluster is paused.
+    pause::synchronize(&**node).await;
+    core.spawn(Arc::clone(&node.maintenance).run());
+    let port = Arc::clone(node) as Arc<dyn NodePort>;
+    core.spawn(pause::follow(Arc::downgrade(&port)));
+    core.spawn(busy::announce(Arc::downgrade(&port)));
+    core.spawn(propagation::relay(Arc::downgrade(&port)));
+    core.spawn(propagation::learn(Arc::downgrade(&port)));
+    core.spawn(watchdog::run(Arc::downgrade(&port)));
+}
+
+/// Installs the ACL users of the cluster, of the ACL file and of `requirepass`.
+pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
+    let port = Arc::clone(node) as Arc<dyn NodePort>;
+    larder_engine::acl::install(&*port, &port.users());
+    acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
+    acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
+    acl::administrators::warn_if_none(&*port);
+    Ok(())
+}
+
+/// Keeps the node's function libraries, users and shared settings in step with the metadata group.
+pub(super) fn follow_metadata(node: &Arc<Node>, core: &Handle) {
+    let scripts = Arc::clone(&node.clients.scripts);
+    let port = Arc::clone(node) as Arc<dyn NodePort>;
+    let weak = Arc::downgrade(&port);
+    core.spawn(Arc::clone(&node.cluster).follow_metadata(move |state| {
+        scripts.install(&state.libraries);
+        if let Some(node) = weak.upgrade() {
+            larder_engine::acl::install(&*node, &state.users);
+            if node.settings().adopt(&state.shared_settings) {
+                node.settings_changed();
+            }
+        }
+    }));
+    core.spawn(Arc::clone(&node.cluster).keep_settings_declared(Arc::clone(&node.settings)));
+}
+
+/// Starts to serve other nodes. `rejoin` gets a member of another cluster if CLUSTER MEET asks the node to join that.
+pub(super) async fn start_dispatcher(
+    node: &Arc<Node>,
+    core: &Handle,
+    rejoin: watch::Sender<Option<HostPort>>,
+) -> Arc<Dispatcher> {
+    let cluster = &node.cluster;
+    let port = Arc::clone(node) as Arc<dyn NodePort>;
+    let routes = Arc::clone(cluster.routes());
+    let maintenance = Arc::clone(&node.maintenance);
+    let dispatcher = Dispatcher::new(routes, Arc::clone(&port), maintenance, Arc::clone(&node.stats));
+    core.spawn(cluster.member().messages.serve(&port));
+    // From here on the node is notified of pauses; it may have missed one so far.
+    pause::synchronize(&*port).await;
+    cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(node))));
+    cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
+    if node.settings.get(setting!("keys")) == "together" {
+        core.spawn(merge_keys(Arc::clone(node), Arc::clone(&dispatcher)));
+    }
+    dispatcher
+}
+
+/// Starts sampling, checkpoints and the watch for `larder unlock`.
+pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
+    let core = cores.handle(0);
+    core.spawn(sampler::run(Arc::clone(node)));
+    core.spawn(sampler::watch_resident(Arc::clone(node)));
+    // Connections gather on the first cores.
+    cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(node)));
+    core.spawn(Checkpointer::run(Arc::clone(node)));
+    core.spawn(unlock::watch(Arc::clone(node)));
+}
+
+/// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.
+async fn merge_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
+    while !node.key_plan().stay_spread && dispatcher.merge_or_split_keys(true).await.is_err() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Runs commands that other nodes forward.
+struct ForwardHandler(Arc<Dispatcher>, Arc<Node>);
+
+impl ForwardServer for ForwardHandler {
+    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome> {
+        let dispatcher = Arc::clone(&self.0);
+        Box::pin(async move { dispatcher.serve_forward(request, from).await })
+    }
+
+    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>> {
+        let dispatcher = Arc::clone(&self.0);
+        Box::pin(async move { dispatcher.serve_reads(requests, from).await })
+    }
+
+    fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>> {
+        let node = Arc::clone(&self.1);
+        Box::pin(async move {
+            match wait {
+                true => Checkpointer::save_now(&node, Pace::Fast).await,
+                false => node.save(CheckpointRequest::Queue, false).await.map(drop),
+            }
+        })
+    }
+
+    fn link_lost(&self, node: NodeNo) {
+        self.0.drop_watches_of(node);
+        self.0.drop_waits_of(node);
+    }
+}
