@@ -236,10 +236,6 @@ impl ClusterNode {
         self.metadata.state()
     }
 
-    pub fn metadata_leader(&self) -> Option<NodeNo> {
-        self.metadata.leader()
-    }
-
     pub fn no(&self) -> NodeNo {
         self.member.me.node
     }

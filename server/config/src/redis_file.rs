@@ -9,6 +9,7 @@ use super::table::{SETTINGS, find};
 use super::text_file::read_text;
 use super::value;
 use larder_base::hex;
+use larder_base::text::split_words;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
@@ -106,7 +107,7 @@ impl Directives {
         for (number, line) in (1..).zip(text.lines()) {
             let place = format!("{}, line {number}", path.display());
             let syntax = |reason: &str| ConfigFileError::Syntax(PathBuf::from(&place), reason.to_owned());
-            let words = words(line).ok_or_else(|| syntax("quotes do not match"))?;
+            let words = split_words(line).ok_or_else(|| syntax("quotes do not match"))?;
             let Some((name, values)) = words.split_first() else { continue };
             let name = name.to_lowercase();
             let [first, ..] = values else { return Err(syntax(&format!("{name} has no value"))) };
@@ -210,51 +211,6 @@ fn matching(pattern: &str) -> Vec<PathBuf> {
     glob::glob(pattern).map(|paths| paths.flatten().collect()).unwrap_or_default()
 }
 
-/// Splits a line into words. A word in double quotes may have Redis's escapes, one in single quotes `\'`. `None` if a
-/// quote does not end. A comment has no words.
-fn words(line: &str) -> Option<Vec<String>> {
-    let line = line.trim();
-    let (mut words, mut rest) = (Vec::new(), line.chars().peekable());
-    if line.starts_with('#') {
-        return Some(words);
-    }
-    while rest.peek().is_some() {
-        let mut word = Vec::new();
-        let quote = rest.next_if(|c| matches!(c, '"' | '\''));
-        loop {
-            match (rest.next(), quote) {
-                (None, None) => break,
-                (None, Some(_)) => return None,
-                (Some(c), None) if c.is_whitespace() => break,
-                (Some(c), Some(quote)) if c == quote => {
-                    // A word ends with its quote.
-                    if rest.next().is_some_and(|c| !c.is_whitespace()) {
-                        return None;
-                    }
-                    break;
-                }
-                (Some('\\'), Some('\'')) if rest.peek() == Some(&'\'') => word.extend(rest.next().map(|c| c as u8)),
-                (Some('\\'), Some('"')) => match rest.next()? {
-                    'n' => word.push(b'\n'),
-                    'r' => word.push(b'\r'),
-                    't' => word.push(b'\t'),
-                    'b' => word.push(8),
-                    'a' => word.push(7),
-                    'x' => {
-                        let digits: String = [rest.next()?, rest.next()?].iter().collect();
-                        word.push(u8::from_str_radix(&digits, 16).ok()?);
-                    }
-                    other => word.extend(other.encode_utf8(&mut [0; 4]).bytes()),
-                },
-                (Some(c), _) => word.extend(c.encode_utf8(&mut [0; 4]).bytes()),
-            }
-        }
-        while rest.next_if(|c| c.is_whitespace()).is_some() {}
-        words.push(String::from_utf8(word).ok()?);
-    }
-    Some(words)
-}
-
 /// The `text` of a file, brought up to date with `values` (by row of the table). Comments stay, and so do settings that
 /// have not changed.
 pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Result<String, ConfigFileError> {
@@ -267,7 +223,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
     let mut written = vec![false; SETTINGS.len()];
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
-        let words = words(line).unwrap_or_default();
+        let words = split_words(line).unwrap_or_default();
         // The `user` line derives from `requirepass`, which may have changed.
         if words.first().is_some_and(|name| name.eq_ignore_ascii_case("user")) {
             continue;

@@ -149,11 +149,6 @@ impl EvictionPolicy {
         }
     }
 
-    /// Whether the policy needs to know how often items were used.
-    pub fn counts_uses(self) -> bool {
-        matches!(self.order(), Some(EvictionOrder::Frequency | EvictionOrder::SizeAndFrequency))
-    }
-
     /// The access tracking that this policy needs.
     fn kept(self) -> AccessTracking {
         match self.order() {

@@ -24,7 +24,8 @@ const SLOT_INFO: u8 = 244;
 const MODULE_AUX: u8 = 247;
 const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
-const AUX: u8 = 250;
+/// An auxiliary field: a name and a value, which readers skip unless they know the name.
+pub(super) const AUX: u8 = 250;
 const SIZES: u8 = 251;
 pub(super) const DEADLINE_MS: u8 = 252;
 const DEADLINE_SECONDS: u8 = 253;

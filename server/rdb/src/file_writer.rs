@@ -1,20 +1,18 @@
 //! Writes RDB files, item by item.
 
-use super::file::{DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
+use super::file::{AUX, DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
 use super::{Reader, Writer, crc64, valkey};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The opcode of an auxiliary field: a name and a value, which readers skip unless they know the name.
-const AUX_FIELD: u8 = 250;
 /// The length of the magic word and the version.
 const HEAD_BYTES: usize = 9;
 
 /// The value of the auxiliary field `name`, if the file that begins with `bytes` has it as its first record.
 pub fn first_aux_field(bytes: &[u8], name: &[u8]) -> Option<Vec<u8>> {
-    let mut reader = Reader::new(bytes.get(HEAD_BYTES..)?.strip_prefix(&[AUX_FIELD])?);
+    let mut reader = Reader::new(bytes.get(HEAD_BYTES..)?.strip_prefix(&[AUX])?);
     if *reader.string().ok()? != *name {
         return None;
     }
@@ -100,7 +98,7 @@ impl FileWriter {
 
     /// Adds an auxiliary field.
     pub fn aux_field(&mut self, name: &[u8], value: &[u8]) -> io::Result<()> {
-        self.write(AUX_FIELD, |writer| {
+        self.write(AUX, |writer| {
             writer.string(name);
             writer.string(value);
         })

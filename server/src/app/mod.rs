@@ -20,6 +20,7 @@ mod operator;
 mod overview;
 mod pages;
 mod replicaof;
+mod replies;
 mod sampler;
 mod secret;
 mod serve;

@@ -5,6 +5,7 @@ use crate::tips;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::hash::HashRef;
 use larder_keyspace::collections::listpack::Text;
+use larder_keyspace::collections::stream::elements_of;
 use larder_keyspace::{HashSeed, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use larder_rdb::Writer;
@@ -62,7 +63,7 @@ pub fn payload(value: ValueRef<'_>) -> Vec<u8> {
         }
         ValueRef::Stream(stream) => {
             let mut writer = Writer::new(larder_rdb::TYPE_STREAM_2);
-            stream_payload::record(stream).write(&mut writer, stream_payload::elements);
+            stream_payload::record(stream).write(&mut writer, elements_of);
             writer
         }
         ValueRef::SortedSet(set) => {

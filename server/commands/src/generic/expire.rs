@@ -1,5 +1,6 @@
 //! EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT: <https://redis.io/docs/latest/commands/expire/>
 
+use larder_base::text::until_nul;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
@@ -93,7 +94,7 @@ impl Conditions {
             ];
             let Some((_, given)) = options.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)) else {
                 // A C string in Redis: it ends at the first NUL.
-                let shown = word.split(|byte| *byte == 0).next().unwrap_or_default();
+                let shown = until_nul(word);
                 return Err(CommandError::repeating(&[b"ERR Unsupported option ", shown]));
             };
             *given = true;

@@ -1,6 +1,6 @@
 //! Streams in the payloads of DUMP and RESTORE.
 
-use larder_keyspace::collections::stream::{Group, LargeStream, StreamBuilder, StreamId, StreamRef, elements_of};
+use larder_keyspace::collections::stream::{Group, LargeStream, StreamBuilder, StreamId, StreamRef};
 use larder_rdb::{Malformed, stream as rdb};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,11 +11,6 @@ fn pair(id: StreamId) -> rdb::Id {
 
 fn id((ms, sequence): rdb::Id) -> StreamId {
     StreamId::new(ms, sequence)
-}
-
-/// Number of elements in the listpack of a block.
-pub(super) fn elements(entries: &[u8]) -> usize {
-    elements_of(entries)
 }
 
 /// The record that DUMP writes for a stream.

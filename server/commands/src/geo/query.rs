@@ -3,6 +3,7 @@
 use super::area::{Area, AreaShape};
 use super::arguments::{number, place, unit};
 use super::hash::{Coordinates, place_of};
+use larder_base::text::until_nul;
 use larder_engine::CommandError;
 use larder_engine::exec::number as integers;
 use larder_keyspace::collections::sorted_set::SortedSetRef;
@@ -198,7 +199,7 @@ impl<'a> Query<'a> {
     fn checked(self, form: Form, name: &[u8]) -> Result<Self, CommandError> {
         let named = |text: &str| {
             // Redis prints this as a C string, which ends at the first NUL.
-            let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
+            let name = until_nul(name);
             let words = format!("ERR exactly one of {text} can be specified for ");
             Err(CommandError::repeating(&[words.as_bytes(), name]))
         };

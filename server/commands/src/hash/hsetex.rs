@@ -2,6 +2,7 @@
 
 use super::field_deadlines::TimeForm;
 use larder_base::clock::UnixMs;
+use larder_base::text::until_nul;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
@@ -101,7 +102,7 @@ impl<'a> Options<'a> {
                     if word[1].eq_ignore_ascii_case(&b'X') { Condition::AllThere } else { Condition::NoneThere };
             } else {
                 // Redis prints this as a C string, which ends at the first NUL.
-                let shown = word.split(|byte| *byte == 0).next().unwrap_or_default();
+                let shown = until_nul(word);
                 return Err(CommandError::repeating(&[b"ERR unknown argument: ", shown]));
             }
             at += 1;

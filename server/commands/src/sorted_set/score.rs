@@ -1,5 +1,6 @@
 //! Parses scores, and bounds of scores and members, as Redis does.
 
+use larder_base::text::until_nul;
 use larder_engine::CommandError;
 use larder_engine::exec::extended::Extended;
 use larder_keyspace::collections::sorted_set::{Candidate, SortedSetRef};
@@ -60,7 +61,7 @@ impl ScoreBound {
             Some(rest) => (true, rest),
             None => (false, text),
         };
-        let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+        let text = until_nul(text);
         if text.is_empty() {
             return Some(Self { value: 0.0, exclusive });
         }

@@ -1,6 +1,7 @@
 //! Reads and writes ids of stream entries.
 
 use larder_base::decimal::parse_i64;
+use larder_base::text::until_nul;
 use larder_engine::CommandError;
 use larder_keyspace::collections::stream::StreamId;
 use larder_protocol::ReplyBuffer;
@@ -39,7 +40,7 @@ fn text_of(argument: &[u8]) -> Result<&[u8], CommandError> {
     if argument.len() > TEXT_BYTES_MAX {
         return Err(INVALID_ID);
     }
-    Ok(argument.split(|byte| *byte == 0).next().unwrap_or_default())
+    Ok(until_nul(argument))
 }
 
 /// The id of an entry that XADD adds.

@@ -1,6 +1,7 @@
 //! Reply formats and errors that several stream commands share.
 
 use super::ids::reply_id;
+use larder_base::text::until_nul;
 use larder_engine::CommandError;
 use larder_keyspace::collections::listpack::Text;
 use larder_keyspace::collections::stream::StreamEntry;
@@ -42,27 +43,22 @@ pub(super) fn limit(count: i64) -> usize {
     if count == 0 { usize::MAX } else { usize::try_from(count).unwrap_or(usize::MAX) }
 }
 
-/// An argument as error texts repeat it: up to the first zero byte, where a C string ends.
-pub(super) fn text(argument: &[u8]) -> &[u8] {
-    argument.split(|byte| *byte == 0).next().unwrap_or_default()
-}
-
 /// The error for a key that does not exist or does not have the group.
 pub(super) fn no_key_or_group(key: &[u8], group: &[u8], in_what: &str) -> CommandError {
-    let (key, group) = (text(key), text(group));
+    let (key, group) = (until_nul(key), until_nul(group));
     let rest = [b"'", in_what.as_bytes()].concat();
     CommandError::repeating(&[b"NOGROUP No such key '", key, b"' or consumer group '", group, &rest])
 }
 
 /// The error for a key that does not have the group.
 pub(super) fn no_group(key: &[u8], group: &[u8]) -> CommandError {
-    let (key, group) = (text(key), text(group));
+    let (key, group) = (until_nul(key), until_nul(group));
     CommandError::repeating(&[b"NOGROUP No such consumer group '", group, b"' for key name '", key, b"'"])
 }
 
 /// The error for wrong arguments of a subcommand.
 pub(super) fn bad_subcommand(container: &str, subcommand: &[u8]) -> CommandError {
-    let subcommand = text(&subcommand[..subcommand.len().min(128)]);
+    let subcommand = until_nul(&subcommand[..subcommand.len().min(128)]);
     let help = format!("'. Try {container} HELP.");
     let problem = b"ERR unknown subcommand or wrong number of arguments for '";
     CommandError::repeating(&[problem, subcommand, help.as_bytes()])

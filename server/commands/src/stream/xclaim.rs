@@ -1,9 +1,10 @@
 //! XCLAIM: <https://redis.io/docs/latest/commands/xclaim/>
 
 use super::ids::{self, reply_id};
-use super::shapes::{no_key_or_group, reply_array, reply_entry, text};
+use super::shapes::{no_key_or_group, reply_array, reply_entry};
 use super::xreadgroup::notify_new_consumer;
 use crate::tips;
+use larder_base::text::until_nul;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
@@ -71,7 +72,7 @@ impl Claim {
             {
                 claim.last_id = ids::strict(id, 0)?;
             } else {
-                return Err(CommandError::repeating(&[b"ERR Unrecognized XCLAIM option '", text(word), b"'"]));
+                return Err(CommandError::repeating(&[b"ERR Unrecognized XCLAIM option '", until_nul(word), b"'"]));
             }
         }
         // A time before 1970 or in the future is replaced by now. This covers the default, and clients with a wrong

@@ -1,8 +1,9 @@
 //! XNACK: <https://redis.io/docs/latest/commands/xnack/>
 
 use super::ids;
-use super::shapes::{no_key_or_group, text};
+use super::shapes::no_key_or_group;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::text::until_nul;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate, Work};
@@ -53,7 +54,8 @@ struct Release {
 
 impl Release {
     fn parse(args: Args<'_>) -> Result<Self, CommandError> {
-        let unknown = |word: &[u8]| CommandError::repeating(&[b"ERR Unrecognized XNACK option '", text(word), b"'"]);
+        let unknown =
+            |word: &[u8]| CommandError::repeating(&[b"ERR Unrecognized XNACK option '", until_nul(word), b"'"]);
         let mode = match &args[3].to_ascii_uppercase()[..] {
             b"SILENT" => Mode::Silent,
             b"FAIL" => Mode::Fail,

@@ -4,6 +4,7 @@
 //! The number usually follows from the reply; otherwise the handler sets [`Context::changes`](crate::Context::changes).
 //! Where neither is exact, the count errs upwards, so that no change stays unsaved.
 
+use crate::spec::blocking::is_null;
 use crate::spec::table;
 use crate::{CommandSpec, internal};
 use larder_protocol::{Args, scan};
@@ -99,10 +100,6 @@ impl Rule {
             }
         }
     }
-}
-
-fn is_null(reply: &[u8]) -> bool {
-    matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n")
 }
 
 /// The number of an integer reply; 0 if it is negative.

@@ -1,5 +1,6 @@
 //! A cluster connection that survives failovers and the loss of its initial node.
 
+use super::super::replies::is_transient;
 use super::super::takeover::Server;
 use super::super::{Failure, failed};
 use super::BackupError;
@@ -14,8 +15,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node has to report a statistic.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Errors after which the same command may succeed.
-const TRANSIENT: [&str; 5] = ["UNCERTAIN", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY "];
 
 /// A reply, or the text of an error that a retry would not change.
 pub(super) type Reply = Result<Value, String>;
@@ -60,7 +59,7 @@ impl ClusterClient {
         loop {
             let replies = self.connection.pipeline(commands).await.into_iter().map(|reply| match reply {
                 Ok(value) => Ok(Ok(value)),
-                Err(Error::Reply(text)) if !TRANSIENT.iter().any(|word| text.starts_with(word)) => Ok(Err(text)),
+                Err(Error::Reply(text)) if !is_transient(&text) => Ok(Err(text)),
                 Err(Error::Invalid(text)) => Ok(Err(text)),
                 Err(error) => Err(error),
             });

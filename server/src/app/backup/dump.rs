@@ -5,6 +5,7 @@
 //! is missed.
 
 use super::super::failed;
+use super::super::replies::{SCAN_COUNT, scan_page};
 use super::BackupError;
 use super::client::{ClusterClient, Reply};
 use bytes::Bytes;
@@ -12,8 +13,6 @@ use larder_client::Value;
 use larder_rdb::file_writer::FileWriter;
 use std::collections::HashSet;
 
-/// The COUNT of SCAN.
-const SCAN_COUNT: &[u8] = b"250";
 /// The values that are requested together take about this much memory, unless a single one is larger.
 const BATCH_BYTES: u64 = 8 << 20;
 
@@ -82,12 +81,7 @@ pub(in crate::app) async fn dump_keys(
 
 async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), BackupError> {
     let reply = client.call(&[b"SCAN", cursor, b"COUNT", SCAN_COUNT]).await?;
-    let parse = || {
-        let [next, keys] = reply.as_slice()? else { return None };
-        let keys = keys.as_slice()?.iter().map(|key| key.as_bytes().cloned()).collect::<Option<Vec<_>>>()?;
-        Some((next.as_bytes()?.clone(), keys))
-    };
-    parse().ok_or_else(|| failed("SCAN: the reply has no cursor and keys"))
+    scan_page(&reply).ok_or_else(|| failed("SCAN: the reply has no cursor and keys"))
 }
 
 /// Groups keys by the size of their values, so that memory stays bounded here and on the node.

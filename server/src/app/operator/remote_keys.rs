@@ -1,12 +1,10 @@
 //! Reads the keys of a running server, for `larder import` and `larder export`.
 
+use super::super::replies::{SCAN_COUNT, scan_page};
 use super::super::takeover::{Server, info};
 use super::super::{Failure, failed};
 use larder_base::clock;
 use larder_client::{Address, Connection, Error, Value};
-
-/// How many keys are asked for at once.
-const KEYS: &[u8] = b"250";
 
 /// A key with its DUMP payload.
 pub(in crate::app) struct DumpedKey {
@@ -90,15 +88,12 @@ impl Source {
     /// twice.
     pub async fn next(&mut self) -> Result<(Vec<DumpedKey>, bool), (Failure, String)> {
         let cursor = std::mem::take(&mut self.cursor);
-        let reply = self.call(&[b"SCAN", &cursor, b"COUNT", KEYS]).await?;
-        let (next, keys) = match reply.as_slice() {
-            Some([next, keys]) => (next.as_bytes(), keys.as_slice().unwrap_or_default()),
-            _ => (None, &[][..]),
-        };
-        self.cursor = next.ok_or_else(|| failed(format!("{}: SCAN has no cursor", self.address)))?.to_vec();
-        let keys: Vec<&[u8]> = keys.iter().filter_map(|key| key.as_bytes().map(|key| &key[..])).collect();
+        let reply = self.call(&[b"SCAN", &cursor, b"COUNT", SCAN_COUNT]).await?;
+        let (next, keys) = scan_page(&reply).ok_or_else(|| failed(format!("{}: SCAN has no cursor", self.address)))?;
+        self.cursor = next.to_vec();
         let expiry: &[u8] = if self.has_deadlines { b"PEXPIRETIME" } else { b"PTTL" };
-        let commands: Vec<[&[u8]; 2]> = keys.iter().flat_map(|key| [[&b"DUMP"[..], *key], [expiry, *key]]).collect();
+        let commands: Vec<[&[u8]; 2]> =
+            keys.iter().flat_map(|key| [[&b"DUMP"[..], &key[..]], [expiry, &key[..]]]).collect();
         let mut replies = self.connection.pipeline(&commands).await.into_iter();
         let since_ms = if self.has_deadlines { 0 } else { clock::unix_ms() };
         let mut items = Vec::with_capacity(keys.len());

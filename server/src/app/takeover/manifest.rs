@@ -4,6 +4,7 @@
 //! file appendonly.aof.2.base.rdb seq 2 type b      b: the base, i: an increment, h: history, which is left out
 //! ```
 
+use larder_base::text::split_words;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -42,7 +43,7 @@ fn names(text: &str) -> Result<Vec<String>, String> {
     let (mut base, mut increments, mut last) = (None, Vec::new(), 0);
     for (number, line) in text.split_inclusive('\n').enumerate().filter(|(_, line)| !line.starts_with('#')) {
         let damaged = || format!("line {} of the manifest is damaged", number + 1);
-        let words = line.strip_suffix('\n').and_then(words).ok_or_else(damaged)?;
+        let words = line.strip_suffix('\n').and_then(split_words).ok_or_else(damaged)?;
         let value = |name: &str| words.chunks(2).find(|pair| pair[0] == name).and_then(|pair| pair.get(1));
         let name = value("file").filter(|name| !name.contains('/')).ok_or_else(damaged)?.clone();
         let sequence: u64 = value("seq").and_then(|text| text.parse().ok()).ok_or_else(damaged)?;
@@ -58,28 +59,6 @@ fn names(text: &str) -> Result<Vec<String>, String> {
     }
     let names: Vec<String> = base.into_iter().chain(increments).collect();
     if names.is_empty() { Err("the manifest lists no file".into()) } else { Ok(names) }
-}
-
-/// The words of a line. A name with spaces or other special bytes is in double quotes, with backslash escapes.
-fn words(line: &str) -> Option<Vec<String>> {
-    let (mut bytes, mut words) = (line.trim().bytes(), Vec::new());
-    let (mut word, mut is_quoted) = (Vec::new(), false);
-    while let Some(byte) = bytes.next() {
-        match (byte, is_quoted) {
-            (b'"', _) => is_quoted = !is_quoted,
-            (b' ', false) => words.push(std::mem::take(&mut word)),
-            (b'\\', true) => word.push(match bytes.next()? {
-                b'x' => u8::from_str_radix(std::str::from_utf8(&[bytes.next()?, bytes.next()?]).ok()?, 16).ok()?,
-                b't' => b'\t',
-                b'n' => b'\n',
-                b'r' => b'\r',
-                other => other,
-            }),
-            _ => word.push(byte),
-        }
-    }
-    words.push(word);
-    words.into_iter().filter(|word| !word.is_empty()).map(|word| String::from_utf8(word).ok()).collect()
 }
 
 #[cfg(test)]

@@ -107,9 +107,9 @@ pub struct Target {
     pub(super) report_warning: fn(String),
 }
 
-/// Whether an error is transient, so that a retry may succeed.
+/// Whether a retry may succeed. Unlike a backup, an import also waits for a full disk to get space (MISCONF).
 pub(super) fn is_transient(reason: &str) -> bool {
-    ["UNCERTAIN", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY ", "MISCONF"].iter().any(|word| reason.starts_with(word))
+    crate::app::replies::is_transient(reason) || reason.starts_with("MISCONF")
 }
 
 impl Target {

@@ -2,6 +2,7 @@
 
 use crate::partial_sort::partial_sort;
 use crate::sorted_set::score;
+use larder_base::text::until_nul;
 use larder_engine::CommandError;
 use larder_keyspace::collections::listpack::{Element, Text};
 use std::borrow::Cow;
@@ -19,7 +20,7 @@ struct SortItem<'a, W> {
 /// Reads a weight as `strtod` does, up to the end of a C string. Leading white space is allowed, and an empty text is
 /// 0.
 fn number(text: &[u8]) -> Result<f64, CommandError> {
-    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+    let text = until_nul(text);
     if text.is_empty() {
         return Ok(0.0);
     }

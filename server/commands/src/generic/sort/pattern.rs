@@ -1,5 +1,6 @@
 //! Patterns of SORT: `weight_*`, `object_*->field`, `#`.
 
+use larder_base::text::until_nul;
 use larder_engine::{CommandError, Context};
 use larder_keyspace::ValueRef;
 use larder_keyspace::collections::listpack::Element;
@@ -27,7 +28,7 @@ pub(super) fn denied(option: &str) -> CommandError {
 impl<'a> Pattern<'a> {
     pub(super) fn new(text: &'a [u8]) -> Self {
         // Redis treats patterns as C strings, which end at the first NUL.
-        let visible = text.split(|byte| *byte == 0).next().unwrap_or_default();
+        let visible = until_nul(text);
         let star = visible.iter().position(|byte| *byte == b'*');
         let arrow = star.and_then(|star| {
             let found = visible[star + 1..].windows(2).position(|pair| pair == b"->")?;
@@ -43,7 +44,7 @@ impl<'a> Pattern<'a> {
 
     /// Whether it is `#`: the element itself.
     pub(super) fn is_element(&self) -> bool {
-        self.text.split(|byte| *byte == 0).next() == Some(b"#")
+        until_nul(self.text) == b"#"
     }
 
     /// Whether all keys that it can form are in the slot of `key`, by the rule of Redis 7.4 (`patternHashSlot`): that
