@@ -229,8 +229,8 @@ pub(crate) const SUBSCRIPTION: &str = "messages come to one connection: use Lard
 pub(crate) const HALF: &str = "MULTI and EXEC belong in one pipeline: use Larder::transaction, or a Connection";
 const INSIDE: &str = "this transaction contains a command that is not allowed in transactions";
 
-/// Splits a pipeline into its units. `is_stateful` means that one connection carries this pipeline and later ones for as
-/// long as it lives. Stateful commands are then allowed, and a transaction may span pipelines.
+/// Splits a pipeline into its units. `is_stateful` means that one connection carries this pipeline and later ones for
+/// as long as it lives. Stateful commands are then allowed, and a transaction may span pipelines.
 pub(crate) fn units<C, A>(commands: &[C], is_stateful: bool) -> Vec<Unit>
 where
     C: AsRef<[A]>,

@@ -32,7 +32,8 @@ fn sections(page: &str) -> Vec<(String, String)> {
     sections
 }
 
-/// The scripts to run, named as `guide.sh` expects: one for each section by its heading, and one for the whole tutorial.
+/// The scripts to run, named as `guide.sh` expects: one for each section by its heading, and one for the whole
+/// tutorial.
 fn scripts(docs: &Path) -> Vec<(String, String)> {
     let entries = std::fs::read_dir(docs.join("operating")).unwrap();
     let mut pages: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();

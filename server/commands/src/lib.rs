@@ -38,7 +38,8 @@ pub mod tips;
 pub mod transactions;
 pub mod usage;
 
-/// Makes the commands known to the engine. A program or test calls this before it starts a node; further calls have no effect.
+/// Makes the commands known to the engine. A program or test calls this before it starts a node; further calls have no
+/// effect.
 pub fn install() {
     larder_engine::spec::table::install(larder_engine::spec::table::CommandSet {
         families: families::FAMILIES,

@@ -69,7 +69,8 @@ pub struct Settings {
     flags: Vec<(String, String)>,
     live: Live,
     file: Option<PathBuf>,
-    /// Actual values of start-time settings that were left open, see [`Settings::record_actual`]. REWRITE leaves them out.
+    /// Actual values of start-time settings that were left open, see [`Settings::record_actual`]. REWRITE leaves them
+    /// out.
     actual: RwLock<Vec<Option<String>>>,
     rewrite: Mutex<()>,
     /// Settings in the file and flags that have no effect here.

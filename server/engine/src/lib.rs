@@ -1,4 +1,5 @@
-//! What command handlers are built on: command descriptions, execution, clients, ACL, pub/sub, scripts and the cluster bus.
+//! What command handlers are built on: command descriptions, execution, clients, ACL, pub/sub, scripts and the cluster
+//! bus.
 //!
 //! The handlers themselves are in `larder-commands`, which registers them with [`spec::table::install`].
 

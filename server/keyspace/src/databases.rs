@@ -269,8 +269,8 @@ impl Region {
         held
     }
 
-    /// Returns up to `limit` keys, from all databases, that [`Region::remove_expired`] has work for at `now`: first expired
-    /// items, earliest deadline first, then hashes with expired fields.
+    /// Returns up to `limit` keys, from all databases, that [`Region::remove_expired`] has work for at `now`: first
+    /// expired items, earliest deadline first, then hashes with expired fields.
     pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let several = !self.others.is_empty();
         let mut found: Vec<(UnixMs, DatabaseNo, Vec<u8>)> = Vec::new();

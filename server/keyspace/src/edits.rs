@@ -151,8 +151,8 @@ impl Region {
         ExpiryOutcome::Fields(dropped.ok().flatten().unwrap_or(0))
     }
 
-    /// The maximum number of fields that [`Region::remove_expired`] removes from a large hash in one call. A small hash loses all
-    /// expired fields.
+    /// The maximum number of fields that [`Region::remove_expired`] removes from a large hash in one call. A small hash
+    /// loses all expired fields.
     pub const EXPIRED_FIELDS_MAX: usize = 256;
 
     /// Creates a detached collection and calls `edit` to fill it.

@@ -5,7 +5,8 @@
 //! first partition:  Own ---------------- gather ---> All ---- part ----> Own
 //! each other one:   Own --close--> Closed --gather--> Nothing --part--> Returned --open--> Own
 //! ```
-//! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no effect.
+//! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no
+//! effect.
 
 use super::sizes::RegionSizes;
 use super::store::Region;

@@ -489,8 +489,9 @@ impl Keyspace {
         self.all_mut().for_each(|region| region.swap_databases(one, other));
     }
 
-    /// Returns up to `limit` keys, from all databases, that [`Keyspace::remove_expired`] has work for at `now`: first expired
-    /// items, earliest deadline first, then hashes with expired fields. Regions take turns at being searched first.
+    /// Returns up to `limit` keys, from all databases, that [`Keyspace::remove_expired`] has work for at `now`: first
+    /// expired items, earliest deadline first, then hashes with expired fields. Regions take turns at being searched
+    /// first.
     pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let regions = self.others.len() + 1;
         let mut due = Vec::new();

@@ -26,7 +26,7 @@ impl Region {
 
     /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
     /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
-    /// [`Arriving::load`](super::Arriving::load), in order.
+    /// [`SnapshotLoader::load`](super::SnapshotLoader::load), in order.
     ///
     /// # Panics
     /// If no snapshot reader is open.

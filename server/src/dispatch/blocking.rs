@@ -2,8 +2,8 @@
 //! them to the next leader when it changes.
 //!
 //! A wait that ends with a refusal has certainly done nothing, so it begins again at the next leader with the time that
-//! is left. If the leader is lost, the local replica knows whether the command was served ([`Dispatcher::recover_outcome`]).
-//! Where it does not, the answer is `-UNCERTAIN`: an element may have been taken.
+//! is left. If the leader is lost, the local replica knows whether the command was served
+//! ([`Dispatcher::recover_outcome`]). Where it does not, the answer is `-UNCERTAIN`: an element may have been taken.
 
 use super::Dispatcher;
 use super::followers::FollowerQuery;

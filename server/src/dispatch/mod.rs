@@ -174,7 +174,8 @@ impl Dispatcher {
 }
 
 impl ClockReading {
-    /// The wall clock, for deadlines. [`ClockReading::pass`] does not advance it, so nothing expires early in a long batch.
+    /// The wall clock, for deadlines. [`ClockReading::pass`] does not advance it, so nothing expires early in a long
+    /// batch.
     pub(crate) fn wall(&self) -> UnixMs {
         self.wall
     }

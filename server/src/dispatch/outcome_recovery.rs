@@ -1,8 +1,8 @@
 //! Outcome recovery: determines whether a write took effect after its reply was lost with the leader (decision 0033).
 //!
-//! The local replica knows the outcome as soon as another leader has committed an entry ([`OutcomeTracker`]), or the current
-//! leader has fenced the write ([`fencing`](super::fencing)). So the write is acknowledged or sent again, and the
-//! client sees neither an error nor a duplicate effect.
+//! The local replica knows the outcome as soon as another leader has committed an entry ([`OutcomeTracker`]), or the
+//! current leader has fenced the write ([`fencing`](super::fencing)). So the write is acknowledged or sent again, and
+//! the client sees neither an error nor a duplicate effect.
 
 use super::Dispatcher;
 use super::route::RoutedBatch;

@@ -6,8 +6,8 @@
 //! median and the node gives up its leaderships until the clock is correct again. So an item expires at most one second
 //! early. A clock that is behind is harmless, since partition clocks never go backwards.
 //!
-//! Between two checks the clock advances no further than boot time does (`clock::SkewCorrection`). Otherwise an entry that
-//! is proposed just after a jump would take the partition's clock along, which never goes back.
+//! Between two checks the clock advances no further than boot time does (`clock::SkewCorrection`). Otherwise an entry
+//! that is proposed just after a jump would take the partition's clock along, which never goes back.
 
 use crate::member::Member;
 use crate::rpc::service;

@@ -183,7 +183,7 @@ pub type MetadataResponse = Result<Applied, Refused>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
     Done,
-    /// The [revision](super::DirectoryState::revision) that has the change.
+    /// The [revision](super::MetadataState::revision) that has the change.
     Revision(u64),
     Registered {
         no: NodeNo,

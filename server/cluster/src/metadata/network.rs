@@ -30,8 +30,8 @@ type C = MetadataTypes;
 
 /// Carries a request of the metadata group to another node and its answer back.
 pub trait PeerRpc: Send + Sync + 'static {
-    /// Sends `body` to the node and waits for the answer of its [`MetadataGroup::handle`](super::MetadataGroup::handle), no
-    /// longer than `timeout`.
+    /// Sends `body` to the node and waits for the answer of its
+    /// [`MetadataGroup::handle`](super::MetadataGroup::handle), no longer than `timeout`.
     fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
 }
 

@@ -1,5 +1,5 @@
-//! The trait through which a cluster member uses the metadata group. Simulations replace [`MetadataGroup`] with their own
-//! implementation.
+//! The trait through which a cluster member uses the metadata group. Simulations replace [`MetadataGroup`] with their
+//! own implementation.
 
 use super::command::{Applied, MetadataCommand};
 use super::group::{MetadataError, MetadataGroup};

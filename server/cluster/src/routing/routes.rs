@@ -340,8 +340,8 @@ impl Routes {
     }
 
     /// Sends commands to the leader of their partition. The receiver yields the outcome; a dropped sender means
-    /// [`SubBatchOutcome::Uncertain`]. A blocking request yields its outcome when it ends. A hung node is not waited for,
-    /// and is sent nothing until it responds again.
+    /// [`SubBatchOutcome::Uncertain`]. A blocking request yields its outcome when it ends. A hung node is not waited
+    /// for, and is sent nothing until it responds again.
     pub fn forward(&self, to: NodeNo, mut request: Forward) -> oneshot::Receiver<SubBatchOutcome> {
         let timeout = match request.kind {
             ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } => {

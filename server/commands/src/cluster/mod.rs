@@ -1,7 +1,7 @@
 //! Redis Cluster's commands, and Larder's own for operators.
 //!
-//! Everything that is shown derives from one [`Topology`](larder_base::topology::Topology), so that SLOTS, SHARDS, NODES and
-//! MOVED never disagree.
+//! Everything that is shown derives from one [`Topology`](larder_base::topology::Topology), so that SLOTS, SHARDS,
+//! NODES and MOVED never disagree.
 //!
 //! # How replicas are shown
 //! Redis Cluster has masters with slots of their own, and replicas of a whole master. Larder replicates partitions, and

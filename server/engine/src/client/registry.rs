@@ -69,7 +69,8 @@ impl Clients {
         client
     }
 
-    /// The registry of this node. It adds up the large amounts of the clients' memory in `large_bytes`: see [`ClientMemory`].
+    /// The registry of this node. It adds up the large amounts of the clients' memory in `large_bytes`: see
+    /// [`ClientMemory`].
     pub fn new(node: NodeNo, large_bytes: Arc<AtomicUsize>) -> Self {
         Self { large_bytes, first_number: u64::from(node.0).saturating_sub(1) << NUMBER_BITS, ..Self::default() }
     }

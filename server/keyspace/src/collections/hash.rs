@@ -1,8 +1,8 @@
 //! Hashes.
 //!
 //! A field may have its own deadline. Expired fields are hidden from readers, but remain stored until they are
-//! overwritten or removed by [`HashMut::drop_expired`]; a replica never removes them on its own. Deadlines cost no memory
-//! until a field gets one.
+//! overwritten or removed by [`HashMut::drop_expired`]; a replica never removes them on its own. Deadlines cost no
+//! memory until a field gets one.
 
 mod deadlines;
 mod large;

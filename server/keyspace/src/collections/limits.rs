@@ -46,8 +46,8 @@ pub struct Limits {
     pub sparse_bytes: u32,
     /// `proto-max-bulk-len`: the longest string that a command may create. Longer ones are refused.
     pub string_bytes: u32,
-    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from [`FeatureLevel::EARLY_LIMITS`]
-    /// on.
+    /// `maxmemory`, up to 4 GiB; 0 is no limit. No command makes a longer value. In force from
+    /// [`FeatureLevel::EARLY_LIMITS`] on.
     pub memory_bytes: u32,
     /// The maximum size of a collection that stays small although one of its elements is too long for a listpack in
     /// Redis. Not a setting: it follows from the feature level ([`Limits::at`]).

@@ -252,8 +252,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Whether the collection stays small after `more` bytes are added. `exceeds_value_limit` says that a new element is too long
-    /// for a listpack in Redis.
+    /// Whether the collection stays small after `more` bytes are added. `exceeds_value_limit` says that a new element
+    /// is too long for a listpack in Redis.
     fn stays_small(&self, more: usize, exceeds_value_limit: bool) -> bool {
         match &*self.stored {
             StoredCollection::Compact(bytes) => {

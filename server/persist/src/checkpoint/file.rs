@@ -333,7 +333,8 @@ impl CheckpointWriter {
 }
 
 impl Drop for CheckpointWriter {
-    /// Leaves nothing of a file that was not finished. After [`CheckpointWriter::finish`] there is nothing under this name.
+    /// Leaves nothing of a file that was not finished. After [`CheckpointWriter::finish`] there is nothing under this
+    /// name.
     fn drop(&mut self) {
         let _ = fs::remove_file(beside(&self.path));
     }

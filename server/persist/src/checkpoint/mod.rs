@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! snapshots of all replicas --[SaveWriter]--> items.saved.new --renamed--> items.saved
-//! next start: items.saved --[`StartupCheckpoint`]--> the partitions that the metadata leader lets this node start from it
+//! next start: items.saved --[`StartupCheckpoint`]--> the partitions that the metadata leader lets start from it
 //! ```
 //! After a crash, the write-ahead log is replayed on top of the checkpoint (`cluster::recovery`).
 //!

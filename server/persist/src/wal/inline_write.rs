@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 const TURN_MAX: Duration = Duration::from_micros(50);
 
 impl Wal {
-    /// Buffers a record. A later [flush](Journal::settle) or the periodic sync writes it.
+    /// Buffers a record. A later [flush](Wal::settle) or the periodic sync writes it.
     pub fn note<B: AsRef<[u8]>>(&self, record: &Record<B>) {
         let mut queue = self.queue.lock();
         record.write(&mut queue.bytes);

@@ -1,8 +1,8 @@
 //! Outcome recovery: tracks the sub-batches that this node has forwarded to remote leaders.
 //!
-//! A forwarded sub-batch starts with a request id (`commands::maintenance::request_id`), for which this node's replica of
-//! the partition watches. If the response is lost with the leader, the replica either has the replies or, once it has
-//! applied an entry of a later leader, knows that the sub-batch was lost. None of this is replicated state.
+//! A forwarded sub-batch starts with a request id (`larder_engine::internal::request_id`), for which this node's
+//! replica of the partition watches. If the response is lost with the leader, the replica either has the replies or,
+//! once it has applied an entry of a later leader, knows that the sub-batch was lost. None of this is replicated state.
 
 use super::entry::{Applied, Entry};
 use super::guarded::{Partition, Role};

@@ -1,7 +1,7 @@
 //! Key statistics of a node: hot keys, big keys, and stats by prefix.
 //!
-//! Uses come from sampled commands ([`CommandSampler`]), sizes from a slow scan of the items ([`SizeScan`]). Both cover only
-//! items that the node leads, so the reports of all nodes add up to that of the cluster.
+//! Uses come from sampled commands ([`CommandSampler`]), sizes from a slow scan of the items ([`SizeScan`]). Both cover
+//! only items that the node leads, so the reports of all nodes add up to that of the cluster.
 
 mod by_prefix;
 mod heavy;

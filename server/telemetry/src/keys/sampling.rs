@@ -41,8 +41,8 @@ impl CommandSampler {
         self.left == 0 || tick > self.until
     }
 
-    /// Returns the sample's weight, the number of commands that it represents, and draws the next gap from `random`. Aims
-    /// for at most about `a_second` samples per second.
+    /// Returns the sample's weight, the number of commands that it represents, and draws the next gap from `random`.
+    /// Aims for at most about `a_second` samples per second.
     #[cold]
     pub fn choose(&mut self, tick: Tick, random: u64, a_second: u32) -> u32 {
         let weight = (self.drawn - self.left).max(1);
