@@ -19,7 +19,7 @@ use larder_engine::pubsub::inbox::Inbox;
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -288,22 +288,55 @@ impl Connection {
         self.arriving = PartialCommand::NONE;
     }
 
+    /// Gives the decoder the limits that apply now. Returns how many commands the next batch may have.
+    #[inline]
+    fn set_input_limits(&mut self) -> usize {
+        let authenticated = self.executor.session().authenticated;
+        self.decoder.set_authenticated(authenticated);
+        self.connection_io.authenticated = authenticated;
+        let bulk_bytes_max = self.node.settings().live().bulk_bytes_max();
+        let bulk_bytes_max = u32::try_from(bulk_bytes_max).unwrap_or(u32::MAX).min(COMMAND_BYTES_MAX);
+        let command_bytes_max = if authenticated { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_COMMAND_BYTES_MAX };
+        let inline_bytes_max = Limits::default().inline_bytes_max.min(command_bytes_max);
+        self.decoder.set_limits(Limits { bulk_bytes_max, command_bytes_max, inline_bytes_max, ..Limits::default() });
+        // Before authentication commands are decoded one by one: AUTH lifts the limits for those behind it.
+        if authenticated { limits::BATCH_COMMANDS_MAX } else { 1 }
+    }
+
+    /// Decodes complete commands into the batch, accounts for their memory, and returns their length in bytes. After a
+    /// protocol error it returns `None`, with the error in the output.
+    #[inline]
+    fn decode_batch(&mut self, buffers: &mut Buffers, commands_max: usize) -> Option<usize> {
+        let consumed = match self.decoder.decode(&buffers.input, &mut buffers.batch, commands_max) {
+            Ok(consumed) => consumed,
+            Err(error) => {
+                if !self.executor.session().reply_mode.is_silent() {
+                    error.reply(&mut buffers.output);
+                }
+                tracing::debug!(client = self.client.id, %error, "closing a client that breaks the protocol");
+                return None;
+            }
+        };
+        let complete = buffers.batch.len();
+        match consumed {
+            0 => self.admit_arriving(buffers.input.len()),
+            _ => self.arriving = PartialCommand::NONE,
+        }
+        if complete > 0 && consumed >= LARGE_BYTES as usize {
+            // From now on the values that this input becomes are counted. Counting both would evict twice as much
+            // as necessary.
+            self.client.memory.set(ClientMemoryKind::Query, 0);
+        }
+        if complete > 0 && consumed >= LONG_BYTES {
+            buffers.passing = Some(self.node.clients().account_running_command(buffers.input.capacity()));
+        }
+        Some(consumed)
+    }
+
     /// Executes every complete command that was read.
     async fn handle_input(&mut self, stream: &mut Socket) -> Result<(), End> {
         while let Some(mut buffers) = self.connection_io.buffers.take() {
-            let authenticated = self.executor.session().authenticated;
-            self.decoder.set_authenticated(authenticated);
-            self.connection_io.authenticated = authenticated;
-            let bulk_bytes_max = self.node.settings().live().bulk_bytes_max();
-            let bulk_bytes_max = u32::try_from(bulk_bytes_max).unwrap_or(u32::MAX).min(COMMAND_BYTES_MAX);
-            let command_bytes_max = if authenticated { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_COMMAND_BYTES_MAX };
-            let inline_bytes_max = Limits::default().inline_bytes_max.min(command_bytes_max);
-            self.decoder.set_limits(Limits {
-                bulk_bytes_max,
-                command_bytes_max,
-                inline_bytes_max,
-                ..Limits::default()
-            });
+            let commands_max = self.set_input_limits();
             if let PartialCommand::Discarded = self.arriving {
                 self.discard(&mut buffers);
                 self.connection_io.write(stream, &mut buffers.output).await?;
@@ -312,52 +345,18 @@ impl Connection {
                     return Ok(());
                 }
             }
-            // Before authentication commands are decoded one by one: AUTH lifts the limits for those behind it.
-            let limit = if authenticated { limits::BATCH_COMMANDS_MAX } else { 1 };
-            let decoded = self.decoder.decode(&buffers.input, &mut buffers.batch, limit);
-            let consumed = match decoded {
-                Ok(consumed) => consumed,
-                Err(error) => {
-                    if !self.executor.session().reply_mode.is_silent() {
-                        error.reply(&mut buffers.output);
-                    }
-                    tracing::debug!(client = self.client.id, %error, "closing a client that breaks the protocol");
-                    self.connection_io.write(stream, &mut buffers.output).await?;
-                    return Err(End::Closing);
-                }
+            let Some(consumed) = self.decode_batch(&mut buffers, commands_max) else {
+                self.connection_io.write(stream, &mut buffers.output).await?;
+                return Err(End::Closing);
             };
             let complete = buffers.batch.len();
-            match consumed {
-                0 => self.admit_arriving(buffers.input.len()),
-                _ => self.arriving = PartialCommand::NONE,
-            }
-            if complete > 0 && consumed >= LARGE_BYTES as usize {
-                // From now on the values that this input becomes are counted. Counting both would evict twice as much
-                // as necessary.
-                self.client.memory.set(ClientMemoryKind::Query, 0);
-            }
-            if complete > 0 && consumed >= LONG_BYTES {
-                buffers.passing = Some(self.node.clients().account_running_command(buffers.input.capacity()));
-            }
             let mut at = 0;
             while at < complete {
-                let input = &buffers.input[..consumed];
-                let from = at;
-                let mut has_waited = false;
+                let (from, mut has_waited) = (at, false);
                 at = {
-                    let connection_io = &mut self.connection_io;
-                    let mut executed = pin!(self.executor.execute(input, &buffers.batch, at, &mut buffers.output));
-                    poll_fn(|context| {
-                        let polled = executed.as_mut().poll(context);
-                        if polled.is_pending() {
-                            has_waited = true;
-                            // Meanwhile the waiting replies are sent. An error is ignored here, since the next write
-                            // reports it again.
-                            let _ = connection_io.poll_send(stream, context);
-                        }
-                        polled
-                    })
-                    .await
+                    let input = &buffers.input[..consumed];
+                    let batch = pin!(self.executor.execute(input, &buffers.batch, at, &mut buffers.output));
+                    send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await
                 };
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 if !has_waited {
@@ -372,32 +371,26 @@ impl Connection {
                 if at < complete && self.executor.is_parked() {
                     self.connection_io.buffers = Some(buffers);
                     self.wait(stream).await?;
-                    let Some(back) = self.connection_io.buffers.take() else { return Err(End::Lost) };
-                    buffers = back;
+                    buffers = self.connection_io.buffers.take().ok_or(End::Lost)?;
                 }
             }
             buffers.input.advance(consumed);
+            let rest = buffers.input.len();
+            // Buffers are kept only if they hold further input, also while a command waits.
+            match rest {
+                0 => buffers.give_back(),
+                _ => self.connection_io.buffers = Some(buffers),
+            }
             if self.executor.is_parked() {
-                // While the command waits, buffers are kept only if they hold further input.
-                match buffers.input.is_empty() {
-                    true => buffers.give_back(),
-                    false => self.connection_io.buffers = Some(buffers),
-                }
                 self.wait(stream).await?;
                 continue;
             }
-            if buffers.input.is_empty() {
-                buffers.give_back();
-                return Ok(());
-            }
-            let is_long = buffers.input.len() > LONG_INPUT_BYTES;
-            self.connection_io.buffers = Some(buffers);
             // A protocol error after complete commands is reported by the next turn of the loop, when those are
             // answered.
-            if complete == 0 && !matches!(self.arriving, PartialCommand::Discarded) {
+            if rest == 0 || complete == 0 && !matches!(self.arriving, PartialCommand::Discarded) {
                 return Ok(());
             }
-            if is_long {
+            if rest > LONG_INPUT_BYTES {
                 tokio::task::yield_now().await;
             }
         }
@@ -451,6 +444,25 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.node.clients().unregister(self.client.id);
     }
+}
+
+/// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then.
+#[inline]
+fn send_while_pending(
+    mut batch: Pin<&mut impl Future<Output = usize>>,
+    connection_io: &mut ConnectionIo,
+    stream: &mut Socket,
+    has_waited: &mut bool,
+) -> impl Future<Output = usize> {
+    poll_fn(move |context| {
+        let polled = batch.as_mut().poll(context);
+        if polled.is_pending() {
+            *has_waited = true;
+            // An error is ignored here, since the next write reports it again.
+            let _ = connection_io.poll_send(stream, context);
+        }
+        polled
+    })
 }
 
 /// Shuts our side down and reads what the client was still sending. Closing with unread input would send a reset, which
