@@ -61,6 +61,13 @@ pub trait MemoryGate: Send + Sync + 'static {
     }
 }
 
+impl dyn MemoryGate {
+    /// [`MemoryGate::may_grow`] for each database that a transaction or a forwarded batch writes to.
+    pub(crate) fn may_grow_all(&self, mut databases: impl Iterator<Item = DatabaseNo>) -> bool {
+        !self.limits_databases() || databases.all(|database| self.may_grow(database, 0))
+    }
+}
+
 /// A [`MemoryGate`] without a limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Unlimited;

@@ -14,7 +14,8 @@ use larder_engine::CommandSpec;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::{BatchError, BatchReader, CommandOptions};
-use larder_engine::exec::run::{RunOutcome, run_one};
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
+use larder_engine::exec::run::RunOutcome;
 use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::merge::layout_of;
 use larder_engine::internal::request_id::RequestId;
@@ -90,7 +91,7 @@ pub(crate) struct EncodedBatch {
 }
 
 impl EncodedBatch {
-    /// Builds a `EncodedBatch` by inspecting each of the encoded commands. `seed` is the seed of the key hash.
+    /// Builds a batch by inspecting each of the encoded commands. `seed` is the seed of the key hash.
     pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
         let mut block = Self {
             bytes: bytes.clone(),
@@ -132,7 +133,7 @@ impl EncodedBatch {
         encoded_batch::scope(&self.bytes)
     }
 
-    /// Estimates the cost of its commands. Stops once that exceeds [`LONG`].
+    /// Estimates the cost of its commands. Stops once that exceeds [`OFFLOAD_COST`].
     fn effort(&self, state: &mut PartitionState) -> Cost {
         let mut sum = Cost::from(self.count) * cost::COMMAND;
         let mut reader = BatchReader::new(&self.bytes);
@@ -166,22 +167,20 @@ impl EncodedBatch {
             out.set_version(command.options.version);
             seed = random::finalize(seed.wrapping_add(1));
             match command.spec.handler.data() {
-                Some(run) => {
-                    let mut context = state.context(moment.wall(), moment.tick, command.options, seed);
-                    context.key_hash = key_hash;
-                    context.is_full |= self.is_full;
-                    context.by = self.by;
-                    let mark = out.len();
+                Some(handler) => {
+                    let (spec, mark) = (command.spec, out.len());
                     budget.begin(command.continues);
-                    let room = reply_max.saturating_sub(mark).min(budget.bytes_for(command.spec, run.1));
-                    let may_take_long = command.spec.runs_scripts || cost::depends_on_keys(command.spec);
-                    let begun = timing.begin(may_take_long || command.args.len() > cost::ARGUMENTS_MANY);
-                    let one = run_one(command.spec, run, context, command.args, &mut out, room);
-                    ran += one;
+                    let bytes = reply_max.saturating_sub(mark).min(budget.bytes_for(spec, handler.1));
+                    let limit =
+                        if reply_max < REPLY_BYTES_MAX { ReplyLimit::Abandon(bytes) } else { ReplyLimit::Fail(bytes) };
+                    let invocation =
+                        moment.invocation(Caller::Batch { is_full: self.is_full }, self.by, command.options, seed);
+                    let data = DataCommand { spec, handler, args: command.args, key_hash };
+                    let execution = state.execute(data, invocation, limit, Some(timing), &mut out);
+                    ran += execution.outcome;
                     budget.spend(out.len() - mark);
-                    let is_fast = command.spec.flags.contains(Flags::FAST);
-                    replies.note(replies.len(), command.spec, one, begun.and_then(|begun| timing.end(begun, is_fast)));
-                    if ran.cut && reply_max < REPLY_BYTES_MAX {
+                    replies.note(replies.len(), spec, execution.outcome, execution.slow_us);
+                    if execution.is_abandoned {
                         return None;
                     }
                     moment.pass(command.args.len());
@@ -218,6 +217,14 @@ impl EncodedBatch {
         }
         rest.bytes = bytes.freeze();
         Ok((rest, refused))
+    }
+}
+
+impl ClockReading {
+    /// The invocation of a command at this time.
+    #[inline]
+    pub(crate) fn invocation(self, caller: Caller<'_>, by: u64, options: CommandOptions, seed: u64) -> Invocation<'_> {
+        Invocation { caller, by, options, now: self.wall(), tick: self.tick, seed }
     }
 }
 

@@ -187,9 +187,7 @@ impl Dispatcher {
 
     /// Whether there is memory for the writes of an encoded batch.
     pub(super) fn has_memory_for(&self, partition: &Partition, block: &EncodedBatch) -> bool {
-        self.memory.admit(partition)
-            && (!self.memory.limits_databases()
-                || growing_databases(&block.bytes).all(|database| self.memory.may_grow(database, 0)))
+        self.memory.admit(partition) && self.memory.may_grow_all(growing_databases(&block.bytes))
     }
 
     /// Asks the other nodes for scripts that the batch names and this node does not know.

@@ -174,13 +174,9 @@ impl ClientExecutor {
             let holder = if self.seen.together { PartitionId(0) } else { id };
             let among = |id: PartitionId| if self.seen.together { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
             if scope.contains(&holder) {
-                let digits = (among(id) | position).to_string();
-                let renamed = args.iter().enumerate().map(|(at, arg)| if at == 1 { digits.as_bytes() } else { arg });
-                // The last COUNT argument wins, so the steps together return no more keys than a single step may.
-                let left = (found > 0).then(|| count.saturating_sub(found).max(1).to_string());
-                let left = left.iter().flat_map(|left| [&b"COUNT"[..], left.as_bytes()]);
-                let piece =
-                    Piece { command: Commands::one(renamed.chain(left)), ..self.piece(holder, Args::new(&[], &[])) };
+                let left = (found > 0).then(|| count.saturating_sub(found).max(1));
+                let command = scan_step(args, among(id) | position, left);
+                let piece = Piece { command, ..self.piece(holder, Args::new(&[], &[])) };
                 let result = self.run_pieces(entry, run, std::slice::from_ref(&piece)).await.pop();
                 let reply = result.unwrap_or(Ok(Bytes::new()));
                 let reply = reply.map_err(|failure| self.dispatcher.rejection(failure, piece.slot))?;
@@ -224,6 +220,14 @@ impl ClientExecutor {
 /// The port whose routing rules apply to a command.
 pub(super) fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
     if entry.spec.once_everywhere { PortKind::Client } else { port }
+}
+
+/// The SCAN command for one step, from `position`. `keys_left` is appended as COUNT: the last one wins, so the steps
+/// together return no more keys than a single step may.
+fn scan_step(args: Args<'_>, position: u64, keys_left: Option<usize>) -> Commands {
+    let (cursor, count) = (position.to_string(), keys_left.map(|left| left.to_string()));
+    let words = args.iter().enumerate().map(|(at, arg)| if at == 1 { cursor.as_bytes() } else { arg });
+    Commands::one(words.chain(count.iter().flat_map(|count| [&b"COUNT"[..], count.as_bytes()])))
 }
 
 /// The value of COUNT, or the default if it does not parse; the handler refuses it then.

@@ -11,12 +11,11 @@ use crate::dispatch::route::{Failure, RoutedBatch};
 use crate::dispatch::run::{self, EncodedBatch, answers_locally};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
-use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::run::run_one;
-use larder_engine::exec::{budget, cost, encoded_batch};
+use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_engine::exec::{budget, encoded_batch};
 use larder_engine::spec::DataFn;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, Fanout};
@@ -31,7 +30,7 @@ enum DeferReason {
     /// It takes long, or has a long reply.
     Long,
     /// This node may not answer locally, or the partition is busy.
-    NotAlone,
+    NotLocal,
 }
 
 /// The results of pieces whose replies together are too long.
@@ -86,7 +85,7 @@ impl ClientExecutor {
                     self.read_clocks();
                     Some(settled.into())
                 }
-                Err(DeferReason::Long | DeferReason::NotAlone) => None,
+                Err(DeferReason::Long | DeferReason::NotLocal) => None,
             };
             // An error is the reply to the whole read. A too-long error still holds the memory of the reply that it
             // replaced.
@@ -127,23 +126,23 @@ impl ClientExecutor {
     ) -> Result<Bytes, DeferReason> {
         let (seed, options) = (self.rng.next_u64(), self.options_for(entry));
         let partition = self.dispatcher.partition(partition);
-        let mut guard = partition.enter().ok_or(DeferReason::NotAlone)?;
+        let mut guard = partition.enter().ok_or(DeferReason::NotLocal)?;
         if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.seen.moment) {
-            return Err(DeferReason::NotAlone);
+            return Err(DeferReason::NotLocal);
         }
         if entry.needs_estimate(args) && run::effort(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
             return Err(DeferReason::Long);
         }
         let mut out = ReplyBuffer::new(self.session.version);
-        let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, options, seed);
-        context.by = self.by;
-        let room = if entry.is_write() { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
-        let ran = run_one(entry.spec, (run, entry.is_write()), context, args, &mut out, room);
+        let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
+        let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+        // The command is timed as a whole, not piece by piece.
+        let execution = guard.execute(command, invocation, ReplyLimit::on_core(entry.is_write()), None, &mut out);
         drop(guard);
-        if ran.cut && !entry.is_write() {
+        if execution.is_abandoned {
             return Err(DeferReason::Long);
         }
-        self.meter.add(ran);
+        self.meter.add(execution.outcome);
         Ok(out.take())
     }
 

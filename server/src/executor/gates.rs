@@ -2,8 +2,7 @@
 //! their errors.
 //!
 //! The order is that of Redis's `processCommand`: unknown command, arity, MULTI, authentication, permissions, slots,
-//! memory, the cluster's state. Whether this node serves the slot is checked last, when the command runs (under the
-//! same lock) or is queued.
+//! memory, the cluster's state. [`admission`](super::admission) has the steps before and after the gates.
 
 use super::runs_inside_multi;
 use super::transaction::Transaction;
@@ -24,7 +23,7 @@ use std::sync::Arc;
 pub(super) struct Candidate<'a> {
     pub entry: &'static CommandEntry,
     pub args: Args<'a>,
-    /// Slot and hash of its key, if it has exactly one and [`ahead`](super::prefetch) has computed them.
+    /// Slot and hash of its key, if it has exactly one and [`prefetch`](super::prefetch) has computed them.
     pub key: Option<(Slot, u64)>,
     pub keys: Keys,
     /// Whether it needs keys of several slots, counting the commands of its transaction and the watched keys. Not set
@@ -66,15 +65,38 @@ const KEYS_OF_SCRIPTS: usize = 2;
 type Gate = fn(&GateState<'_>, &mut Candidate<'_>) -> Result<(), Rejection>;
 
 /// All gates after the lookup, in order.
-const GATES: [Gate; 10] =
-    [room, known, arity, transaction, authentication, permissions, slots, memory, subscriber, place];
+const GATES: [Gate; 11] = [
+    max_clients,
+    feature_level,
+    arity,
+    transaction,
+    authentication,
+    permissions,
+    slots,
+    disk,
+    memory,
+    subscriber,
+    membership,
+];
 
 pub(super) fn admit(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     GATES.iter().try_for_each(|gate| gate(state, candidate))
 }
 
+/// Whether the gates would admit another call of a command that they have just admitted, with one key in the same
+/// partition. Unlike [`admit`] it evicts nothing, so the caller may hold the partition's lock. It answers false
+/// wherever a gate has to look at the arguments or make room; the command then goes through all gates.
+#[inline]
+pub(super) fn admits_again(state: &GateState<'_>, entry: &CommandEntry, args: Args<'_>) -> bool {
+    let memory = &state.dispatcher.memory;
+    entry.spec.arity.allows(args.len())
+        && state.transaction.is_none()
+        && !state.session.is_limited
+        && (!entry.has(Flags::DENYOOM) || memory.has_room() && memory.has_room_in(state.session.database))
+}
+
 /// On a connection beyond `maxclients`, only lets through what `larder status` and similar tools send.
-fn room(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+fn max_clients(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     if !state.session.operator_commands_only || candidate.entry.spec.beyond_maxclients {
         return Ok(());
     }
@@ -82,7 +104,7 @@ fn room(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Reje
 }
 
 /// Refuses commands above the cluster's feature level: during an upgrade, older nodes do not know them.
-fn known(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+fn feature_level(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let level = candidate.entry.spec.level;
     if level.is_first() || state.dispatcher.node.level() >= level { Ok(()) } else { Err(Rejection::UnknownCommand) }
 }
@@ -221,33 +243,23 @@ fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
     Ok(first.map_or(Keys::None, Keys::OnePartition))
 }
 
+/// Refuses writes while the disk has no space for the write-ahead log.
+fn disk(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+    let entry = candidate.entry;
+    // Scripts may write, too. The changes of one would wait for space on the disk, and block everything behind them.
+    let writes = entry.has(Flags::WRITE) || entry.spec.runs_scripts && !entry.has(Flags::READONLY);
+    if writes && !state.dispatcher.memory.has_disk() { Err(Rejection::DiskFull) } else { Ok(()) }
+}
+
+/// Refuses a command for which there is no memory, after evicting what may be evicted.
 fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let dispatcher = state.dispatcher;
     if candidate.entry.controls(Control::Exec) {
-        let growing = state.transaction.filter(|queued| queued.denyoom);
-        let may_grow = |queued: &Transaction| {
-            !dispatcher.memory.limits_databases()
-                || queued
-                    .growing_databases(state.session.database)
-                    .all(|database| dispatcher.memory.may_grow(database, 0))
-        };
-        if !growing.is_none_or(may_grow) {
-            return Err(Rejection::OutOfMemory);
-        }
-        return match growing.and_then(|queued| queued.slot) {
-            Some(slot) if !dispatcher.memory.admit(dispatcher.routes.partition_of(slot)) => Err(Rejection::OutOfMemory),
-            _ => Ok(()),
-        };
+        return if has_memory_for_exec(state) { Ok(()) } else { Err(Rejection::OutOfMemory) };
     }
     let bytes = candidate.args.span_bytes();
     let is_long = bytes >= LARGE_BYTES as usize;
     let grows = candidate.entry.has(Flags::DENYOOM);
-    // Scripts may write, too. The changes of one would wait for space on the disk, and block everything behind them.
-    let writes =
-        candidate.entry.has(Flags::WRITE) || candidate.entry.spec.runs_scripts && !candidate.entry.has(Flags::READONLY);
-    if writes && !dispatcher.memory.has_disk() {
-        return Err(Rejection::DiskFull);
-    }
     if is_long && (grows || state.transaction.is_some()) && !dispatcher.memory.may_ever_hold(bytes) {
         return Err(Rejection::OutOfMemory);
     }
@@ -263,37 +275,52 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
         candidate.is_full = !dispatcher.memory.admit(dispatcher.routes.partition_for(slot, state.together))
             || !dispatcher.memory.may_grow(state.session.database, 0);
     }
-    if !grows {
+    if !grows || fits_database(state, candidate, bytes) && fits_partitions(state, candidate, bytes) {
         return Ok(());
     }
-    if dispatcher.memory.limits_databases() && state.transaction.is_none() {
-        let database = candidate.entry.spec.databases.grown(candidate.args, state.session.database);
-        // Log entries carry `maxmemory` for this, but not the limits of databases.
-        let padded = candidate.entry.spec.pads_to.and_then(|pads_to| pads_to(candidate.args));
-        if padded.is_some_and(|bytes| !dispatcher.memory.may_ever_hold_in(database, bytes))
-            || !dispatcher.memory.may_grow(database, if is_long { bytes } else { 0 })
-        {
-            return Err(Rejection::OutOfMemory);
-        }
+    Err(Rejection::OutOfMemory)
+}
+
+/// Whether there is memory for the commands that were queued.
+fn has_memory_for_exec(state: &GateState<'_>) -> bool {
+    let Some(queued) = state.transaction.filter(|queued| queued.denyoom) else { return true };
+    let Dispatcher { memory, routes, .. } = state.dispatcher;
+    memory.may_grow_all(queued.growing_databases(state.session.database))
+        && queued.slot.is_none_or(|slot| memory.admit(routes.partition_of(slot)))
+}
+
+/// Whether a command of `bytes` fits the quota of the database that it writes to. In a transaction, EXEC checks that.
+#[inline]
+fn fits_database(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usize) -> bool {
+    let (memory, spec) = (&state.dispatcher.memory, candidate.entry.spec);
+    if !memory.limits_databases() || state.transaction.is_some() {
+        return true;
     }
-    let partition = |slot| dispatcher.routes.partition_of(slot);
-    let admitted = match candidate.keys {
-        Keys::None => true,
-        Keys::OnePartition(slot) if is_long => dispatcher.memory.admit_long(partition(slot), bytes),
-        Keys::OnePartition(slot) => dispatcher.memory.admit(partition(slot)),
-        Keys::SeveralPartitions if !is_long && dispatcher.memory.has_room() => true,
-        Keys::SeveralPartitions => {
-            let mut slots =
-                key_positions(candidate.entry.spec.keys, candidate.args).map(|at| slot_of(&candidate.args[at]));
-            let mut rest = bytes;
-            // The first call makes room for the whole command.
-            slots.all(|slot| match std::mem::take(&mut rest) {
-                bytes if is_long && bytes > 0 => dispatcher.memory.admit_long(partition(slot), bytes),
-                _ => dispatcher.memory.admit(partition(slot)),
-            })
-        }
+    let database = spec.databases.grown(candidate.args, state.session.database);
+    // Log entries carry `maxmemory` for this, but not the limits of databases.
+    let padded = spec.pads_to.and_then(|pads_to| pads_to(candidate.args));
+    padded.is_none_or(|bytes| memory.may_ever_hold_in(database, bytes))
+        && memory.may_grow(database, if bytes >= LARGE_BYTES as usize { bytes } else { 0 })
+}
+
+/// Whether a command of `bytes` fits into `maxmemory`, in each partition that it writes to.
+#[inline]
+fn fits_partitions(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usize) -> bool {
+    let Dispatcher { memory, routes, .. } = state.dispatcher;
+    let is_long = bytes >= LARGE_BYTES as usize;
+    let admit = |slot, is_long| match is_long {
+        true => memory.admit_long(routes.partition_of(slot), bytes),
+        false => memory.admit(routes.partition_of(slot)),
     };
-    if admitted { Ok(()) } else { Err(Rejection::OutOfMemory) }
+    match candidate.keys {
+        Keys::None => true,
+        Keys::OnePartition(slot) => admit(slot, is_long),
+        Keys::SeveralPartitions if !is_long && memory.has_room() => true,
+        // The first call makes room for the whole command.
+        Keys::SeveralPartitions => key_positions(candidate.entry.spec.keys, candidate.args)
+            .enumerate()
+            .all(|(number, at)| admit(slot_of(&candidate.args[at]), is_long && number == 0)),
+    }
 }
 
 /// In RESP2 messages look like replies, so a subscriber may send only commands whose replies it can distinguish from
@@ -309,7 +336,7 @@ fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
 ///
 /// The error is that of Redis Cluster without a majority, and of a node of this cluster that lost the majority while it
 /// was running. LOADING promises that the state ends by itself.
-fn place(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+fn membership(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let spec = candidate.entry.spec;
     let needs_none = matches!(spec.handler, Handler::Connection(_))
         || spec.family == Family::Transactions && spec.keys == KeySpec::None;

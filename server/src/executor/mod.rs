@@ -2,7 +2,7 @@
 //! the batch that are not answered yet, and is owned by the connection's task.
 //!
 //! ```text
-//!  batch -> for each command: lookup -> gates -> - keyed: run under the partition's lock, reply at once
+//!  batch -> for each command: admission -------> - keyed: run under the partition's lock, reply at once
 //!                                                - keyed: join the sub-batch of its partition
 //!                                                - connection: its handler
 //!                                                - several partitions, EXEC, WATCH: sub-batches first
@@ -14,6 +14,7 @@
 //! straight into the output. Once a batch has a sub-batch, the output also has placeholders for the replies that are
 //! still to come.
 
+mod admission;
 mod all_partitions;
 mod barrier;
 mod blocking;
@@ -49,23 +50,23 @@ use crate::dispatch::{ClockReading, Dispatcher};
 use blocking::Parked;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use gates::{Candidate, GateState, Keys};
+use gates::{Candidate, Keys};
 use keyed::Cursor;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_commands::scripting::eval::unknown_digest;
-use larder_engine::client::session::{PortKind, Session};
+use larder_engine::client::session::Session;
 use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::invocation::{Caller, Invocation};
 use larder_engine::scripting::propagation;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
-use larder_engine::spec::lookup::{CommandEntry, Lookup, Unknown};
+use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::tracking::OwnChanges;
 use larder_engine::{Control, Handler, acl};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
-use larder_telemetry::WarningLimiter;
 use meter::Meter;
 use observed::Logging;
 use outstanding::Outstanding;
@@ -141,14 +142,21 @@ enum Next<'a> {
     Barrier(Candidate<'a>),
     /// With the next command, once this reply has arrived.
     Reply(BoxFuture<'static, Bytes>),
-    /// With the same command, once the keys are merged or the merge has failed.
-    MergeKeys,
-    /// With the same command, once the other nodes were asked for the script that it names.
-    FetchScript,
-    /// With the same command, once it is known whether a script is busy.
-    BusyChecked,
-    /// With the same command, once CLIENT PAUSE is over for writes, or for all commands.
-    Paused { writes: bool },
+    /// With the same command, once everything before it is answered and the prerequisite is met.
+    Retry(Prerequisite),
+}
+
+/// What a command needs before it is tried again.
+#[derive(Clone, Copy)]
+enum Prerequisite {
+    /// The keys are merged, or the merge has failed.
+    MergedKeys,
+    /// The other nodes were asked for the script that it names.
+    Script,
+    /// It is known whether a script is busy.
+    BusyCheck,
+    /// CLIENT PAUSE is over for writes, or for all commands.
+    EndOfPause { writes: bool },
 }
 
 impl ClientExecutor {
@@ -211,21 +219,7 @@ impl ClientExecutor {
     /// Call it right after the bytes of the batch were read: the leases for its reads are checked against the clock as
     /// read here.
     pub async fn execute(&mut self, input: &[u8], batch: &CommandBatch, from: usize, out: &mut ReplyBuffer) -> usize {
-        if !planted(Bug::LeaseByCachedClock) {
-            self.seen.moment = self.dispatcher.moment();
-        }
-        self.meter.set_time(self.seen.moment.boot_ns);
-        self.seen.together = self.dispatcher.routes.is_merged();
-        self.seen.stores_events = self.dispatcher.stores_notifications(self.seen.moment);
-        self.session.databases = self.dispatcher.node.settings().live().databases();
-        self.tried = RetryState::default();
-        let clients = self.dispatcher.node.clients();
-        self.seen.scripts_run = clients.scripts.running.may_be_busy();
-        self.logging = Logging::wanted(clients, input.len());
-        if clients.access.version() != self.session.users_version {
-            self.renew_user();
-        }
-        self.ahead.clear();
+        self.begin_batch(input.len());
         let mut rest = Cursor { input, batch, at: from };
         while rest.at < batch.len()
             && !self.closing
@@ -250,35 +244,9 @@ impl ClientExecutor {
                     }
                 }
                 Next::Barrier(candidate) => Box::pin(self.barrier(candidate, out)).await,
-                Next::MergeKeys => {
+                Next::Retry(prerequisite) => {
                     rest.at -= 1;
-                    Box::pin(self.flush(out)).await;
-                    let joined = Box::pin(self.dispatcher.merge_keys()).await;
-                    if joined.is_err() {
-                        self.dispatcher.suspend_notification_stream(self.seen.moment);
-                    }
-                    self.tried.merge_failure = joined.err().map(|rejection| (rest.at, rejection));
-                    self.resume();
-                }
-                Next::FetchScript => {
-                    rest.at -= 1;
-                    Box::pin(self.flush(out)).await;
-                    let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
-                    Box::pin(propagation::find(&self.dispatcher.node, digest)).await;
-                    self.tried.sought = Some(rest.at);
-                    self.resume();
-                }
-                Next::BusyChecked => {
-                    rest.at -= 1;
-                    Box::pin(self.flush(out)).await;
-                    self.tried.busy = Some((rest.at, Box::pin(self.is_script_busy()).await));
-                    self.resume();
-                }
-                Next::Paused { writes } => {
-                    rest.at -= 1;
-                    // Answer everything before it first.
-                    Box::pin(self.flush(out)).await;
-                    self.park_paused(writes);
+                    Box::pin(self.prepare_retry(prerequisite, &rest, out)).await;
                 }
                 Next::Reply(reply) if self.may_defer_reply() => self.outstanding.deferred.push(Mutex::new(reply)),
                 Next::Reply(reply) => Box::pin(self.late_reply(mark, reply, out)).await,
@@ -295,11 +263,53 @@ impl ClientExecutor {
         rest.at
     }
 
+    /// Reads the clocks and the node's state, which the commands of a batch of `bytes` share.
+    #[inline]
+    fn begin_batch(&mut self, bytes: usize) {
+        if !planted(Bug::LeaseByCachedClock) {
+            self.seen.moment = self.dispatcher.moment();
+        }
+        self.meter.set_time(self.seen.moment.boot_ns);
+        self.seen.together = self.dispatcher.routes.is_merged();
+        self.seen.stores_events = self.dispatcher.stores_notifications(self.seen.moment);
+        self.session.databases = self.dispatcher.node.settings().live().databases();
+        self.tried = RetryState::default();
+        let clients = self.dispatcher.node.clients();
+        self.seen.scripts_run = clients.scripts.running.may_be_busy();
+        self.logging = Logging::wanted(clients, bytes);
+        if clients.access.version() != self.session.users_version {
+            self.renew_user();
+        }
+        self.ahead.clear();
+    }
+
     fn end_batch(&mut self, commands: usize) {
         self.meter.stop();
         let client = &self.session.client;
         client.commands.fetch_add(commands as u64, Ordering::Relaxed);
         client.last_active_boot_ms.store(self.seen.moment.boot_ms(), Ordering::Relaxed);
+    }
+
+    /// Answers everything before the next command, and obtains what that command needs.
+    async fn prepare_retry(&mut self, prerequisite: Prerequisite, rest: &Cursor<'_>, out: &mut ReplyBuffer) {
+        self.flush(out).await;
+        match prerequisite {
+            Prerequisite::MergedKeys => {
+                let merged = Box::pin(self.dispatcher.merge_keys()).await;
+                if merged.is_err() {
+                    self.dispatcher.suspend_notification_stream(self.seen.moment);
+                }
+                self.tried.merge_failure = merged.err().map(|rejection| (rest.at, rejection));
+            }
+            Prerequisite::Script => {
+                let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
+                Box::pin(propagation::find(&self.dispatcher.node, digest)).await;
+                self.tried.sought = Some(rest.at);
+            }
+            Prerequisite::BusyCheck => self.tried.busy = Some((rest.at, Box::pin(self.is_script_busy()).await)),
+            Prerequisite::EndOfPause { writes } => return self.park_paused(writes),
+        }
+        self.resume();
     }
 
     /// Runs the next command as far as possible without waiting, and those after it that may run under the same lock
@@ -314,82 +324,17 @@ impl ClientExecutor {
         let found = prefetched.map_or_else(|| self.lookup.find(args), |prefetched| Ok(prefetched.entry));
         let entry = match found {
             Ok(entry) => entry,
-            Err(Unknown::Command) if is_http(args) => {
-                // Redis closes these connections, too: a web page can make a browser send commands in the body of a
-                // request.
-                static HTTP: WarningLimiter = WarningLimiter::new();
-                if let Some(silent) = HTTP.may_repeat() {
-                    tracing::warn!(client = self.session.client.id, address = %self.session.client.address, silent,
-                        "closing a connection that speaks HTTP: either a cross-protocol attack, or a health check \
-                         that belongs on the HTTP port");
-                }
-                self.closing = true;
-                return Next::Done;
-            }
             Err(unknown) => {
-                let rejection = match unknown {
-                    Unknown::Command => Rejection::UnknownCommand,
-                    Unknown::Subcommand(container) => Rejection::UnknownSubcommand(container),
-                };
-                self.refuse(&rejection, args, out);
+                self.refuse_unknown(unknown, args, out);
                 return Next::Done;
             }
         };
-        let mut candidate = Candidate {
-            entry,
-            args,
-            key: prefetched.and_then(|prefetched| prefetched.key),
-            keys: Keys::None,
-            needs_several: false,
-            is_full: false,
-        };
-        let merge_failure =
-            self.tried.merge_failure.take_if(|(at, _)| *at == rest.at - 1).map(|(_, rejection)| rejection);
-        let may_merge = self.session.port == PortKind::Client && !self.seen.together && merge_failure.is_none();
-        let mut admitted = gates::admit(&self.gate_state(may_merge), &mut candidate);
-        if self.seen.scripts_run && admitted.is_ok() && self.yields_to_scripts(&candidate) {
-            match self.tried.busy.filter(|(at, _)| *at == rest.at - 1) {
-                None => return Next::BusyChecked,
-                Some((_, true)) => admitted = Err(Rejection::Busy),
-                Some((_, false)) => {}
-            }
-        }
-        if let Err(mut rejection) = admitted {
-            if rejection == Rejection::CrossSlot {
-                if may_merge {
-                    return Next::MergeKeys;
-                }
-                if self.session.port == PortKind::Client {
-                    self.note_several_slots(entry, std::iter::once((entry, args)));
-                }
-                rejection = merge_failure.unwrap_or(rejection);
-            }
-            self.meter.reject(entry);
-            if rejection == Rejection::TooManyClients {
-                self.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
-                self.closing = true;
-            }
-            if entry.controls(Control::Exec) {
-                self.end_transaction();
-                self.write_error(&Rejection::ExecRefused(Box::new(rejection)), args, out);
-            } else {
-                self.refuse(&rejection, args, out);
-            }
-            return Next::Done;
-        }
-        if entry.spec.runs_scripts {
-            self.is_full = candidate.is_full;
-            if self.transaction.is_some() && self.lacks_script(entry, args, rest.at - 1) {
-                return Next::FetchScript;
-            }
-        }
-        if self.session.readonly && entry.spec.runs_scripts {
-            candidate.entry = self.script_at_replica(&candidate);
+        let key = prefetched.and_then(|prefetched| prefetched.key);
+        let mut candidate = Candidate { entry, args, key, keys: Keys::None, needs_several: false, is_full: false };
+        if let Some(next) = self.admit(&mut candidate, rest.at - 1, out) {
+            return next;
         }
         let entry = candidate.entry;
-        if self.is_paused(entry, args) {
-            return Next::Paused { writes: self.writes(entry, args) };
-        }
         self.note(entry);
         if self.logging.each {
             self.note_large(entry, args);
@@ -405,13 +350,21 @@ impl ClientExecutor {
             self.track(entry, args);
         }
         self.meter.begin(entry);
+        self.start(candidate, rest, out)
+    }
+
+    /// Chooses the path for an admitted command, and takes it unless the command has to wait.
+    #[inline]
+    fn start<'a>(&mut self, candidate: Candidate<'a>, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
+        let (entry, args) = (candidate.entry, candidate.args);
         match (&entry.spec.handler, candidate.keys) {
             _ if entry.blocking.is_some_and(|blocking| waits(blocking, args)) => Next::Barrier(candidate),
-            (Handler::Read(run) | Handler::ReadFanout(run, _), Keys::OnePartition(slot)) => {
-                self.keyed(&candidate, slot, (*run, false), rest, out)
-            }
-            (Handler::Write(run) | Handler::WriteFanout(run, _), Keys::OnePartition(slot)) => {
-                self.keyed(&candidate, slot, (*run, true), rest, out)
+            (
+                Handler::Read(run) | Handler::ReadFanout(run, _) | Handler::Write(run) | Handler::WriteFanout(run, _),
+                Keys::OnePartition(slot),
+            ) => {
+                let writes = matches!(entry.spec.handler, Handler::Write(_) | Handler::WriteFanout(..));
+                self.keyed(&candidate, slot, (*run, writes), rest, out)
             }
             (Handler::WriteFanout(..), Keys::SeveralPartitions)
                 if entry.spec.stores_pairs
@@ -446,18 +399,6 @@ impl ClientExecutor {
         }
     }
 
-    fn gate_state(&self, may_merge: bool) -> GateState<'_> {
-        GateState {
-            dispatcher: &self.dispatcher,
-            session: &self.session,
-            transaction: self.transaction.as_deref(),
-            watched: self.watch.as_ref().map(|watch| watch.slot),
-            together: self.seen.together && self.session.port == PortKind::Client,
-            may_merge,
-            stores_events: self.seen.stores_events,
-        }
-    }
-
     /// Whether the script of the command at position `at` is unknown here and has not been requested from other nodes
     /// yet.
     fn lacks_script(&self, entry: &CommandEntry, args: Args<'_>, at: usize) -> bool {
@@ -471,6 +412,12 @@ impl ClientExecutor {
         let scope = if self.seen.together { Scope::All } else { Scope::Own };
         let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
         CommandOptions { version, no_touch, database, databases, scope, full: self.is_full, user }
+    }
+
+    /// The invocation of a command that this connection runs now.
+    #[inline]
+    fn invocation(&self, caller: Caller<'static>, options: CommandOptions, seed: u64) -> Invocation<'static> {
+        self.seen.moment.invocation(caller, self.by, options, seed)
     }
 
     /// Refreshes the clocks, against which leases are checked, and the merge state after a wait. No command may be
@@ -498,11 +445,6 @@ impl Drop for ClientExecutor {
     fn drop(&mut self) {
         self.end_transaction();
     }
-}
-
-/// Whether a command is the beginning of an HTTP request, or its `Host` header.
-fn is_http(args: Args<'_>) -> bool {
-    args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
 }
 
 /// Whether a blocking command would wait if there is nothing for it. With wrong arguments it runs at once and answers

@@ -9,8 +9,9 @@ use super::ClientExecutor;
 use super::gates::Candidate;
 use crate::dispatch::run::answers_locally;
 use larder_base::ids::PartitionId;
+use larder_engine::exec::invocation::Caller;
 use larder_engine::exec::run::RunOutcome;
-use larder_keyspace::{Deadline, Scope};
+use larder_keyspace::Scope;
 use larder_protocol::{ReplyBuffer, slot_of};
 use larder_replication::partition::{Partition, PartitionGuard};
 use smallvec::SmallVec;
@@ -47,9 +48,8 @@ impl ClientExecutor {
         for run in pairs.chunk_by(|one, other| one.0 == other.0) {
             let partition: &Partition = &partitions[run[0].0.index()];
             let Some(guard) = partition.enter() else { return false };
-            // If its changes or its cost must be recorded, MSET has to take the general path, which records them.
-            let is_noted = guard.emits_events() || guard.logs_alone() || guard.observers.hot_keys.is_some();
-            if !answers_locally(&guard, partition, (Scope::OwnOnly, true), self.seen.moment) || is_noted {
+            let is_local = answers_locally(&guard, partition, (Scope::OwnOnly, true), self.seen.moment);
+            if !is_local || !guard.may_store_directly() {
                 return false;
             }
             run.iter().for_each(|(_, hash, _)| guard.keyspace.prefetch_bucket(0, *hash));
@@ -61,14 +61,8 @@ impl ClientExecutor {
         }
         for (run, guard) in runs().zip(&mut guards) {
             self.written.mark(run[0].0);
-            let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, options, seed);
-            for (_, hash, at) in run {
-                let (key, value) = (&args[*at], &args[at + 1]);
-                context.keyspace.set_string_hashed(*hash, key, value, Deadline::Clear, context.touch);
-            }
-            if let Some(sample) = context.sample {
-                sample.take_keys(&mut context, run.iter().map(|(_, _, at)| &args[*at]));
-            }
+            let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+            guard.store_strings(run.iter().map(|(_, hash, at)| (*hash, &args[*at], &args[at + 1])), invocation);
         }
         drop(guards);
         self.seen.moment.pass(args.len());

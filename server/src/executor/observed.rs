@@ -119,8 +119,20 @@ impl ClientExecutor {
     /// was slow or has a large reply.
     #[inline]
     pub(super) fn log_command(&self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>, reply_bytes: usize) {
-        if let Some(begun) = begun
-            && let Some(us) = self.dispatcher.stats.timing.end(begun, entry.has(Flags::FAST))
+        let slow_us = begun.and_then(|begun| self.dispatcher.stats.timing.end(begun, entry.has(Flags::FAST)));
+        self.log_timed_command(slow_us, entry, args, reply_bytes);
+    }
+
+    /// [`ClientExecutor::log_command`] for a command that the partition's executor has timed.
+    #[inline]
+    pub(super) fn log_timed_command(
+        &self,
+        slow_us: Option<u64>,
+        entry: &CommandEntry,
+        args: Args<'_>,
+        reply_bytes: usize,
+    ) {
+        if let Some(us) = slow_us
             && self.dispatcher.stats.timing.is_slow(us)
         {
             self.remember_for(Reason::Slow, entry, args, us);

@@ -2,7 +2,7 @@
 
 use super::keyed::Cursor;
 use super::monitored::PendingMonitorLine;
-use super::pending::{Pending, Piece, ReplyPart, ReplyPlaceholder, splice};
+use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pipeline_limit::PipelineLimit;
 use super::pipelined_exec::{deliver_pieces, is_divisible};
 use super::replica_reads::redirection;
@@ -85,17 +85,10 @@ impl ClientExecutor {
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
         let dispatcher = Arc::clone(&self.dispatcher);
-        let (port, readonly, by) = (self.session.port, self.session.readonly, self.by);
         let routed_batches: Vec<RoutedBatch> = sub_batches
             .into_iter()
             .zip(&pieces)
-            .map(|(sub_batch, pieces)| {
-                let partition = Arc::clone(dispatcher.partition(sub_batch.partition));
-                let block = sub_batch.into_block(by);
-                // After READONLY, reads are forwarded to the leader instead of being redirected.
-                let port = if readonly && !block.writes { PortKind::Client } else { port };
-                RoutedBatch { partition, block, port, whole: !pieces.is_empty() }
-            })
+            .map(|(sub_batch, pieces)| self.route(sub_batch, !pieces.is_empty()))
             .collect();
         let writes = routed_batches.iter().any(|routed| routed.block.writes);
         let is_held = || routed_batches.iter().any(|routed| dispatcher.is_held_by_pause(&routed.block));
@@ -110,14 +103,7 @@ impl ClientExecutor {
                 deliver_pieces(&dispatcher, refused, pieces, &mut holes, &mut settled).await;
             }
         }
-        for (sub_batch, (routed, settled)) in routed_batches.iter().zip(&settled).enumerate() {
-            if let Delivery::Applied(replies) = settled
-                && (replies.slow.is_some() || replies.bytes.len() >= self.logging.large_from[1])
-            {
-                let hole = |at: usize| holes.iter().find(|hole| hole.sub_batch == sub_batch && hole.index == at);
-                self.log_batch_commands(&routed.block, replies, hole);
-            }
-        }
+        self.log_delivered(&routed_batches, &settled, &holes);
         if !self.outstanding.unshown.is_empty() {
             self.show_settled(&holes, &settled);
         }
@@ -127,37 +113,69 @@ impl ClientExecutor {
         });
         let reply_bytes = reply_bytes.sum();
         self.outstanding.pipeline_limit.learn(holes.len(), reply_bytes);
-        let is_replica_reader = readonly && port == PortKind::Cluster;
-        let mut put = move |dispatcher: &Dispatcher, out: &mut ReplyBuffer| {
-            // If the replies go behind the output as they are, they need not be copied.
-            let is_last =
-                |hole: &ReplyPlaceholder| hole.at == out.len() && hole.part == ReplyPart::Alone { silent: false };
-            if let [Delivery::Applied(replies)] = &mut settled[..]
-                && holes.iter().all(is_last)
-                && !is_replica_reader
-            {
-                for hole in &holes {
-                    meter::answered(&dispatcher.stats, usize::from(hole.command), replies.get(hole.index));
-                }
-                return out.raw_owned(std::mem::take(&mut replies.bytes));
-            }
-            splice(out, &holes, |hole, out| {
-                let mark = out.len();
-                write(dispatcher, hole, &settled[hole.sub_batch], out);
-                if is_replica_reader
-                    && let Some(moved) =
-                        redirection(dispatcher, hole.command.into(), hole.slot, &out.as_slice()[mark..])
-                {
-                    out.truncate(mark);
-                    moved.write(Args::new(&[], &[]), out);
-                }
-                meter::answered(&dispatcher.stats, usize::from(hole.command), &out.as_slice()[mark..]);
-            });
-        };
+        let is_replica_reader = self.session.readonly && self.session.port == PortKind::Cluster;
         let writer = Arc::clone(&dispatcher);
-        dispatcher.write_off_core(reply_bytes, out, move |out| put(&writer, out)).await;
+        let fill =
+            move |out: &mut ReplyBuffer| fill_placeholders(&writer, &holes, &mut settled, is_replica_reader, out);
+        dispatcher.write_off_core(reply_bytes, out, fill).await;
         self.resume();
     }
+
+    /// Addresses a sub-batch to its partition. It must be applied `whole` if it contains transactions.
+    #[inline]
+    fn route(&self, sub_batch: PendingSubBatch, whole: bool) -> RoutedBatch {
+        let partition = Arc::clone(self.dispatcher.partition(sub_batch.partition));
+        let block = sub_batch.into_block(self.by);
+        // After READONLY, reads are forwarded to the leader instead of being redirected.
+        let port = if self.session.readonly && !block.writes { PortKind::Client } else { self.session.port };
+        RoutedBatch { partition, block, port, whole }
+    }
+
+    /// Logs the commands of delivered sub-batches that were slow or have a large reply.
+    #[inline]
+    fn log_delivered(&self, routed_batches: &[RoutedBatch], settled: &[Delivery], holes: &[ReplyPlaceholder]) {
+        for (sub_batch, (routed, settled)) in routed_batches.iter().zip(settled).enumerate() {
+            if let Delivery::Applied(replies) = settled
+                && (replies.slow.is_some() || replies.bytes.len() >= self.logging.large_from[1])
+            {
+                let hole = |at: usize| holes.iter().find(|hole| hole.sub_batch == sub_batch && hole.index == at);
+                self.log_batch_commands(&routed.block, replies, hole);
+            }
+        }
+    }
+}
+
+/// Puts the replies of the sub-batches into their places in the output, and counts the errors among them. For a
+/// READONLY client on the cluster port, a script that tried to write is answered with MOVED.
+fn fill_placeholders(
+    dispatcher: &Dispatcher,
+    holes: &[ReplyPlaceholder],
+    settled: &mut [Delivery],
+    is_replica_reader: bool,
+    out: &mut ReplyBuffer,
+) {
+    // If the replies go behind the output as they are, they need not be copied.
+    let is_last = |hole: &ReplyPlaceholder| hole.at == out.len() && hole.part == ReplyPart::Alone { silent: false };
+    if let [Delivery::Applied(replies)] = settled
+        && holes.iter().all(is_last)
+        && !is_replica_reader
+    {
+        for hole in holes {
+            meter::answered(&dispatcher.stats, usize::from(hole.command), replies.get(hole.index));
+        }
+        return out.raw_owned(std::mem::take(&mut replies.bytes));
+    }
+    splice(out, holes, |hole, out| {
+        let mark = out.len();
+        write(dispatcher, hole, &settled[hole.sub_batch], out);
+        if is_replica_reader
+            && let Some(moved) = redirection(dispatcher, hole.command.into(), hole.slot, &out.as_slice()[mark..])
+        {
+            out.truncate(mark);
+            moved.write(Args::new(&[], &[]), out);
+        }
+        meter::answered(&dispatcher.stats, usize::from(hole.command), &out.as_slice()[mark..]);
+    });
 }
 
 /// Writes the reply to one command, or its part of the reply to EXEC.

@@ -13,7 +13,7 @@ mod queue;
 pub(super) use queue::Transaction;
 
 use super::ClientExecutor;
-use super::gates::{Candidate, Keys};
+use super::gates::Candidate;
 use super::replica_reads::redirection;
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::rejection::Rejection;
@@ -23,7 +23,6 @@ use crate::dispatch::watch::{Watch, WatchLocation};
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
-use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
 use larder_engine::client::monitors;
@@ -31,14 +30,14 @@ use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::run::run_one;
-use larder_engine::exec::{budget, cost, encoded_batch, number};
+use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_engine::exec::{cost, encoded_batch, number};
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Handler};
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Flags, ReplyBuffer};
-use larder_replication::partition::{ANY_TERM, Replies, Role};
+use larder_replication::partition::{ANY_TERM, Replies};
 use queue::Queued;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -47,7 +46,7 @@ use std::sync::atomic::Ordering;
 impl ClientExecutor {
     /// Queues a command after MULTI, or refuses it.
     pub(super) fn queue(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) {
-        let refusal = self.unqueueable(candidate);
+        let refusal = self.admit_to_queue(candidate).err();
         let Some(transaction) = &mut self.transaction else { return };
         match refusal {
             Some(rejection) => {
@@ -61,38 +60,6 @@ impl ClientExecutor {
                 out.simple("QUEUED");
             }
         }
-    }
-
-    fn unqueueable(&self, candidate: &Candidate<'_>) -> Option<Rejection> {
-        let transaction = self.transaction.as_ref()?;
-        let bytes: usize = candidate.args.iter().map(<[u8]>::len).sum();
-        let flat = limits::TRANSACTION_COMMAND_BYTES + candidate.args.len() * limits::TRANSACTION_ARGUMENT_BYTES;
-        let all_bytes = transaction.commands.memory_bytes() + bytes + flat;
-        if all_bytes > limits::TRANSACTION_BYTES_MAX {
-            return Some(Rejection::TransactionTooLong);
-        }
-        let counted_bytes = all_bytes.saturating_sub(transaction.longest_bytes.max(candidate.args.span_bytes()));
-        if counted_bytes > budget::request_bytes_max(self.dispatcher.node.settings().live()) {
-            return Some(Rejection::OutOfMemory);
-        }
-        if candidate.entry.is_data() && candidate.keys == Keys::None {
-            return Some(Rejection::BadKeys);
-        }
-        // Watched keys are checked when the sub-batch is applied. This command might have to run before that.
-        let is_apart = candidate.keys == Keys::None;
-        if is_apart && matches!(candidate.entry.spec.handler, Handler::WriteAll(..)) && self.watch.is_some() {
-            return Some(Rejection::NotInTransaction);
-        }
-        if let (Keys::OnePartition(slot), PortKind::Cluster) = (candidate.keys, self.session.port) {
-            let partition = self.dispatcher.routes.partition_for(slot, self.seen.together);
-            let role = partition.role();
-            let port = self.port_for(partition, candidate.entry.is_write());
-            if port == PortKind::Cluster && !matches!(role, Role::Solo | Role::Leader) {
-                let leader = self.dispatcher.leader_elsewhere(partition, role)?;
-                return Some(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
-            }
-        }
-        None
     }
 
     /// Drops the transaction and the watches.
@@ -241,6 +208,18 @@ impl ClientExecutor {
             self.drop_silenced_reply(mark, out);
             return Ok(());
         }
+        self.answer_in_order(transaction, replies, out).await
+    }
+
+    /// Writes the reply to EXEC command by command, running those that are not in the sub-batch in their places. Unless
+    /// its `replies` are given, the sub-batch runs in the place of its first command.
+    async fn answer_in_order(
+        &mut self,
+        transaction: &Transaction,
+        mut replies: Option<Replies>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let mark = out.len();
         // As in Redis, a CLIENT REPLY in the transaction affects the replies behind it.
         out.array_header(transaction.entries.len());
         self.drop_silenced_reply(mark, out);
@@ -305,29 +284,27 @@ impl ClientExecutor {
         for (queued, args) in transaction.iter() {
             let (entry, spec, seed) = (queued.entry, queued.spec(self.session.port), self.rng.next_u64());
             self.meter.begin(entry);
-            let Some(run) = spec.handler.data() else { continue };
-            let mut context = guard.context(self.seen.moment.wall(), self.seen.moment.tick, self.options(), seed);
-            context.by = self.by;
-            // A transaction that only reads and has a long reply is run again on another thread.
+            let Some(handler) = spec.handler.data() else { continue };
             let mark = out.len();
-            let room = match transaction.writes {
-                true => budget.bytes_for(spec, run.1),
-                false => cost::REPLY_BYTES_MAX.saturating_sub(mark - start),
+            let limit = match transaction.writes {
+                true => ReplyLimit::Fail(budget.bytes_for(spec, handler.1)),
+                false => ReplyLimit::Abandon(cost::REPLY_BYTES_MAX.saturating_sub(mark - start)),
             };
-            let begun = self.dispatcher.stats.timing.begin(entry.needs_estimate(args));
-            let ran = run_one(spec, run, context, args, out, room);
+            let command = DataCommand { spec, handler, args, key_hash: None };
+            let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, self.options(), seed);
+            let execution = guard.execute(command, invocation, limit, Some(&self.dispatcher.stats.timing), out);
             budget.spend(out.len() - mark);
             if entry.spec.runs_scripts {
                 // No client ran MONITOR when the batch began.
                 drop(monitors::take_calls());
             }
-            if ran.cut && !transaction.writes {
+            if execution.is_abandoned {
                 out.truncate(start);
                 return false;
             }
-            self.log_command(begun, entry, args, out.len() - mark);
-            self.meter.add(ran);
-            if ran.failed {
+            self.log_timed_command(execution.slow_us, entry, args, out.len() - mark);
+            self.meter.add(execution.outcome);
+            if execution.outcome.failed {
                 self.meter.answered(entry.index, &out.as_slice()[mark..]);
             }
         }

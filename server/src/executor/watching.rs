@@ -8,12 +8,12 @@ use crate::dispatch::route::{Delivery, Failure, LeaderSearch};
 use crate::dispatch::run::{EncodedBatch, Submission};
 use crate::dispatch::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, Watch, WatchLocation, WatchRefusal, WatchedKeys};
 use bytes::BytesMut;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_protocol::{Args, Slot};
-use larder_replication::partition::{RecoveredOutcome, Refusal, Role, SubBatchOutcome};
+use larder_replication::partition::{OutcomeTracker, RecoveredOutcome, Refusal, Role, SubBatchOutcome};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -32,6 +32,20 @@ impl Drop for WatchGuard {
         if let Some(watch) = self.watch.take() {
             self.dispatcher.unwatch(*watch, self.session);
         }
+    }
+}
+
+/// The request that has the node with the watches of `session` run a transaction.
+fn exec_request(
+    partition: PartitionId,
+    session: u64,
+    batch: &EncodedBatch,
+    tracker: Option<&OutcomeTracker>,
+) -> Forward {
+    let request = Forward::new(partition, ForwardKind::Exec { session }, batch.bytes.clone(), batch.count);
+    match tracker {
+        Some(tracker) => Forward { request_id: Some(tracker.request_id), term_max: tracker.term, ..request },
+        None => request,
     }
 }
 
@@ -71,12 +85,8 @@ impl ClientExecutor {
             let outcome = match (there, here) {
                 (None, None) => SubBatchOutcome::Dirty,
                 (Some(node), _) => {
-                    let kind = ForwardKind::Exec { session };
                     trace = block.writes.then(|| dispatcher.trace_for(partition, self.by)).flatten();
-                    let mut request = Forward::new(partition.id(), kind, block.bytes.clone(), block.count);
-                    if let Some(trace) = &trace {
-                        request = Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request };
-                    }
+                    let request = exec_request(partition.id(), session, block, trace.as_ref());
                     Submission::Later(dispatcher.routes.forward(node, request)).outcome().await
                 }
                 (None, Some(watched)) => {

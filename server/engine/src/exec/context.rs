@@ -95,6 +95,22 @@ impl<'a> Context<'a> {
 }
 
 impl Context<'_> {
+    /// The context of a command that a script calls: it shares the script's time, client and observers. The script
+    /// itself records the call's effects and adds up its lookups.
+    pub fn for_script_call(&mut self, seed: u64) -> Context<'_> {
+        Context {
+            touch: self.touch,
+            databases: self.databases,
+            level: self.level,
+            seed,
+            events: self.events.as_deref_mut(),
+            hot_keys: self.hot_keys,
+            sample: self.sample,
+            by: self.by,
+            ..Context::new(&mut *self.keyspace, self.now)
+        }
+    }
+
     #[inline]
     fn hash(&self, key: &[u8]) -> u64 {
         debug_assert!(self.key_hash.is_none_or(|hash| hash == self.keyspace.hash(key)), "one key, one hash");

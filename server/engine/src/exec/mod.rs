@@ -10,6 +10,7 @@ pub mod event_stream;
 pub mod events;
 pub mod extended;
 pub mod glob;
+pub mod invocation;
 pub mod key_costs;
 pub mod key_samples;
 pub mod number;

@@ -1,5 +1,5 @@
-//! Runs a command on a partition's items. Connections, log entries and the retries of blocked commands all do it
-//! through here.
+//! Calls a data handler in a given context, and records its changes, notifications and key statistics. The callers are
+//! a partition's command executor, which builds the context, and scripts.
 
 use super::{change_count, events};
 use crate::spec::{DataFn, Handler};

@@ -203,19 +203,7 @@ impl<'c, 'k> Runner<'c, 'k> {
             true => cost::of(entry.spec, args, context.keyspace),
             false => cost::COMMAND,
         });
-        let (now, touch, databases, level) = (context.now, context.touch, context.databases, context.level);
-        let events = context.events.as_deref_mut();
-        let inner = Context {
-            touch,
-            databases,
-            level,
-            seed,
-            events,
-            hot_keys: context.hot_keys,
-            sample: context.sample,
-            by: context.by,
-            ..Context::new(&mut *context.keyspace, now)
-        };
+        let inner = context.for_script_call(seed);
         let version = reply.version();
         let counted = self.scripts.count_call(entry);
         // A longer reply would not fit into the interpreter.

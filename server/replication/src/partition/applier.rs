@@ -3,6 +3,9 @@
 //!
 //! The result depends on the state and the entry alone, not on where it was interrupted.
 
+#[path = "execute.rs"]
+mod execute;
+
 use super::entry::{Applied, Entry, Ineffective, LogId, Mutations, Payload, StoredMembership};
 use super::prefetch::Prefetcher;
 use super::state::PartitionState;
@@ -12,13 +15,15 @@ use bytes::Bytes;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::Cost;
-use larder_engine::exec::encoded_batch::{BatchError, BatchReader};
-use larder_engine::exec::run::{RunOutcome, run_one};
+use larder_engine::exec::encoded_batch::{BatchCommand, BatchError, BatchReader};
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
+use larder_engine::exec::run::{Run, RunOutcome};
 use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_engine::scripting::effects::{Effects, seed_of};
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::{Flags, ReplyBuffer};
+use larder_telemetry::Timing;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -30,9 +35,15 @@ pub(super) struct EntryApplier {
     /// `None` during speculative execution: the commands are not in the log yet.
     id: Option<LogId>,
     mutations: Arc<Mutations>,
-    reply: bool,
     /// This node's own size thresholds and feature level, restored at the end. Those of the entry apply meanwhile.
     own: (Limits, FeatureLevel),
+    progress: Progress,
+}
+
+/// How far an entry is applied, and what its commands have produced.
+struct Progress {
+    /// Whether this replica answers the commands.
+    reply: bool,
     /// Position of the next command: index of the encoded batch, and offset in it.
     next: (usize, usize),
     /// Number of commands done.
@@ -40,6 +51,7 @@ pub(super) struct EntryApplier {
     out: ReplyBuffer,
     /// The remaining reply budget of the current sub-batch.
     budget: ReplyBudget,
+    /// For each sub-batch, the offset of its replies in `out`, and where each of them ends.
     ends: Vec<(usize, SmallVec<[u32; 4]>)>,
     /// For each sub-batch in `ends`, the stats that accompany its replies.
     notes: Vec<Replies>,
@@ -51,7 +63,46 @@ pub(super) struct EntryApplier {
     changes: Vec<Bytes>,
     is_full: bool,
     /// The current sub-batch, if this node forwarded it to the leader.
-    signed: Option<TrackedReplies>,
+    tracked: Option<TrackedReplies>,
+}
+
+/// One uninterrupted run over the commands of an entry.
+struct Pass<'a> {
+    mutations: &'a Mutations,
+    /// False during speculative execution.
+    is_in_log: bool,
+    /// Set if this replica times the commands.
+    timing: Option<&'a Timing>,
+    prefetcher: Prefetcher,
+    /// The estimated cost of the commands so far; the pass ends before it would exceed `cost_max`.
+    spent: Cost,
+    cost_max: Cost,
+}
+
+impl Pass<'_> {
+    /// Adds the estimated cost of a command. Returns whether it may still run in this pass.
+    #[inline]
+    fn charge(&mut self, state: &mut PartitionState, command: &BatchCommand<'_>) -> bool {
+        self.spent = self.spent.saturating_add(cost::COMMAND + command.bytes as u64 / BYTES_A_NANOSECOND);
+        if command.spec.runs_scripts {
+            if state.is_slow_script(command.args) {
+                self.spent = Cost::MAX;
+            }
+        } else if cost::depends_on_keys(command.spec) {
+            state.keyspace.select(command.options.database);
+            self.spent = self.spent.saturating_add(cost::of(command.spec, command.args, &state.keyspace));
+        }
+        self.spent <= self.cost_max
+    }
+}
+
+/// The limit for a reply with a budget of `bytes`. In a pass that may be interrupted, a long read is left to the next.
+#[inline]
+fn reply_limit(bytes: usize, writes: bool, cost_max: Cost) -> ReplyLimit {
+    match !writes && cost_max != Cost::MAX && bytes > cost::REPLY_BYTES_MAX {
+        true => ReplyLimit::Abandon(cost::REPLY_BYTES_MAX),
+        false => ReplyLimit::Fail(bytes),
+    }
 }
 
 /// A forwarded sub-batch whose replies are kept for outcome recovery.
@@ -88,22 +139,23 @@ impl TrackedReplies {
 
 impl EntryApplier {
     /// Starts speculative execution: the commands run now, and their effects enter the log afterwards
-    /// ([`partition::scripted`](super::speculation)).
+    /// ([`speculation`](super::speculation)).
     ///
     /// If memory `is_full`, scripts must not call commands that allocate.
     pub fn begin_speculation(state: &mut PartitionState, mutations: Arc<Mutations>, is_full: bool) -> Self {
         let effects = Effects::new(mutations.seed);
         state.clock = state.clock.max(mutations.clock());
-        Self { effects: Some(effects), is_full, ..Self::of(state, None, mutations, true) }
+        let mut applier = Self::of(state, None, mutations, true);
+        (applier.progress.effects, applier.progress.is_full) = (Some(effects), is_full);
+        applier
     }
 
     fn of(state: &mut PartitionState, id: Option<LogId>, mutations: Arc<Mutations>, reply: bool) -> Self {
         // Use the size thresholds of the leader that proposed the entry, not this node's.
         let limits = mutations.limits.as_ref().map_or(Limits::DEFAULT, |limits| **limits).at(mutations.level);
-        Self {
-            id,
+        let own = (state.keyspace.set_limits(limits), std::mem::replace(&mut state.level, mutations.level));
+        let progress = Progress {
             reply,
-            own: (state.keyspace.set_limits(limits), std::mem::replace(&mut state.level, mutations.level)),
             next: (0, 0),
             number: 0,
             out: ReplyBuffer::default(),
@@ -115,9 +167,9 @@ impl EntryApplier {
             effects: None,
             changes: Vec::new(),
             is_full: false,
-            signed: None,
-            mutations,
-        }
+            tracked: None,
+        };
+        Self { id, mutations, own, progress }
     }
 
     /// Begins to apply an entry. One without commands is applied at once; its result is returned as `Err`.
@@ -147,12 +199,12 @@ impl EntryApplier {
         Ok(Self::of(state, Some(entry.log_id), Arc::clone(mutations), reply))
     }
 
-    /// Applies commands until they have cost about `effort_max`. Returns whether all are done.
+    /// Applies commands until they have cost about `cost_max`. Returns whether all are done.
     ///
     /// # Errors
     /// If an encoded batch does not decode. Commands that were already applied are not rolled back.
-    pub fn run(&mut self, state: &mut PartitionState, effort_max: Cost) -> Result<bool, BatchError> {
-        let done = self.commands(state, effort_max);
+    pub fn run(&mut self, state: &mut PartitionState, cost_max: Cost) -> Result<bool, BatchError> {
+        let done = self.commands(state, cost_max);
         if done.is_err() {
             self.restore(state);
             state.applied = self.id.or(state.applied);
@@ -160,144 +212,28 @@ impl EntryApplier {
         done
     }
 
-    fn commands(&mut self, state: &mut PartitionState, effort_max: Cost) -> Result<bool, BatchError> {
-        let is_entry = self.id.is_some();
-        let Self {
-            mutations,
-            reply,
-            next,
-            number,
-            out,
-            budget,
-            ends,
-            notes,
-            misrouted,
-            ran,
-            effects,
-            changes,
-            signed,
-            ..
-        } = self;
-        let is_full = self.is_full;
-        let (mutations, reply) = (&**mutations, *reply);
-        let stats = state.stats().filter(|_| reply);
-        let mut ahead = Prefetcher::default();
-        let mut spent: Cost = 0;
+    fn commands(&mut self, state: &mut PartitionState, cost_max: Cost) -> Result<bool, BatchError> {
+        let (mutations, progress) = (&*self.mutations, &mut self.progress);
+        let stats = state.stats().filter(|_| progress.reply);
+        let (is_in_log, timing) = (self.id.is_some(), stats.as_ref().map(|stats| &stats.timing));
+        let mut pass = Pass { mutations, is_in_log, timing, prefetcher: Prefetcher::default(), spent: 0, cost_max };
         let senders = state.senders.iter().position(|(seed, _)| *seed == mutations.seed);
-        while let Some(block) = mutations.blocks.get(next.0) {
-            if reply && ends.len() == next.0 {
-                ends.push((out.len(), SmallVec::new()));
-                notes.push(Replies::default());
+        while let Some(batch) = mutations.blocks.get(progress.next.0) {
+            let (index, offset) = progress.next;
+            if progress.reply && progress.ends.len() == index {
+                progress.ends.push((progress.out.len(), SmallVec::new()));
+                progress.notes.push(Replies::default());
             }
-            if next.1 == 0 && !state.keyspace.serves(encoded_batch::scope(block)) {
-                misrouted.push(next.0);
-                changes.push(Bytes::new());
-                *next = (next.0 + 1, 0);
-                ahead = Prefetcher::default();
+            if offset == 0 && !state.keyspace.serves(encoded_batch::scope(batch)) {
+                progress.skip_misrouted();
+                pass.prefetcher = Prefetcher::default();
                 continue;
             }
-            let by = senders.and_then(|at| state.senders[at].1.get(next.0).copied()).unwrap_or(0);
-            let mut reader = BatchReader::starting_at(block, next.1);
-            while !reader.is_at_end() {
-                let key_hash = ahead.next_hash(&state.keyspace, &reader, &mutations.blocks[next.0 + 1..]);
-                let Some(command) = reader.next_command()? else { break };
-                if let Some(named) = RequestId::read(command.spec, command.args) {
-                    if let Some(before) = signed.take() {
-                        before.end(reply, out, state);
-                    }
-                    if let (Some(effects), 0) = (&mut *effects, next.1) {
-                        effects.note_request_id();
-                    }
-                    let is_ours = is_entry && state.tracked_requests.awaits(named.0);
-                    *signed = is_ours.then(|| TrackedReplies::new(named, out.len()));
-                    *number += 1;
-                    next.1 += command.bytes;
-                    continue;
-                }
-                let run = command.spec.handler.data();
-                let is_fast = command.spec.flags.contains(Flags::FAST);
-                // An entry contains reads that follow a write of the same connection. Only a replica that sends or
-                // keeps the replies runs them.
-                let keeps = signed.as_ref().is_some_and(|signed| signed.given.is_none());
-                if reply || run.is_some_and(|(_, writes)| writes) || keeps && is_fast {
-                    spent = spent.saturating_add(cost::COMMAND + command.bytes as u64 / BYTES_A_NANOSECOND);
-                    if command.spec.runs_scripts {
-                        let slow = state.is_slow_script(command.args);
-                        spent = spent.saturating_add(if slow { Cost::MAX } else { 0 });
-                    } else if cost::depends_on_keys(command.spec) {
-                        state.keyspace.select(command.options.database);
-                        spent = spent.saturating_add(cost::of(command.spec, command.args, &state.keyspace));
-                    }
-                    if spent > effort_max {
-                        return Ok(false);
-                    }
-                    out.set_version(command.options.version);
-                    let (length, events, messages) = (out.len(), state.events.len(), state.messages.len());
-                    match run {
-                        Some(run) => {
-                            let seed = seed_of(mutations.seed, *number);
-                            if let Some(effects) = effects {
-                                effects.prepare(command.options);
-                            }
-                            let mut context = state.context_at(state.clock, mutations.tick, command.options, seed);
-                            context.key_hash = key_hash;
-                            context.effects = effects.as_mut();
-                            context.is_full |= is_full;
-                            // Only the replying replica emits keyspace notifications, or each replica would send one.
-                            context.events = context.events.filter(|_| reply);
-                            context.messages = context.messages.filter(|_| reply);
-                            context.hot_keys = context.hot_keys.filter(|_| reply);
-                            context.sample = context.sample.filter(|_| reply);
-                            context.by = by;
-                            budget.begin(command.continues);
-                            let room = budget.bytes_for(command.spec, run.1);
-                            let may_be_cut = !run.1 && effort_max != Cost::MAX && room > cost::REPLY_BYTES_MAX;
-                            let room = if may_be_cut { cost::REPLY_BYTES_MAX } else { room };
-                            let begun = stats.as_ref().filter(|_| reply).and_then(|stats| {
-                                stats.timing.begin(command.spec.runs_scripts || cost::depends_on_keys(command.spec))
-                            });
-                            let one = run_one(command.spec, run, context, command.args, out, room);
-                            let us =
-                                begun.zip(stats.as_ref()).and_then(|(begun, stats)| stats.timing.end(begun, is_fast));
-                            if may_be_cut && one.cut {
-                                out.truncate(length);
-                                return Ok(false);
-                            }
-                            budget.spend(out.len() - length);
-                            if let Some(effects) = effects.as_mut().filter(|_| state.messages.len() > messages) {
-                                effects.note_published();
-                            }
-                            if effects.is_some() && state.events.len() > events {
-                                let time = (state.clock, mutations.tick);
-                                state.store_events(events, time, command.options, effects.as_mut());
-                            }
-                            if let (Some(notes), Some((_, sub_batch))) = (notes.last_mut(), ends.last()) {
-                                notes.note(sub_batch.len(), command.spec, one, us);
-                            }
-                            *ran += one;
-                        }
-                        None => out.error("ERR this command cannot be part of a log entry"),
-                    }
-                    if let (Some(signed), true) = (&mut *signed, keeps) {
-                        signed.ends.push((out.len() - signed.start) as u32);
-                    }
-                    match ends.last_mut().filter(|_| reply) {
-                        Some((start, sub_batch)) => sub_batch.push((out.len() - *start) as u32),
-                        None if keeps => {}
-                        None => out.truncate(length),
-                    }
-                } else if let Some(signed) = signed {
-                    signed.incomplete = true;
-                }
-                *number += 1;
-                next.1 += command.bytes;
+            let by = senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or_default();
+            if !progress.apply_sub_batch(state, &mut pass, batch, by)? {
+                return Ok(false);
             }
-            if let Some(signed) = signed.take() {
-                signed.end(reply, out, state);
-            }
-            *next = (next.0 + 1, 0);
-            *budget = ReplyBudget::new(state.reply_bytes_max());
-            changes.extend(effects.as_mut().map(Effects::take));
+            progress.end_sub_batch(state);
         }
         Ok(true)
     }
@@ -309,7 +245,7 @@ impl EntryApplier {
 
     /// Takes the effects of each sub-batch, encoded as commands for the log. Call this when all commands are done.
     pub fn take_changes(&mut self) -> Vec<Bytes> {
-        std::mem::take(&mut self.changes)
+        std::mem::take(&mut self.progress.changes)
     }
 
     /// The commands being executed.
@@ -318,21 +254,168 @@ impl EntryApplier {
     }
 
     /// To be called when all commands are done. Returns the replies to the sub-batches.
-    pub fn end(mut self, state: &mut PartitionState) -> Applied {
+    pub fn end(self, state: &mut PartitionState) -> Applied {
         self.restore(state);
         state.applied = self.id.or(state.applied);
+        let Progress { mut out, ends, notes, misrouted, ran, .. } = self.progress;
         if let Some(stats) = &state.stats {
-            self.ran.count_changes(stats);
+            ran.count_changes(stats);
         }
-        let bytes = self.out.take();
-        let replies = self.ends.into_iter().zip(self.notes).enumerate().map(|(at, ((start, ends), notes))| {
-            if self.misrouted.contains(&at) {
+        let bytes = out.take();
+        let replies = ends.into_iter().zip(notes).enumerate().map(|(at, ((start, ends), notes))| {
+            if misrouted.contains(&at) {
                 return Err(Ineffective::KeysElsewhere);
             }
             let end = start + ends.last().copied().unwrap_or(0) as usize;
             Ok(Replies { bytes: bytes.slice(start..end), ends, ..notes })
         });
         Applied(replies.collect())
+    }
+}
+
+impl Progress {
+    /// Passes over a sub-batch whose keys are in another partition.
+    fn skip_misrouted(&mut self) {
+        self.misrouted.push(self.next.0);
+        self.changes.push(Bytes::new());
+        self.next = (self.next.0 + 1, 0);
+    }
+
+    /// Applies the remaining commands of the current sub-batch. Returns false if the pass ends before they do.
+    #[inline]
+    fn apply_sub_batch(
+        &mut self,
+        state: &mut PartitionState,
+        pass: &mut Pass<'_>,
+        batch: &Bytes,
+        by: u64,
+    ) -> Result<bool, BatchError> {
+        let later = &pass.mutations.blocks[self.next.0 + 1..];
+        let mut reader = BatchReader::starting_at(batch, self.next.1);
+        while !reader.is_at_end() {
+            let key_hash = pass.prefetcher.next_hash(&state.keyspace, &reader, later);
+            let Some(command) = reader.next_command()? else { break };
+            if let Some(request) = RequestId::read(command.spec, command.args) {
+                self.begin_request(state, request, pass.is_in_log);
+            } else if !self.apply_command(state, pass, &command, key_hash, by) {
+                return Ok(false);
+            }
+            self.number += 1;
+            self.next.1 += command.bytes;
+        }
+        Ok(true)
+    }
+
+    /// Handles a request id, which stands for the commands behind it.
+    fn begin_request(&mut self, state: &mut PartitionState, request: (RequestId, Answer<'_>), is_in_log: bool) {
+        self.end_request(state);
+        if let (Some(effects), 0) = (&mut self.effects, self.next.1) {
+            effects.note_request_id();
+        }
+        let is_ours = is_in_log && state.tracked_requests.awaits(request.0);
+        self.tracked = is_ours.then(|| TrackedReplies::new(request, self.out.len()));
+    }
+
+    #[inline]
+    fn end_request(&mut self, state: &mut PartitionState) {
+        if let Some(tracked) = self.tracked.take() {
+            tracked.end(self.reply, &mut self.out, state);
+        }
+    }
+
+    #[inline]
+    fn end_sub_batch(&mut self, state: &mut PartitionState) {
+        self.end_request(state);
+        self.next = (self.next.0 + 1, 0);
+        self.budget = ReplyBudget::new(state.reply_bytes_max());
+        self.changes.extend(self.effects.as_mut().map(Effects::take));
+    }
+
+    /// Runs a command if this replica has to, and keeps its reply if that is needed. Returns false, with nothing done,
+    /// if the command is left to the next pass.
+    #[inline]
+    fn apply_command(
+        &mut self,
+        state: &mut PartitionState,
+        pass: &mut Pass<'_>,
+        command: &BatchCommand<'_>,
+        key_hash: Option<u64>,
+        by: u64,
+    ) -> bool {
+        let handler = command.spec.handler.data();
+        // An entry contains reads that follow a write of the same connection. Only a replica that sends or keeps the
+        // replies runs them.
+        let keeps = self.tracked.as_ref().is_some_and(|tracked| tracked.given.is_none());
+        let writes = handler.is_some_and(|(_, writes)| writes);
+        if !(self.reply || writes || keeps && command.spec.flags.contains(Flags::FAST)) {
+            if let Some(tracked) = &mut self.tracked {
+                tracked.incomplete = true;
+            }
+            return true;
+        }
+        if !pass.charge(state, command) {
+            return false;
+        }
+        self.out.set_version(command.options.version);
+        let mark = self.out.len();
+        if let Some(handler) = handler {
+            if !self.execute(state, pass, command, handler, key_hash, by) {
+                return false;
+            }
+        } else {
+            self.out.error("ERR this command cannot be part of a log entry");
+        }
+        if let (Some(tracked), true) = (&mut self.tracked, keeps) {
+            tracked.ends.push((self.out.len() - tracked.start) as u32);
+        }
+        match self.ends.last_mut().filter(|_| self.reply) {
+            Some((start, sub_batch)) => sub_batch.push((self.out.len() - *start) as u32),
+            None if keeps => {}
+            None => self.out.truncate(mark),
+        }
+        true
+    }
+
+    /// Executes a command, and records its effects and stats. Returns false if it was abandoned for its long reply.
+    #[inline]
+    fn execute(
+        &mut self,
+        state: &mut PartitionState,
+        pass: &Pass<'_>,
+        command: &BatchCommand<'_>,
+        handler: Run,
+        key_hash: Option<u64>,
+        by: u64,
+    ) -> bool {
+        let (spec, args, options, tick) = (command.spec, command.args, command.options, pass.mutations.tick);
+        let (mark, events, messages) = (self.out.len(), state.events.len(), state.messages.len());
+        if let Some(effects) = &mut self.effects {
+            effects.prepare(options);
+        }
+        self.budget.begin(command.continues);
+        let limit = reply_limit(self.budget.bytes_for(spec, handler.1), handler.1, pass.cost_max);
+        let caller = Caller::LogEntry { replies: self.reply, is_full: self.is_full, effects: self.effects.as_mut() };
+        let seed = seed_of(pass.mutations.seed, self.number);
+        let invocation = Invocation { caller, by, options, now: state.clock, tick, seed };
+        let command = DataCommand { spec, handler, args, key_hash };
+        let execution = state.execute(command, invocation, limit, pass.timing, &mut self.out);
+        if execution.is_abandoned {
+            return false;
+        }
+        self.budget.spend(self.out.len() - mark);
+        if let Some(effects) = &mut self.effects {
+            if state.messages.len() > messages {
+                effects.note_published();
+            }
+            if state.events.len() > events {
+                state.store_events(events, (state.clock, tick), options, Some(effects));
+            }
+        }
+        if let (Some(notes), Some((_, sub_batch))) = (self.notes.last_mut(), self.ends.last()) {
+            notes.note(sub_batch.len(), spec, execution.outcome, execution.slow_us);
+        }
+        self.ran += execution.outcome;
+        true
     }
 }
 
@@ -369,6 +452,15 @@ mod tests {
         let mutations =
             Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks };
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
+    }
+
+    #[test]
+    fn only_a_long_read_of_an_interruptible_pass_is_abandoned() {
+        let (short, long) = (cost::REPLY_BYTES_MAX, cost::REPLY_BYTES_MAX + 1);
+        assert_eq!(reply_limit(long, false, 1000), ReplyLimit::Abandon(short));
+        assert_eq!(reply_limit(short, false, 1000), ReplyLimit::Fail(short));
+        assert_eq!(reply_limit(long, true, 1000), ReplyLimit::Fail(long));
+        assert_eq!(reply_limit(long, false, Cost::MAX), ReplyLimit::Fail(long));
     }
 
     proptest! {

@@ -1,16 +1,15 @@
-//! Appends keyspace notifications to the event stream (`commands::event_stream`), atomically with the changes that
+//! Appends keyspace notifications to the event stream (`exec::event_stream`), atomically with the changes that
 //! caused them.
 //!
 //! A solo partition stores an event before its lock is released. A leader executes an entry's commands speculatively,
-//! as it does for scripts ([`scripted`](super::speculation)), so that the entry contains the events, too.
-
-use super::state::PartitionState;
+//! as it does for scripts ([`speculation`](super::speculation)), so that the entry contains the events, too.
 
 use super::guarded::Role;
+use super::state::PartitionState;
 use larder_base::clock::{Tick, UnixMs, tick_of};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::run::run_one;
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::scripting::effects::Effects;
 use larder_engine::spec::table;
 use larder_keyspace::Extent;
@@ -40,14 +39,14 @@ impl PartitionState {
             .map(|event| (event.database, stream.entry(event)))
             .collect();
         let xadd = table::by_name("xadd");
-        let Some(run) = xadd.handler.data().filter(|_| !entries.is_empty()) else { return false };
+        let Some(handler) = xadd.handler.data().filter(|_| !entries.is_empty()) else { return false };
         for (database, (bytes, ranges)) in entries {
             let (options, args) = (CommandOptions { database, ..options }, Args::new(&bytes, &ranges));
             let seed = effects.as_ref().map_or(0, |effects| effects.seed());
-            let mut context = self.context(now, tick, options, seed);
-            (context.events, context.hot_keys, context.sample) = (None, None, None);
+            let command = DataCommand { spec: xadd, handler, args, key_hash: None };
+            let invocation = Invocation { caller: Caller::EventStream, by: 0, options, now, tick, seed };
             // If another type is stored at the stream's key, this fails, and changes nothing.
-            run_one(xadd, run, context, args, &mut ReplyBuffer::default(), REPLY_BYTES_MAX);
+            self.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut ReplyBuffer::default());
             if let Some(effects) = &mut effects {
                 effects.note(xadd, options, args);
             }
@@ -84,6 +83,7 @@ mod tests {
     use larder_config::Settings;
     use larder_engine::exec::event_stream::EventStream;
     use larder_engine::exec::observers::Observers;
+    use larder_engine::exec::run::run_one;
     use larder_keyspace::{HashSeed, Keyspace, KeyspaceShape, ValueRef};
     use std::sync::Arc;
 

@@ -53,7 +53,7 @@ pub(in crate::executor) struct Transaction {
     pub(super) entries: Vec<Queued>,
     pub(super) commands: Commands,
     /// Length of its longest command, which does not count against the limit of a request.
-    pub(super) longest_bytes: usize,
+    pub longest_bytes: usize,
     /// How many of the commands are in the sub-batch.
     pub(super) data: usize,
     /// Whether a command on all partitions came after one on the slot.

@@ -36,7 +36,7 @@ use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::CommandError;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
-use larder_engine::exec::run::run_one;
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::settle::SETTLE;
 use larder_engine::spec::blocking;
@@ -236,10 +236,12 @@ impl BlockedCommand {
         let mut reader = BatchReader::new(&self.block);
         let Ok(Some(command)) = reader.next_command() else { return Bytes::new() };
         out.set_version(command.options.version);
-        let Some(run) = command.spec.handler.data() else { return Bytes::new() };
-        let context = state.context(now, clock::tick_of(now), command.options, seed);
-        let ran = run_one(command.spec, run, context, command.args, &mut out, REPLY_BYTES_MAX);
-        state.count(ran);
+        let Some(handler) = command.spec.handler.data() else { return Bytes::new() };
+        let (caller, options) = (Caller::Batch { is_full: false }, command.options);
+        let invocation = Invocation { caller, by: 0, options, now, tick: clock::tick_of(now), seed };
+        let command = DataCommand { spec: command.spec, handler, args: command.args, key_hash: None };
+        let execution = state.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut out);
+        state.count(execution.outcome);
         out.take()
     }
 

@@ -1,0 +1,153 @@
+//! The command executor: runs one data command on a locked partition. It builds the handler's context, limits the
+//! reply and times the command.
+//!
+//! Connections, forwarded batches, log entries, blocked commands and the event stream all call
+//! [`PartitionState::execute`]; [`Caller`] lists how they differ. The commands that a script calls run inside the
+//! script's own context ([`Context::for_script_call`]).
+
+use crate::partition::PartitionState;
+use larder_engine::Context;
+use larder_engine::exec::cost;
+use larder_engine::exec::invocation::{Caller, DataCommand, Execution, Invocation, ReplyLimit};
+use larder_engine::exec::run::run_one;
+use larder_keyspace::Deadline;
+use larder_protocol::{Flags, ReplyBuffer};
+use larder_telemetry::Timing;
+
+impl PartitionState {
+    /// Runs a command and appends its reply to `out`. Without `timing` it is not timed.
+    // Always inlined: each call site has one kind of caller, so the branches on it disappear.
+    #[inline(always)]
+    pub fn execute(
+        &mut self,
+        command: DataCommand<'_>,
+        invocation: Invocation<'_>,
+        limit: ReplyLimit,
+        timing: Option<&Timing>,
+        out: &mut ReplyBuffer,
+    ) -> Execution {
+        let DataCommand { spec, handler, args, key_hash } = command;
+        let is_connection = matches!(invocation.caller, Caller::Connection { .. });
+        let is_entry = matches!(invocation.caller, Caller::LogEntry { .. });
+        let mut context = self.context_for(invocation);
+        context.key_hash = key_hash;
+        let mark = out.len();
+        let may_take_long =
+            spec.runs_scripts || cost::depends_on_keys(spec) || !is_entry && args.len() > cost::ARGUMENTS_MANY;
+        let begun = timing.and_then(|timing| timing.begin(may_take_long));
+        let outcome = run_one(spec, handler, context, args, out, limit.bytes());
+        let is_abandoned = outcome.again || outcome.cut && matches!(limit, ReplyLimit::Abandon(_));
+        if is_abandoned {
+            out.truncate(mark);
+        }
+        let slow_us = match (timing, begun) {
+            // A connection reports only the attempt that it answers.
+            _ if is_abandoned && is_connection => None,
+            (Some(timing), Some(begun)) => timing.end(begun, spec.flags.contains(Flags::FAST)),
+            _ => None,
+        };
+        Execution { outcome, is_abandoned, slow_us }
+    }
+
+    /// Whether [`PartitionState::store_strings`] may stand in for [`PartitionState::execute`]: nothing needs the
+    /// command itself, as keyspace notifications, a solo partition's write-ahead log and HOTKEYS do.
+    #[inline]
+    pub fn may_store_directly(&self) -> bool {
+        !self.emits_events() && !self.logs_alone() && self.observers.hot_keys.is_none()
+    }
+
+    /// Stores this partition's pairs of an MSET, each given as the key's hash, the key and the value. Unlike
+    /// [`PartitionState::execute`] it needs no command that consists of these pairs alone.
+    #[inline]
+    pub fn store_strings<'p>(
+        &mut self,
+        pairs: impl Iterator<Item = (u64, &'p [u8], &'p [u8])> + Clone,
+        invocation: Invocation<'_>,
+    ) {
+        debug_assert!(self.may_store_directly());
+        let mut context = self.context_for(invocation);
+        for (hash, key, value) in pairs.clone() {
+            context.keyspace.set_string_hashed(hash, key, value, Deadline::Clear, context.touch);
+        }
+        if let Some(sample) = context.sample {
+            sample.take_keys(&mut context, pairs.map(|(_, key, _)| key));
+        }
+    }
+
+    #[inline(always)]
+    fn context_for<'a>(&'a mut self, invocation: Invocation<'a>) -> Context<'a> {
+        let Invocation { caller, by, options, now, tick, seed } = invocation;
+        let mut context = match caller {
+            Caller::LogEntry { .. } => self.context_at(now, tick, options, seed),
+            _ => self.context(now, tick, options, seed),
+        };
+        context.by = by;
+        match caller {
+            Caller::Connection { may_restart_offloaded } => context.may_restart_offloaded = may_restart_offloaded,
+            Caller::Batch { is_full } => context.is_full |= is_full,
+            Caller::LogEntry { replies, is_full, effects } => {
+                context.effects = effects;
+                context.is_full |= is_full;
+                if !replies {
+                    (context.events, context.messages, context.hot_keys, context.sample) = (None, None, None, None);
+                }
+            }
+            Caller::EventStream => (context.events, context.hot_keys, context.sample) = (None, None, None),
+        }
+        context
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::Role;
+    use crate::partition::testing::{encode, partition};
+    use larder_engine::exec::encoded_batch::BatchReader;
+
+    const CONNECTION: Caller<'static> = Caller::Connection { may_restart_offloaded: false };
+
+    fn run(state: &mut PartitionState, words: &[&str], caller: Caller<'_>, limit: ReplyLimit) -> (Execution, Vec<u8>) {
+        larder_commands::install();
+        let encoded = encode(words);
+        let mut reader = BatchReader::new(&encoded);
+        let read = reader.next_command().unwrap().unwrap();
+        let handler = read.spec.handler.data().unwrap();
+        let command = DataCommand { spec: read.spec, handler, args: read.args, key_hash: None };
+        let invocation = Invocation { caller, by: 0, options: read.options, now: 5, tick: 50_000, seed: 1 };
+        let (timing, mut out) = (Timing::default(), ReplyBuffer::default());
+        timing.set(0, 0);
+        let execution = state.execute(command, invocation, limit, Some(&timing), &mut out);
+        (execution, out.as_slice().to_vec())
+    }
+
+    #[test]
+    fn a_reply_beyond_its_limit_fails_or_is_abandoned() {
+        let partition = partition(Role::Solo);
+        let mut state = partition.lock();
+        let (set, reply) = run(&mut state, &["set", "k", &"v".repeat(1000)], CONNECTION, ReplyLimit::on_core(true));
+        assert_eq!((set.outcome.changes, set.slow_us.is_some(), &reply[..]), (1, true, &b"+OK\r\n"[..]));
+
+        let (failed, reply) = run(&mut state, &["mget", "k", "k"], CONNECTION, ReplyLimit::Fail(100));
+        assert!(failed.outcome.cut && !failed.is_abandoned && reply.starts_with(b"-"));
+
+        let (abandoned, reply) = run(&mut state, &["mget", "k", "k"], CONNECTION, ReplyLimit::Abandon(100));
+        assert!(abandoned.is_abandoned && abandoned.slow_us.is_none() && reply.is_empty());
+    }
+
+    #[test]
+    fn only_the_replica_that_replies_emits_notifications() {
+        let partition = partition(Role::Follower(None));
+        let mut state = partition.lock();
+        assert!(state.may_store_directly());
+        state.observers.events = true;
+        assert!(!state.may_store_directly());
+        let mut emits = |caller| {
+            run(&mut state, &["set", "k", "v"], caller, ReplyLimit::on_core(true));
+            !std::mem::take(&mut state.events).is_empty()
+        };
+        let entry = |replies| Caller::LogEntry { replies, is_full: false, effects: None };
+        assert!(emits(CONNECTION) && emits(entry(true)));
+        assert!(!emits(entry(false)) && !emits(Caller::EventStream));
+    }
+}
