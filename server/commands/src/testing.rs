@@ -1,12 +1,14 @@
 //! A test bench for command handlers: one keyspace, one instant, replies as text.
 
+use bytes::{Bytes, BytesMut};
 use larder_base::clock::{UnixMs, tick_of};
 use larder_base::ids::DatabaseNo;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::Context;
+use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::run::run_one;
 use larder_engine::scripting::scripts::Scripts;
-use larder_engine::spec::{CommandSpec, DataFn};
+use larder_engine::spec::{CommandSpec, DataFn, table};
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
 
@@ -87,16 +89,14 @@ impl Bench {
     /// Runs a line whose first word is the name of a top-level data command.
     pub fn run(&mut self, line: &str) -> String {
         let name = line.split(' ').next().unwrap_or_default().to_ascii_lowercase();
-        let spec = larder_engine::spec::table::all().find(|spec| spec.name == name).expect("a known command");
+        let spec = table::all().find(|spec| spec.name == name).expect("a known command");
         self.call(spec, line)
     }
 
     /// The keyspace notifications of a line: `set k, expire k`.
     pub fn events(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
-        let spec = larder_engine::spec::table::all()
-            .find(|spec| spec.name.eq_ignore_ascii_case(words[0]))
-            .expect("a known command");
+        let spec = table::all().find(|spec| spec.name.eq_ignore_ascii_case(words[0])).expect("a known command");
         let (mut buffer, mut ranges) = (Vec::new(), Vec::new());
         for word in words {
             ranges.push((buffer.len() as u32, (buffer.len() + word.len()) as u32));
@@ -124,4 +124,26 @@ impl Bench {
 /// The handler of a command that works on a partition.
 pub fn data_fn(spec: &CommandSpec) -> Option<DataFn> {
     spec.handler.data().map(|(run, _)| run)
+}
+
+/// A command as an encoded batch, the form in which log entries carry it.
+pub fn encode(command: &[&str]) -> Bytes {
+    encode_in(DatabaseNo::FIRST, command)
+}
+
+/// Like [`encode`], for a command in `database`.
+pub fn encode_in(database: DatabaseNo, command: &[&str]) -> Bytes {
+    crate::install();
+    let mut buffer = Vec::new();
+    let mut ranges = Vec::new();
+    for argument in command {
+        ranges.push((buffer.len() as u32, (buffer.len() + argument.len()) as u32));
+        buffer.extend_from_slice(argument.as_bytes());
+    }
+    let spec = table::all().find(|spec| spec.name == command[0]).expect("a command");
+    let spec = table::subcommands(spec).find(|sub| sub.name == command[1]).unwrap_or(spec);
+    let mut out = BytesMut::new();
+    let options = CommandOptions { database, ..CommandOptions::default() };
+    encoded_batch::encode(&mut out, spec, options, Args::new(&buffer, &ranges));
+    out.freeze()
 }

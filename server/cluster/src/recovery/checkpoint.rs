@@ -14,8 +14,9 @@ use larder_persist::checkpoint::{
 };
 use larder_persist::wal::{Wal, remove, segments};
 use larder_replication::partition::snapshot_reader::SnapshotReader;
-use larder_replication::partition::{CheckpointObstacle, ReaderPurpose};
-use larder_replication::raft::{RaftState, progress};
+use larder_replication::persistence_hooks::checkpoint_reader::{CheckpointObstacle, ReaderPurpose};
+use larder_replication::persistence_hooks::raft_state::RaftState;
+use larder_replication::persistence_hooks::recorder::progress;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
 use std::path::Path;

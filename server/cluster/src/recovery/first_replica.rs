@@ -1,6 +1,7 @@
 //! Loads the first replica of a new generation from this node's disk.
 
 use super::checkpoint::raft_state;
+use super::replay::speculative_entry;
 use super::resume::ResumeState;
 use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::ReplicaManager;
@@ -10,7 +11,7 @@ use larder_base::ids::PartitionId;
 use larder_keyspace::{Keyspace, KeyspaceShape};
 use larder_persist::checkpoint::{CheckpointError, StartupCheckpoint};
 use larder_replication::partition::{Partition, Role};
-use larder_replication::raft::{Origin, speculative_entry};
+use larder_replication::persistence_hooks::recorder::Origin;
 use openraft::AsyncRuntime;
 use std::sync::Arc;
 use tokio::sync::oneshot;

@@ -6,6 +6,7 @@
 //! there, and empty otherwise.
 
 use super::checkpoint::raft_state;
+use super::replay::{log_id, speculative_entry};
 use crate::member::Member;
 use crate::metadata::{MetadataCommand, MetadataState};
 use crate::replicas::assignment::Assignment;
@@ -17,7 +18,8 @@ use larder_keyspace::{Keyspace, KeyspaceShape, reclaim};
 use larder_persist::checkpoint::{CheckpointError, CheckpointFile, Section};
 use larder_replication::partition::Role;
 use larder_replication::partition::entry::{LogId, SnapshotMeta};
-use larder_replication::raft::{RaftState, RejoinQuery, Start, log_id, speculative_entry};
+use larder_replication::persistence_hooks::raft_state::RaftState;
+use larder_replication::raft::{RejoinQuery, Start};
 use openraft::{AsyncRuntime, Instant};
 use std::sync::Arc;
 use std::thread;

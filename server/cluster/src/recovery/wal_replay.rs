@@ -1,6 +1,7 @@
 //! Crash recovery: replays the write-ahead log on top of the last checkpoint.
 
 use super::checkpoint::{SectionHeader, raft_state, write_replica};
+use super::replay::{Replay, ReplayedReplica};
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
 use larder_keyspace::{HashSeed, KeyspaceShape};
@@ -10,7 +11,6 @@ use larder_persist::checkpoint::{
 };
 use larder_persist::wal::{Ending, Record, Segment, Wal, remove};
 use larder_replication::partition::Role;
-use larder_replication::raft::{Replay, ReplayedReplica};
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::path::PathBuf;

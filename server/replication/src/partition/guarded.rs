@@ -102,7 +102,7 @@ pub struct Partition {
     /// See [`Partition::is_rebuilding`].
     rebuilding: AtomicBool,
     /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
-    pub(super) reader_requested: [AtomicBool; 2],
+    pub(crate) reader_requested: [AtomicBool; 2],
     /// All partitions of this node, in order.
     siblings: OnceLock<Weak<[Arc<Self>]>>,
     lock_use: LockUse,

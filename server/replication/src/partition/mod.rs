@@ -6,7 +6,6 @@
 
 mod applier;
 mod apply;
-mod checkpoint;
 mod contention;
 pub mod entry;
 mod event_stream;
@@ -20,7 +19,6 @@ mod offload;
 mod prefetch;
 pub(crate) mod proposals;
 pub mod snapshot_reader;
-pub(crate) mod solo_log;
 pub(crate) mod speculation;
 mod state;
 pub(crate) mod sub_batch;
@@ -30,7 +28,6 @@ mod tracked_requests;
 pub(crate) mod truncated;
 pub(crate) mod waiters;
 
-pub use checkpoint::{CheckpointObstacle, ReaderPurpose};
 pub use contention::Contention;
 pub use fences::Fence;
 pub(crate) use fences::Fences;

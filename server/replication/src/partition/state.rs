@@ -3,10 +3,10 @@
 use super::entry::{LogId, SnapshotMeta, StoredMembership};
 use super::guarded::Role;
 use super::memory::quota::DatabaseQuota;
-use super::solo_log::SoloLog;
 use super::speculation::SpeculativeResults;
 use super::tracked_requests::TrackedRequests;
 use super::waiters::Waiters;
+use crate::persistence_hooks::solo_log::SoloLog;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
@@ -47,7 +47,7 @@ pub struct PartitionState {
     /// The last entry applied.
     pub applied: Option<LogId>,
     /// The membership of the last entry applied that had one.
-    pub(crate) membership: StoredMembership,
+    pub membership: StoredMembership,
     /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
     /// delivered.
     pub(crate) before_resync: Option<SnapshotMeta>,

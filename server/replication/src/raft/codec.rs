@@ -77,7 +77,7 @@ impl Reader {
         Ok(Vote { leader_id, committed: self.u8()? != 0 })
     }
 
-    pub(super) fn optional_vote(&mut self) -> Decoded<Option<Vote>> {
+    pub(crate) fn optional_vote(&mut self) -> Decoded<Option<Vote>> {
         (self.u8()? != 0).then(|| self.vote()).transpose()
     }
 
@@ -126,7 +126,7 @@ impl Reader {
     }
 
     /// Size thresholds of collections: a bit for each that differs from the default, then the values of these.
-    pub(super) fn limits(&mut self) -> Decoded<Limits> {
+    pub(crate) fn limits(&mut self) -> Decoded<Limits> {
         let set = self.u16()?;
         if usize::from(set) >> Limits::COUNT != 0 {
             return Err(Malformed);
@@ -140,12 +140,12 @@ impl Reader {
         Ok(Limits::from_words(words))
     }
 
-    pub(super) fn level(&mut self) -> Decoded<FeatureLevel> {
+    pub(crate) fn level(&mut self) -> Decoded<FeatureLevel> {
         let level = FeatureLevel(self.u8()?);
         if (FeatureLevel::FIRST..=FeatureLevel::NEWEST).contains(&level) { Ok(level) } else { Err(Malformed) }
     }
 
-    pub(super) fn entry(&mut self) -> Decoded<Entry> {
+    pub(crate) fn entry(&mut self) -> Decoded<Entry> {
         let log_id = self.log_id()?;
         let payload = match self.u8()? {
             0 => Payload::Blank,

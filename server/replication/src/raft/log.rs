@@ -4,11 +4,11 @@
 //! `appendonly` a [`Recorder`] writes each entry and vote to the write-ahead log before it counts. A replica that has
 //! lost either comes back under a new Raft id (see [`ReplicaId`]).
 
-use super::recorder::Recorder;
 use super::ring::Ring;
-use super::stored::RaftState;
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, LogId, Payload, StoredMembership};
+use crate::persistence_hooks::raft_state::RaftState;
+use crate::persistence_hooks::recorder::Recorder;
 use larder_base::ids::ReplicaId;
 use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
@@ -79,7 +79,7 @@ impl State {
 }
 
 /// The size that an entry is counted with: its encoded batches and a flat amount for the rest.
-pub(super) fn entry_bytes(entry: &Entry) -> usize {
+pub fn entry_bytes(entry: &Entry) -> usize {
     const FLAT: usize = 160;
     FLAT + if let Payload::Normal(mutations) = &entry.payload { mutations.bytes() } else { 0 }
 }
@@ -203,7 +203,7 @@ impl MemoryLog {
     }
 
     /// Log ids of the last purged entry and of the last entry.
-    pub(super) fn ends(&self) -> (Option<LogId>, Option<LogId>) {
+    pub(crate) fn ends(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.inner.state.lock();
         (state.purged, state.entries.back().map(|entry| entry.log_id).or(state.purged))
     }

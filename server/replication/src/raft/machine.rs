@@ -6,7 +6,8 @@
 use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, LeaderId, LogId, SnapshotMeta, StoredMembership};
-use crate::partition::{Partition, PartitionState, ReaderPurpose, SnapshotReader, SpeculativeEntry};
+use crate::partition::{Partition, PartitionState, SnapshotReader, SpeculativeEntry};
+use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};

@@ -15,7 +15,8 @@ use super::part_size::{PartSizer, Urgency};
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, LeaderId, Mutations, Payload, SnapshotMeta};
 use crate::partition::guarded::ReportedMemory;
-use crate::partition::{Partition, ReaderPurpose, SnapshotReader, SpeculativeEntry};
+use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
+use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, select};
 use futures::stream::BoxStream;
@@ -90,7 +91,7 @@ pub struct Lane {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Append = 1,
     Vote = 2,
     PreVote = 3,
@@ -135,13 +136,13 @@ impl Kind {
 }
 
 /// Status of a reply: the request was executed, a payload follows.
-pub(super) const STATUS_OK: u8 = 0;
+pub(crate) const STATUS_OK: u8 = 0;
 /// Status of a reply: this node does not hold the replica that was addressed, or cannot serve now.
 pub(super) const STATUS_REFUSED: u8 = 1;
 
 /// Sender and destination of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Address {
+pub(crate) struct Address {
     pub partition: PartitionId,
     pub generation: u32,
     pub from: ReplicaId,
@@ -149,7 +150,7 @@ pub(super) struct Address {
 }
 
 impl Address {
-    pub(super) fn write(&self, out: &mut BytesMut, kind: Kind) {
+    pub(crate) fn write(&self, out: &mut BytesMut, kind: Kind) {
         out.put_u16_le(self.partition.0);
         out.put_u32_le(self.generation);
         out.put_u64_le(self.from.pack());

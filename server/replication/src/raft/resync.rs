@@ -36,7 +36,7 @@ pub(super) type ResyncSnapshot = Snapshot<LeaderId, u64, (), SnapshotData>;
 
 /// The resync state, through which a state machine and its group communicate.
 #[derive(Default)]
-pub(super) struct Resync {
+pub(crate) struct Resync {
     state: Mutex<State>,
     changed: Notify,
 }

@@ -10,8 +10,8 @@ mod tests;
 
 use super::lock_check::LockRecord;
 use super::memory::quota::DatabaseQuota;
-use crate::partition::solo_log::each_database;
 use crate::partition::{ANY_TERM, MemoryBudget, Partition, Quota, Role, SubBatch, SubBatchOutcome};
+use crate::persistence_hooks::solo_log::each_database;
 use bytes::BytesMut;
 use eviction::{EvictionProgress, Shortage};
 use larder_base::env::Env;

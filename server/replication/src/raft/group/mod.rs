@@ -8,14 +8,12 @@
 //! ```
 
 mod compaction;
-mod disks;
 mod members;
 mod recency;
 mod rejoin;
 mod resync;
 mod start;
 mod status;
-mod witness;
 
 pub use members::{MembershipError, ReplicaProgress};
 pub use rejoin::RejoinQuery;
@@ -27,14 +25,14 @@ use super::throttle::SnapshotThrottle;
 use crate::partition::entry::{LogId, Payload, StoredMembership};
 use crate::partition::proposals::Followers;
 use crate::partition::{MemoryBudget, Partition, Role};
+use crate::persistence_hooks::raft_state::RaftState;
+use crate::persistence_hooks::write_gate::FullDisks;
 use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::lease::{LeaseSampler, is_sole_voter};
 use crate::raft::log::{MemoryLog, entry_bytes};
 use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
 use crate::raft::proposer::Inbox;
 use crate::raft::receiver::Receiver;
-use crate::raft::stored::RaftState;
-use crate::raft::write_gate::FullDisks;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::env::Env;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
@@ -95,13 +93,13 @@ pub struct GroupHost {
 
 /// One replica of a partition.
 pub struct Group<RT: AsyncRuntime> {
-    partition: Arc<Partition>,
-    generation: u32,
-    me: ReplicaId,
-    raft: GroupRaft<RT>,
-    log: MemoryLog,
+    pub(crate) partition: Arc<Partition>,
+    pub(crate) generation: u32,
+    pub(crate) me: ReplicaId,
+    pub(crate) raft: GroupRaft<RT>,
+    pub(crate) log: MemoryLog,
     inbox: Arc<Inbox>,
-    host: Arc<GroupHost>,
+    pub(crate) host: Arc<GroupHost>,
     receiver: Mutex<Receiver>,
     sampler: LeaseSampler,
     stopped: AtomicBool,
@@ -116,7 +114,7 @@ pub struct Group<RT: AsyncRuntime> {
     /// Whether a slice of access times is in flight to the followers.
     is_sending_accesses: AtomicBool,
     machine: Weak<()>,
-    resync: Arc<Resync>,
+    pub(crate) resync: Arc<Resync>,
     last_view: Mutex<compaction::LastView>,
     absentee: Mutex<compaction::Absentee>,
 }

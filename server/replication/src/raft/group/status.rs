@@ -4,8 +4,8 @@
 use super::Group;
 use crate::partition::Role;
 use crate::partition::entry::LogId;
-use crate::raft::recorder::progress;
-use crate::raft::stored::divergence;
+use crate::persistence_hooks::raft_state::divergence;
+use crate::persistence_hooks::recorder::progress;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;

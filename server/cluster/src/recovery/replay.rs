@@ -3,12 +3,6 @@
 //! If replicas are to resume as themselves, entries that are not known to be committed stay in their logs. Otherwise
 //! all are applied, as if the replica had been elected: they may have been acknowledged.
 
-use super::log::entry_bytes;
-use super::recorder::{Change, Origin, Progress, progress};
-use super::stored::RaftState;
-use super::types::Vote;
-use crate::partition::entry::{Entry, LeaderId, LogId, StoredMembership};
-use crate::partition::{Partition, Role, SpeculativeEntry};
 use larder_base::clock::UnixMs;
 use larder_base::env::Env;
 use larder_base::ids::{PartitionId, ReplicaId};
@@ -17,6 +11,12 @@ use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_persist::checkpoint::Section;
 use larder_persist::wal::{Record, RecordKind};
+use larder_replication::partition::entry::{Entry, LeaderId, LogId, StoredMembership};
+use larder_replication::partition::{Partition, Role, SpeculativeEntry};
+use larder_replication::persistence_hooks::raft_state::RaftState;
+use larder_replication::persistence_hooks::recorder::{Change, Origin, Progress, progress};
+use larder_replication::raft::entry_bytes;
+use larder_replication::raft::types::Vote;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
 //! A replica's Raft state, as a checkpoint stores it beside the items.
 
-use super::codec::{Decoded, Malformed, Reader, WriteMessage};
-use super::log::entry_bytes;
-use super::types::Vote;
 use crate::partition::entry::{Entry, LogId, Payload, SnapshotMeta, StoredMembership};
 use crate::partition::{SpeculativeEntry, merge};
+use crate::raft::codec::{Decoded, Malformed, Reader, WriteMessage};
+use crate::raft::entry_bytes;
+use crate::raft::types::Vote;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::ReplicaId;
 
@@ -24,7 +24,7 @@ pub struct RaftState {
 
 /// The number of `tail` entries that can be applied to items with the speculative effects of `early`. `None` if all
 /// can.
-pub(super) fn divergence(early: Option<SpeculativeEntry>, tail: &[Entry]) -> Option<usize> {
+pub(crate) fn divergence(early: Option<SpeculativeEntry>, tail: &[Entry]) -> Option<usize> {
     let early = early?;
     let is_own = |entry: &Entry| entry.log_id.leader_id == early.leader_id;
     let at = tail.iter().position(|entry| !is_own(entry) || matches!(entry.payload, Payload::Normal(_)))?;
@@ -49,7 +49,7 @@ impl RaftState {
     }
 
     /// Drops the oldest applied entries, until the log takes at most `bytes` or none is left.
-    pub(super) fn compact(&mut self, bytes: usize) {
+    pub(crate) fn compact(&mut self, bytes: usize) {
         let mut total: usize = self.entries.iter().map(entry_bytes).sum();
         let is_surplus = |entry: &&Entry| {
             let before = total;

@@ -3,12 +3,12 @@
 //! ```text
 //! lock taken -> commands run and record their effects -> lock released: one entry -> WAL -> replies are sent
 //! ```
-//! Its entries are those that a Raft group would have written. So WAL replay has a single path (`raft::replay`), and a
+//! Its entries are those that a Raft group would have written. So WAL replay has a single path (`larder_cluster::persistence::replay`), and a
 //! group that the partition later becomes continues the same log. The changes of one lock hold form one entry, so a
 //! transaction is logged completely or not at all.
 
-use super::entry::LogId;
-use super::state::PartitionState;
+use crate::partition::PartitionState;
+use crate::partition::entry::LogId;
 use larder_base::clock::{Tick, UnixMs, ms_of, tick_of};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
@@ -29,7 +29,7 @@ pub trait EntryWriter: Send {
     fn generation(&self) -> u32;
 }
 
-/// The solo counterpart of [`Mutations`](super::entry::Mutations). It holds one encoded batch.
+/// The solo counterpart of [`Mutations`](crate::partition::entry::Mutations). It holds one encoded batch.
 pub struct SoloEntry<'a> {
     pub log_id: LogId,
     pub tick: Tick,
@@ -43,7 +43,7 @@ pub struct SoloEntry<'a> {
 /// The effects of a solo partition's current lock hold, and the writer that logs them.
 pub struct SoloLog {
     writer: Box<dyn EntryWriter>,
-    pub(super) effects: Effects,
+    pub(crate) effects: Effects,
     /// The last entry.
     last: LogId,
     /// The time of the next entry. All of its commands use it, as they will on replay.
@@ -71,7 +71,7 @@ impl SoloLog {
 
     /// Prepares for a command that may write. Returns the time at which to execute it.
     #[inline]
-    pub(super) fn prepare(&mut self, now: UnixMs, tick: Tick, options: CommandOptions) -> UnixMs {
+    pub(crate) fn prepare(&mut self, now: UnixMs, tick: Tick, options: CommandOptions) -> UnixMs {
         if self.effects.is_empty() {
             self.now = now;
             self.tick = if ms_of(tick) == now { tick } else { tick_of(now) };
@@ -91,7 +91,7 @@ impl PartitionState {
 
     /// Logs the effects of the current lock hold.
     #[inline]
-    pub(super) fn log_changes(&mut self) {
+    pub(crate) fn log_changes(&mut self) {
         if self.solo_log.as_ref().is_some_and(|log| !log.effects.is_empty()) {
             self.write_entry(None);
         }
@@ -126,7 +126,7 @@ impl PartitionState {
     }
 
     /// Logs a merge or a split.
-    pub(super) fn log_epoch_change(&mut self, layout: PartitionMapEpoch) {
+    pub(crate) fn log_epoch_change(&mut self, layout: PartitionMapEpoch) {
         self.log_changes();
         let Some(log) = &mut self.solo_log else { return };
         let digits = layout.0.to_string();
@@ -139,7 +139,7 @@ impl PartitionState {
 
     /// The time of a command that comes while the wall clock is behind the partition's.
     #[cold]
-    pub(super) fn steady_clock(&mut self) -> UnixMs {
+    pub(crate) fn steady_clock(&mut self) -> UnixMs {
         let boot_ms = (self.waiters.env.boot_ns)() / 1_000_000;
         let Some(log) = &mut self.solo_log else { return self.clock };
         // Advance by boot time. Otherwise an item with a one-second TTL would live until the wall clock has caught up.
@@ -149,7 +149,7 @@ impl PartitionState {
 }
 
 /// Calls `each` with the keys of every database, as the arguments of a command that has no name.
-pub(super) fn each_database(keys: &mut [(DatabaseNo, Vec<u8>)], mut each: impl FnMut(CommandOptions, Args<'_>)) {
+pub(crate) fn each_database(keys: &mut [(DatabaseNo, Vec<u8>)], mut each: impl FnMut(CommandOptions, Args<'_>)) {
     keys.sort_by_key(|(database, _)| *database);
     for keys in keys.chunk_by(|(one, _), (other, _)| one == other) {
         let (mut buffer, mut ranges) = (Vec::new(), vec![(0, 0)]);

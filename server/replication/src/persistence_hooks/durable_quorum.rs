@@ -3,8 +3,8 @@
 //! After a replica has installed a snapshot, its WAL entries are useless until its next checkpoint. A write that only
 //! such replicas have acknowledged would not survive a crash of all nodes. So they may be voters, but never a majority.
 
-use super::{Group, MembershipError};
 use crate::raft::network::{Address, Kind, STATUS_OK};
+use crate::raft::{Group, MembershipError};
 use bytes::{BufMut, BytesMut};
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 impl<RT: AsyncRuntime> Group<RT> {
     /// Waits until each majority of `target` has a replica whose disk is complete. `added` are the replicas that do not
     /// vote yet. Gives up when `is_outdated` returns true.
-    pub(super) async fn until_on_disks(
+    pub(crate) async fn until_on_disks(
         &self,
         (target, added): (&BTreeSet<ReplicaId>, &BTreeSet<ReplicaId>),
         timeout: Duration,
@@ -67,7 +67,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Whether this replica has items that are in neither its checkpoint nor its WAL. If `is_awaited`, this triggers a
     /// checkpoint.
-    pub(super) fn is_unsaved(&self, is_awaited: bool) -> bool {
+    pub(crate) fn is_unsaved(&self, is_awaited: bool) -> bool {
         let Some(wal) = self.host.wal.get() else { return false };
         // The gap is noted only after the items were replaced.
         let lacks = self.resync.is_replaced() || wal.has_gap(self.partition.id());

@@ -1,15 +1,12 @@
 //! Replaying the WAL of solo partitions yields the same items, whatever commands they ran.
 
-use super::recorder::{Origin, Recorder};
 use super::replay::Replay;
-use crate::partition::maintenance::Maintenance;
-use crate::partition::testing::encode_in;
-use crate::partition::{MemoryBudget, MergeOutcome, Partition, Role};
 use larder_base::clock::{ms_of, tick, tick_of};
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, Incarnation, NodeNo, PartitionId, ReplicaId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_commands::testing::encode_in;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::exec::run::run_one;
@@ -17,6 +14,9 @@ use larder_engine::scripting::scripts::Scripts;
 use larder_keyspace::{EvictionPolicy, HashSeed, KeyspaceShape, LfuParameters, Scope, ValueRef};
 use larder_persist::wal::{SyncMode, Wal, segments};
 use larder_protocol::{ReplyBuffer, slot_of};
+use larder_replication::partition::maintenance::Maintenance;
+use larder_replication::partition::{MemoryBudget, MergeOutcome, Partition, Role};
+use larder_replication::persistence_hooks::recorder::{Origin, Recorder};
 use larder_telemetry::Stats;
 use proptest::prelude::*;
 use std::sync::Arc;

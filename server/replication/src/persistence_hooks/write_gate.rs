@@ -3,9 +3,9 @@
 //! This applies while a new generation has too few voters, and while too many disks are too full for the write-ahead
 //! log. An entry appended then would hold up the heartbeats behind it, and with them the lease.
 
-use super::group::GroupHost;
-use super::network::GroupRaft;
 use crate::partition::{Partition, Refusal};
+use crate::raft::GroupHost;
+use crate::raft::network::GroupRaft;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
@@ -26,7 +26,7 @@ pub struct FullDisks {
 
 impl FullDisks {
     #[inline]
-    pub(super) fn note(&self, node: NodeNo, is_full: bool) {
+    pub(crate) fn note(&self, node: NodeNo, is_full: bool) {
         if is_full || self.has_any.load(Ordering::Relaxed) {
             let mut nodes = self.nodes.lock();
             _ = if is_full { nodes.insert(node) } else { nodes.remove(&node) };
@@ -34,20 +34,20 @@ impl FullDisks {
         }
     }
 
-    pub(super) fn nodes(&self) -> BTreeSet<NodeNo> {
+    pub(crate) fn nodes(&self) -> BTreeSet<NodeNo> {
         self.nodes.lock().clone()
     }
 }
 
 impl GroupHost {
     /// Whether this node's disk lacks the space for `bytes` of writes.
-    pub(super) fn lacks_disk_space(&self, bytes: usize) -> bool {
+    pub(crate) fn lacks_disk_space(&self, bytes: usize) -> bool {
         self.wal.get().is_some_and(|wal| wal.is_full() || !wal.has_space_for(bytes))
     }
 
     /// Whether the voters with free disk space are short of a majority. `is_full` says whether this node's disk is
     /// full.
-    pub(super) fn lacks_disks<RT: AsyncRuntime>(&self, raft: &GroupRaft<RT>, is_full: bool) -> bool {
+    pub(crate) fn lacks_disks<RT: AsyncRuntime>(&self, raft: &GroupRaft<RT>, is_full: bool) -> bool {
         if !is_full && !self.full_disks.has_any.load(Ordering::Relaxed) {
             return false;
         }
@@ -61,7 +61,7 @@ impl GroupHost {
 }
 
 /// The reason, if any, why `bytes` of writes must not enter the log now.
-pub(super) async fn refusal<RT: AsyncRuntime>(
+pub(crate) async fn refusal<RT: AsyncRuntime>(
     host: &GroupHost,
     raft: &GroupRaft<RT>,
     partition: &Partition,
@@ -78,7 +78,7 @@ pub(super) async fn refusal<RT: AsyncRuntime>(
 }
 
 /// Whether an encoded batch of commands may change anything.
-pub(super) fn writes(block: &[u8]) -> bool {
+pub(crate) fn writes(block: &[u8]) -> bool {
     let mut reader = BatchReader::new(block);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;

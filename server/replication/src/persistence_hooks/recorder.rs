@@ -1,9 +1,10 @@
-//! Encodes and decodes the WAL records of replicas (`wal`).
+//! Encodes and decodes the WAL records of replicas.
 
-use super::codec::{Decoded, Malformed, Reader, WriteMessage};
-use super::types::Vote;
+use super::solo_log::{EntryWriter, SoloEntry, SoloLog, seed_of_entry};
 use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload, SnapshotMeta, StoredMembership};
-use crate::partition::solo_log::{EntryWriter, SoloEntry, SoloLog, seed_of_entry};
+use crate::raft::codec::{Decoded, Malformed, Reader, WriteMessage};
+use crate::raft::entry_bytes;
+use crate::raft::types::Vote;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -29,7 +30,7 @@ pub enum Origin {
 }
 
 /// A decoded WAL record.
-pub(super) enum Change {
+pub enum Change {
     Entry(Entry),
     Truncate,
     /// The start of a generation. The id stands for all earlier history.
@@ -63,7 +64,7 @@ impl fmt::Debug for Recorder {
 }
 
 /// The id of the entry that stands for all that a generation begins with.
-pub(super) fn first_log_id(me: ReplicaId) -> LogId {
+pub fn first_log_id(me: ReplicaId) -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: me.pack() }, index: 1 }
 }
 
@@ -88,19 +89,19 @@ impl Recorder {
     }
 
     /// One entry of the log, for [`Recorder::append`].
-    pub(super) fn entry(&self, entry: &Entry) -> Record<Bytes> {
-        let mut body = BytesMut::with_capacity(super::log::entry_bytes(entry));
+    pub fn entry(&self, entry: &Entry) -> Record<Bytes> {
+        let mut body = BytesMut::with_capacity(entry_bytes(entry));
         body.put_entry(entry);
         self.record(RecordKind::Entry, entry.log_id.index, body.freeze())
     }
 
     /// Writes entries, and calls `done` when they are as durable as the sync mode requires.
-    pub(super) fn append(&self, entries: Vec<Record<Bytes>>, done: Done) {
+    pub fn append(&self, entries: Vec<Record<Bytes>>, done: Done) {
         self.wal.append(entries, Some(done));
     }
 
     /// Resolves when all records so far are as durable as the sync mode requires.
-    pub(super) async fn until_written(&self) {
+    pub(crate) async fn until_written(&self) {
         let (sender, written) = oneshot::channel();
         let done: Done = Box::new(|| {
             let _ = sender.send(());
@@ -109,7 +110,7 @@ impl Recorder {
         let _ = written.await;
     }
 
-    pub(super) fn start(&self, vote: Option<Vote>, membership: &StoredMembership, continues: bool) {
+    pub fn start(&self, vote: Option<Vote>, membership: &StoredMembership, continues: bool) {
         let mut body = BytesMut::new();
         body.put_u64_le(self.replica.pack());
         body.put_optional_vote(vote.as_ref());
@@ -118,26 +119,26 @@ impl Recorder {
         self.wal.append([self.record(RecordKind::Start, 0, body.freeze())], None);
     }
 
-    pub(super) fn vote(&self, vote: &Vote) {
+    pub fn vote(&self, vote: &Vote) {
         let mut body = BytesMut::new();
         body.put_u64_le(self.replica.pack());
         body.put_vote(vote);
         self.wal.append([self.record(RecordKind::Vote, 0, body.freeze())], None);
     }
 
-    pub(super) fn commit(&self, committed: LogId) {
+    pub fn commit(&self, committed: LogId) {
         let mut body = BytesMut::new();
         body.put_log_id(&committed);
         self.wal.hint(&self.record(RecordKind::Commit, 0, body.freeze()));
     }
 
     /// Records a log truncation after `index`.
-    pub(super) fn truncate(&self, index: u64) {
+    pub(crate) fn truncate(&self, index: u64) {
         self.wal.append([self.record(RecordKind::Truncate, index, Bytes::new())], None);
     }
 
     /// Records that the replica has installed a snapshot that ends at this entry.
-    pub(super) fn gap(&self, last: Option<LogId>) {
+    pub(crate) fn gap(&self, last: Option<LogId>) {
         self.wal.note_gap(self.partition);
         let mut body = BytesMut::new();
         last.iter().for_each(|last| body.put_log_id(last));

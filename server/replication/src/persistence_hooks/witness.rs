@@ -3,12 +3,12 @@
 //! Before it votes, it asks the other replicas what they know of it. If no such witness is reachable, the rollback
 //! shows only once a leader lacks committed entries: the node that has them then stops, and keeps its files.
 
-use super::{Group, GroupHost};
+use super::raft_state::RaftState;
 use crate::partition::entry::LogId;
 use crate::raft::codec::{Decoded, Malformed, Reader, WriteMessage};
 use crate::raft::network::{Address, Kind, STATUS_OK};
-use crate::raft::stored::RaftState;
 use crate::raft::types::Vote;
+use crate::raft::{Group, GroupHost};
 use bytes::BytesMut;
 use futures::future::join_all;
 use larder_base::ids::{PartitionId, ReplicaId};
@@ -105,7 +105,7 @@ impl RaftState {
 
 impl<RT: AsyncRuntime> Group<RT> {
     /// Reports the votes and acknowledgements of the replica `of` that this replica knows.
-    pub(super) fn testify(&self, of: ReplicaId, answer: &mut BytesMut) {
+    pub(crate) fn testify(&self, of: ReplicaId, answer: &mut BytesMut) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let acknowledged = metrics.replication.as_ref().and_then(|all| *all.get(&of.pack())?);

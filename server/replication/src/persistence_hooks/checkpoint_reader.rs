@@ -1,8 +1,8 @@
 //! Opens snapshot readers for the thread that writes checkpoints.
 
-use super::entry::LogId;
-use super::guarded::{Partition, Role};
-use super::snapshot_reader::SnapshotReader;
+use crate::partition::SnapshotReader;
+use crate::partition::entry::LogId;
+use crate::partition::{Partition, Role};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

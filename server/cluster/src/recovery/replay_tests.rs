@@ -1,16 +1,16 @@
 //! The replay against replicas that have applied the same entries.
 
-use super::super::codec::WriteMessage;
-use super::super::recorder::first_log_id;
 use super::*;
-use crate::partition::entry::{Mutations, Payload};
-use crate::partition::testing::encode;
-use crate::raft::{Origin, Recorder};
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
+use larder_commands::testing::encode;
 use larder_keyspace::KeyspaceShape;
 use larder_persist::wal::Wal;
+use larder_replication::partition::entry::{Mutations, Payload};
+use larder_replication::persistence_hooks::recorder::first_log_id;
+use larder_replication::persistence_hooks::recorder::{Origin, Recorder};
+use larder_replication::raft::codec::WriteMessage;
 use proptest::prelude::*;
 
 const SEED: HashSeed = HashSeed([5; 16]);
