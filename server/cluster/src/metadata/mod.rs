@@ -32,6 +32,7 @@ mod group_tests;
 mod keys;
 #[cfg(test)]
 mod keys_tests;
+mod lifecycle;
 mod log;
 mod machine;
 mod member;

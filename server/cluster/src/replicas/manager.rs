@@ -7,12 +7,11 @@
 use super::assignment::Assignment;
 use crate::recovery::resume::ResumeState;
 use crate::routing::routes::Routes;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
-use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Keyspace, KeyspaceShape};
 use larder_persist::checkpoint::StartupCheckpoint;
@@ -39,19 +38,15 @@ const SAMPLE_PERIOD: Duration = Duration::from_millis(25);
 const RECENCY_ITEMS_MAX: usize = 3072;
 /// Period of the reports of recently used items. Logs are checked four times as often, and leaders are announced again
 /// after about five periods.
-const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
+pub(super) const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
 /// Difference between the boot clock and the monotonic clock, in nanoseconds, that reveals a suspension of the machine.
 const JUMP_NS: u64 = 5_000_000;
 
-/// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
-/// has this number, and nodes at the first feature level stop parsing at it.
-const ALL_KEYS: u16 = u16::MAX;
-
 pub(crate) struct ReplicaCell<RT: AsyncRuntime> {
-    group: RwLock<Option<Arc<Group<RT>>>>,
+    pub(super) group: RwLock<Option<Arc<Group<RT>>>>,
     /// Serializes starting, stopping and sealing the replica.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    generation: AtomicU64,
+    pub(super) generation: AtomicU64,
     /// The feature level last applied to the partition.
     level: AtomicU8,
     /// The generation and id of the last replica that this node started.
@@ -488,26 +483,6 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }));
     }
 
-    /// Announces the partitions that this node leads to all peers, and updates the local routes. Until a peer learns of
-    /// a new leader, its forwarded requests carry a stale term and are refused. Changes are therefore announced
-    /// immediately, and repeated periodically for peers that missed a message.
-    async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
-        let mut last = Bytes::new();
-        let mut told = RT::Instant::now();
-        loop {
-            let beat = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
-            let _ = RT::timeout(beat, self.host.roles_changed.notified()).await;
-            let leader_announcement = self.leader_announcement();
-            if leader_announcement != last || told.elapsed() > MAINTENANCE_PERIOD * 5 {
-                if !leader_announcement.is_empty() {
-                    hint(&leader_announcement);
-                }
-                last = leader_announcement;
-                told = RT::Instant::now();
-            }
-        }
-    }
-
     async fn sample_leases(self: Arc<Self>, core: usize) {
         let mut base = (RT::Instant::now(), (self.host.env.boot_ns)());
         loop {
@@ -524,65 +499,6 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 {
                     group.sample_lease(boot_ns, jumped);
                 }
-            }
-        }
-    }
-
-    /// Encodes the partitions that this node leads as `generation: u32, partition: u16, term: u32` each. If keys have
-    /// ever been merged, an entry for [`ALL_KEYS`] follows. Also updates the local routes.
-    fn leader_announcement(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        for (index, slot) in self.slots.iter().enumerate() {
-            let id = PartitionId(index as u16);
-            let role = self.partition(id).role();
-            let group = slot.group.read().clone();
-            let term = group.as_ref().map_or(0, |group| group.term() as u32);
-            let generation = slot.generation.load(atomic::Ordering::Acquire) as u32;
-            // A replica of the previous generation lives until the next one starts. Its term would outrank the new
-            // leader's.
-            if group.is_some_and(|group| group.generation() < generation) {
-                continue;
-            }
-            match role {
-                Role::Solo | Role::Leader => {
-                    self.routes.observe_leader(id, term, Some(self.me.node));
-                    out.put_u32_le(generation);
-                    out.put_u16_le(id.0);
-                    out.put_u32_le(term);
-                }
-                // An empty replica that waits to be added must not erase the route to the partition's solo leader.
-                Role::Follower(None) if term == 0 => {}
-                Role::Follower(leader) => {
-                    self.routes.observe_leader(id, term, leader);
-                }
-                Role::Absent => {}
-            }
-        }
-        // Only the leader announces the partition map epoch. Followers may have moved keys slightly earlier, and
-        // clients must not be routed there too soon.
-        let leads = |first: &&Arc<Partition>| matches!(first.role(), Role::Solo | Role::Leader);
-        let layout =
-            self.routes.partitions().first().filter(leads).map_or(PartitionMapEpoch::default(), |first| first.layout());
-        if !layout.is_first() {
-            self.routes.observe_layout(layout, (self.host.env.boot_ns)());
-            out.put_u32_le(0);
-            out.put_u16_le(ALL_KEYS);
-            out.put_u32_le(layout.0);
-        }
-        out.freeze()
-    }
-
-    /// Applies another node's leader announcement to the local routes.
-    pub fn on_message(&self, from: NodeNo, body: Bytes) {
-        let mut reader = Reader(body);
-        while let (Ok(generation), Ok(partition), Ok(term)) = (reader.u32(), reader.u16(), reader.u32()) {
-            if partition == ALL_KEYS {
-                self.routes.observe_layout(PartitionMapEpoch(term), (self.host.env.boot_ns)());
-                return;
-            }
-            let Some(slot) = self.slots.get(usize::from(partition)) else { return };
-            if u64::from(generation) >= slot.generation.load(atomic::Ordering::Acquire) {
-                self.routes.observe_leader(PartitionId(partition), term, Some(from));
             }
         }
     }

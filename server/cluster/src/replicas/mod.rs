@@ -1,5 +1,6 @@
 //! The replicas of this node: their assignments, their lifecycle, and the orders that change their groups.
 
+mod announcements;
 pub(crate) mod assignment;
 pub mod manager;
 pub(crate) mod order_handling;

@@ -1,6 +1,6 @@
 //! Snapshot readers: point-in-time reads of a replica's items, for snapshots and checkpoints, while commands continue.
 
-use super::entry::StoredMembership;
+use super::entry::{SnapshotMeta, StoredMembership};
 use super::guarded::Partition;
 use super::speculation::SpeculativeEntry;
 use super::state::PartitionState;
@@ -10,6 +10,12 @@ use larder_base::planted::{Bug, planted};
 use larder_keyspace::{KeyspaceShape, reclaim};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How often a replica checks that its items are all committed before it refuses a resync, and the pause between
+/// checks.
+const RESYNC_CHECKS_MAX: u32 = 200;
+const RESYNC_POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// An open snapshot reader of a partition's keyspace. Closed when dropped.
 pub struct SnapshotReader {
@@ -24,6 +30,34 @@ pub struct SnapshotReader {
     backlog_bytes: usize,
     /// For [`Bug::SnapshotOfAnotherInstant`].
     opened: bool,
+}
+
+impl PartitionState {
+    /// The last entry and the membership of a snapshot that is taken now.
+    pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
+    }
+}
+
+impl Partition {
+    /// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
+    /// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
+    pub(crate) async fn open_resync_reader(self: &Arc<Self>, index: u64) -> Option<(SnapshotMeta, SnapshotReader)> {
+        for _ in 0..RESYNC_CHECKS_MAX {
+            {
+                let mut state = self.locked().await;
+                let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
+                if state.reader_index.is_some() || is_behind {
+                    return None;
+                }
+                if !state.has_uncommitted() {
+                    return Some((state.snapshot_meta(), SnapshotReader::open(self, &mut state)));
+                }
+            }
+            self.sleep(RESYNC_POLL_PERIOD).await;
+        }
+        None
+    }
 }
 
 impl SnapshotReader {

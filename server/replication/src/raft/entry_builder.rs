@@ -1,6 +1,6 @@
 //! The entry builder: chooses the waiting sub-batches that form the next log entry.
 
-use super::proposer::Inbox;
+use super::inbox::Inbox;
 use crate::partition::{Fences, Refusal, SubBatch, SubBatchOutcome, merge};
 use std::collections::VecDeque;
 

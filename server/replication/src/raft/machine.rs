@@ -6,7 +6,7 @@
 use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, LeaderId, LogId, SnapshotMeta, StoredMembership};
-use crate::partition::{Partition, PartitionState, SnapshotReader, SpeculativeEntry};
+use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock;
@@ -58,10 +58,6 @@ impl Machine {
     pub(super) fn life(&self) -> Weak<()> {
         Arc::downgrade(&self.alive)
     }
-
-    pub(super) fn meta(state: &PartitionState) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() }
-    }
 }
 
 impl<RT: AsyncRuntime> RaftSnapshotBuilder<GroupTypes<RT>> for Machine {
@@ -70,7 +66,7 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<GroupTypes<RT>> for Machine {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, (), SnapshotData>> {
         let state = self.partition.locked().await;
         // openraft demands that a snapshot has no entries that it has not handed over yet.
-        let meta = state.before_resync.clone().unwrap_or_else(|| Self::meta(&state));
+        let meta = state.before_resync.clone().unwrap_or_else(|| state.snapshot_meta());
         Ok(Snapshot { meta, snapshot: SnapshotData::Marker })
     }
 }
@@ -129,7 +125,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             // A replica that has applied nothing never leads, so no snapshot of it is needed.
             return Ok(None);
         }
-        let meta = Self::meta(&state);
+        let meta = state.snapshot_meta();
         // Waiting for a script's entry to commit could take forever: the commit may need the snapshot's receiver.
         if state.reader_index.is_some()
             || (state.has_uncommitted() && state.level < FeatureLevel::SPECULATIVE_SNAPSHOTS)

@@ -7,6 +7,7 @@ mod entry_builder;
 mod group;
 mod handover;
 mod in_flight;
+mod inbox;
 mod lease;
 mod log;
 pub mod machine;

@@ -10,29 +10,24 @@
 
 use super::entry_builder::Queue;
 use super::group::GroupHost;
-use super::handover::Handover;
-use super::in_flight::{ENTRIES_MAX, InFlightWindow};
+use super::in_flight::ENTRIES_MAX;
+use super::inbox::Inbox;
 use super::machine::Machine;
 use super::planted_replies;
 use super::types::{GroupTypes, SubBatchResponder};
 use crate::partition::entry::{LeaderId, Mutations};
 use crate::partition::memory::wait::{MemoryWait, Verdict};
-use crate::partition::proposals::Proposals;
 use crate::partition::speculation::SpeculationOutcome;
-use crate::partition::sub_batch::ReplySlots;
-use crate::partition::{Partition, Refusal, SubBatch, SubBatchOutcome, sub_batch};
+use crate::partition::{Partition, SubBatchOutcome, sub_batch};
 use crate::persistence_hooks::write_gate;
-use crossbeam::queue::SegQueue;
 use larder_base::clock::{Tick, UnixMs, tick_of, ticks_in};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::collections::limits::Limits;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant, Raft};
-use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Notify;
 
 /// How often the proposer yields to other tasks before it makes an entry, so that connections with commands ready can
 /// add their sub-batches. On an idle core that takes no time; on a busy one it gathers more.
@@ -42,84 +37,6 @@ const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(2);
 
 /// Consecutive checks after which an entry that is not in the log counts as lost.
 const CHECKS_UNTIL_LOST: u32 = 50;
-
-/// Where sub-batches wait for their entry. Any thread may push.
-#[derive(Default)]
-pub struct Inbox {
-    sub_batches: SegQueue<SubBatch>,
-    /// Sub-batches that free memory, which others may be waiting for.
-    first: SegQueue<SubBatch>,
-    wake: Notify,
-    flights: InFlightWindow,
-    /// The reply slots of entries that are not answered yet, for [`Inbox::give_up`].
-    proposed: Mutex<Vec<Weak<ReplySlots>>>,
-    closed: AtomicBool,
-    pub(super) handover: Handover,
-}
-
-impl Proposals for Inbox {
-    fn push(&self, sub_batch: SubBatch) {
-        self.sub_batches.push(sub_batch);
-        self.pushed();
-    }
-
-    fn push_first(&self, sub_batch: SubBatch) {
-        self.first.push(sub_batch);
-        self.pushed();
-    }
-
-    fn close(&self) {
-        self.closed.store(true, Ordering::Release);
-        self.refuse_all();
-        self.wake.notify_one();
-    }
-}
-
-impl Inbox {
-    /// Takes the next sub-batch that goes ahead of the others.
-    pub(super) fn next_first(&self) -> Option<SubBatch> {
-        self.first.pop()
-    }
-
-    /// Takes the next of the other sub-batches.
-    pub(super) fn next(&self) -> Option<SubBatch> {
-        self.sub_batches.pop()
-    }
-
-    fn pushed(&self) {
-        self.wake.notify_one();
-        if self.closed.load(Ordering::Acquire) {
-            self.refuse_all();
-        }
-    }
-
-    /// Finishes an entry that was sent at `begun_ns`, whatever its outcome.
-    fn finish_entry(&self, begun_ns: u64, now_ns: u64) {
-        self.flights.end(begun_ns, now_ns);
-        self.wake.notify_one();
-    }
-
-    fn note(&self, waiting: &Arc<ReplySlots>) {
-        let mut proposed = self.proposed.lock();
-        proposed.retain(|waiting| waiting.strong_count() > 0);
-        proposed.push(Arc::downgrade(waiting));
-    }
-
-    /// Fails all pending writes, after a long time without a quorum. openraft keeps appended entries for as long as it
-    /// leads, so their outcome is reported as unknown now. Sub-batches that were not appended are refused.
-    pub fn give_up(&self) {
-        for waiting in self.proposed.lock().iter().filter_map(Weak::upgrade) {
-            waiting.answer_all(|| SubBatchOutcome::Uncertain);
-        }
-        self.refuse_all();
-    }
-
-    fn refuse_all(&self) {
-        while let Some(sub_batch) = self.first.pop().or_else(|| self.sub_batches.pop()) {
-            let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NotLeader(None)));
-        }
-    }
-}
 
 /// The partition's clock as its leader advances it: the wall clock, but never backwards, and by monotonic time where
 /// the wall clock is behind.

@@ -5,31 +5,24 @@
 //! group:                                               ask another replica       ^
 //! the other replica:                                   send a snapshot ----------+
 //! ```
-//! This happens when a script's entry was lost (`partition::scripted`), and when a sibling partition no longer has the
-//! keys of a merge or split (`partition::arrange`). If the replica stopped instead, its vote would be missing, and an
+//! This happens when a script's entry was lost (`partition::speculation`), and when a sibling partition no longer has the
+//! keys of a merge or split (`partition::merge`). If the replica stopped instead, its vote would be missing, and an
 //! acknowledged write held only by it and one other replica would be lost with that other replica.
 //!
 //! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.
 
 use super::machine::{Machine, SnapshotData};
-use crate::partition::entry::{Entry, LeaderId, SnapshotMeta};
-use crate::partition::{Partition, SnapshotReader};
+use crate::partition::entry::{Entry, LeaderId};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Timeout after which another replica is asked.
 const SILENCE_MAX_NS: u64 = 500_000_000;
 /// The timeout once a snapshot part has arrived: the next one may take longer.
 const PAUSE_MAX_NS: u64 = 5_000_000_000;
-/// How often a replica checks that its items are all committed before it refuses a resync, and the pause between
-/// checks.
-const LOOKS_MAX: u32 = 200;
-const POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// A snapshot that has arrived.
 pub(super) type ResyncSnapshot = Snapshot<LeaderId, u64, (), SnapshotData>;
@@ -149,7 +142,7 @@ impl Machine {
         );
         match self.resync.wait(index).await {
             Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, early) }) => {
-                let before = Self::meta(&*partition.locked().await);
+                let before = partition.locked().await.snapshot_meta();
                 let old = partition.install(&meta, *keyspace, clock, early).await;
                 std::thread::spawn(move || drop(old));
                 let mut state = partition.locked().await;
@@ -168,31 +161,10 @@ impl Machine {
     }
 }
 
-impl Partition {
-    /// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
-    /// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
-    pub(super) async fn serve_resync(self: &Arc<Self>, index: u64) -> Option<(SnapshotMeta, SnapshotReader)> {
-        for _ in 0..LOOKS_MAX {
-            {
-                let mut state = self.locked().await;
-                let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
-                if state.reader_index.is_some() || is_behind {
-                    return None;
-                }
-                if !state.has_uncommitted() {
-                    return Some((Machine::meta(&state), SnapshotReader::open(self, &mut state)));
-                }
-            }
-            self.sleep(POLL_PERIOD).await;
-        }
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition::entry::LogId;
+    use crate::partition::entry::{LogId, SnapshotMeta};
     use futures::FutureExt;
     use larder_keyspace::{HashSeed, Keyspace};
 

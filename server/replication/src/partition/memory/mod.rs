@@ -3,6 +3,7 @@
 pub(crate) mod budget;
 pub(crate) mod ceiling;
 pub(crate) mod demand;
+mod log_limits;
 pub(crate) mod quota;
 pub(crate) mod wait;
 

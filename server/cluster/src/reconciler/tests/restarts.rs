@@ -1,0 +1,180 @@
+//! Tests which replica or disk starts a new generation after most nodes have restarted.
+
+use super::*;
+
+/// After a power cut one machine of three stays off. Its replicas are waited for, but not for ever.
+#[tokio::test]
+async fn a_replica_that_could_decide_nothing_is_waited_for_half_a_minute() {
+    let mut state = running(3, &[1, 2, 3]);
+    let mut apply = |command| state.apply(command).unwrap();
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+    for partition in 0..2 {
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+        apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+    }
+    apply(register(1, 2));
+    let mut leader = leader(state, [1, 2].map(|no| (NodeNo(no), ReplicaStatus::default())));
+    Arc::get_mut(&mut leader).unwrap().unreachable = BTreeSet::from([NodeNo(3)]);
+    let observe = |leader: &mut Arc<Leader>, seconds: u64| {
+        Arc::get_mut(leader).unwrap().boot_ns = seconds * 1_000_000_000;
+        leader.away.observe(&**leader, &leader.state());
+        leader.state()
+    };
+    observe(&mut leader, 1);
+    let before = observe(&mut leader, 60);
+    begin_partitions(&leader, &before).await.unwrap();
+    assert_eq!(leader.state().partitions, before.partitions, "2 and 3 are a majority that may live");
+    leader.metadata.0.lock().apply(register(2, 2)).unwrap();
+    Arc::get_mut(&mut leader).unwrap().unreachable.clear();
+    observe(&mut leader, 61);
+    Arc::get_mut(&mut leader).unwrap().unreachable.insert(NodeNo(3));
+    observe(&mut leader, 62);
+    let before = observe(&mut leader, 91);
+    begin_partitions(&leader, &before).await.unwrap();
+    assert_eq!(leader.state().partitions, before.partitions, "too soon: it was there at 61");
+    let now = observe(&mut leader, 92);
+    begin_partitions(&leader, &now).await.unwrap();
+    let begun = leader.state();
+    assert!(begun.partitions.iter().all(|record| (record.generation, record.losses) == (2, 1)));
+    begin_partitions(&leader, &begun).await.unwrap();
+    let begun = leader.state();
+    assert_eq!(begun.partitions[0].voters, [replica(1, 2)], "a first replica, on a node that is there");
+    assert_eq!(desired(&*leader, &begun, &begun.partitions[0]), BTreeSet::from([replica(1, 2), replica(2, 2)]));
+    Arc::get_mut(&mut leader).unwrap().unreachable.clear();
+    let back = observe(&mut leader, 93);
+    assert_eq!(desired(&*leader, &back, &back.partitions[0]).len(), 3);
+}
+
+/// The same with a write-ahead log. The others had just received their items from the node that stays off.
+#[tokio::test]
+async fn a_node_is_waited_for_whose_disk_may_have_writes_that_no_other_has() {
+    let whole = Position { generation: 1, applied: (1, 1, 70), is_logged: true, ..Position::default() };
+    let (broken, earlier) =
+        (Position { has_gap: true, is_logged: false, ..whole }, Position { generation: 0, ..whole });
+    for (second, waits) in [(Some(whole), false), (Some(broken), true), (Some(earlier), true), (None, true)] {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        apply(register(1, 2));
+        apply(register(2, 2));
+        let mut leader = leader(state, []);
+        for (no, position) in [(1, Some(whole)), (2, second)] {
+            leader
+                .saved
+                .lock()
+                .insert(NodeNo(no), Some(position.map(|one| (PartitionId(0), one)).into_iter().collect()));
+        }
+        for seconds in [1, 600] {
+            let this = Arc::get_mut(&mut leader).unwrap();
+            (this.has_wal, this.unreachable) = (true, BTreeSet::from([NodeNo(3)]));
+            this.boot_ns = seconds * 1_000_000_000;
+            leader.away.observe(&*leader, &leader.state());
+        }
+        let generation = async || {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+            leader.state().partitions[0].generation
+        };
+        assert_eq!(generation().await, if waits { 1 } else { 2 }, "{second:?}");
+        leader.metadata.0.lock().nodes.get_mut(&NodeNo(3)).unwrap().state = NodeState::Down;
+        assert_eq!(generation().await, 2, "it was removed; {second:?}");
+        assert_eq!(leader.state().partitions[0].losses, u32::from(waits), "{second:?}");
+    }
+}
+
+/// Two nodes of three have crashed. What they alone had acknowledged is on their disks.
+#[tokio::test]
+async fn a_disk_goes_before_a_living_replica_that_has_less() {
+    for (has_wal, on_disk, survivors, losses) in
+        [(true, 70, &[][..], 0), (true, 60, &[replica(3, 1)], 0), (false, 70, &[], 1)]
+    {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        apply(register(1, 2));
+        apply(register(2, 2));
+        let mut leader = leader(state, []);
+        Arc::get_mut(&mut leader).unwrap().has_wal = has_wal;
+        leader.standings.lock().insert(NodeNo(3), ReplicaStatus { last: (1, 1, 60), ..ReplicaStatus::default() });
+        for (no, index) in [(1, 50), (2, on_disk)] {
+            let position =
+                Position { generation: 1, applied: (1, 1, index), is_logged: has_wal, ..Position::default() };
+            leader.saved.lock().insert(NodeNo(no), Some(vec![(PartitionId(0), position)]));
+        }
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        let record = leader.state().partitions[0].clone();
+        assert_eq!((record.generation, &record.voters[..], record.losses), (2, survivors, losses), "{on_disk}");
+        if survivors.is_empty() {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+            assert_eq!(leader.state().partitions[0].voters, [replica(2, 2)]);
+        }
+    }
+}
+
+/// All nodes have restarted. No partition starts before it is known which disk has its latest state.
+#[tokio::test]
+async fn the_most_recent_disk_starts_the_generation() {
+    let mut state = running(3, &[1, 2, 3]);
+    let mut apply = |command| state.apply(command).unwrap();
+    apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+    for partition in 0..2 {
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+        apply(Command::SettlePartition { partition, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+    }
+    for name in 1..=3 {
+        apply(register(name, 2));
+    }
+    let saved = |partition, generation, index| {
+        let position = Position { generation, applied: (1, 1, index), ..Position::default() };
+        (PartitionId(partition), position)
+    };
+    let mut leader = leader(state, []);
+    let put = |leader: &Arc<Leader>, no, items| leader.saved.lock().insert(NodeNo(no), items);
+    put(&leader, 1, Some(vec![saved(0, 1, 70), saved(1, 1, 90)]));
+    put(&leader, 2, None);
+    put(&leader, 3, Some(vec![saved(0, 1, 80), saved(1, 1, 80)]));
+    Arc::get_mut(&mut leader).unwrap().unreachable.insert(NodeNo(3));
+    for _ in 0..2 {
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+        let has_begun = leader.state().partitions.iter().any(|record| record.generation > 1);
+        assert!(!has_begun, "first node 3 is away, then node 2 does not know yet");
+        Arc::get_mut(&mut leader).unwrap().unreachable.clear();
+    }
+    // State stored during this generation cannot be its initial state.
+    put(&leader, 2, Some(vec![saved(0, 2, 1)]));
+    for _ in 0..2 {
+        begin_partitions(&leader, &leader.state()).await.unwrap();
+    }
+    let begun = leader.state();
+    assert_eq!(begun.partitions[0].voters, [replica(3, 2)]);
+    assert_eq!(begun.partitions[1].voters, [replica(1, 2)]);
+}
+
+/// A node with all items was killed while others got replicas of them. It is back, and has them on its disk.
+#[tokio::test]
+async fn replicas_that_were_still_being_filled_do_not_win_over_a_disk() {
+    for (disk, filled, from_disk) in [(70, 0, true), (70, 69, true), (70, 70, false), (70, 71, false)] {
+        let mut state = running(3, &[1, 2, 3]);
+        let mut apply = |command| state.apply(command).unwrap();
+        apply(Command::RaiseLevel { to: FeatureLevel::NEWEST });
+        let voters = vec![replica(1, 1)];
+        apply(Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters });
+        let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+        apply(Command::PlanVoters { partition: 0, generation: 1, expected: FIRST_MEMBERSHIP, voters });
+        apply(register(1, 2));
+        let standing =
+            ReplicaStatus { last: (u64::from(filled > 0), u64::from(filled > 0), filled), ..ReplicaStatus::default() };
+        let leader = leader(state, [(NodeNo(2), standing), (NodeNo(3), ReplicaStatus::default())]);
+        let position = Position { generation: 1, applied: (1, 1, disk), is_logged: true, ..Position::default() };
+        leader.saved.lock().insert(NodeNo(1), Some(vec![(PartitionId(0), position)]));
+        for _ in 0..2 {
+            begin_partitions(&leader, &leader.state()).await.unwrap();
+        }
+        let record = leader.state().partitions[0].clone();
+        let expected = if from_disk { replica(1, 2) } else { replica(2, 1) };
+        assert_eq!((record.generation, record.voters), (2, vec![expected]), "{disk}, {filled}");
+    }
+}

@@ -1,0 +1,96 @@
+//! Leader announcements: each node tells its peers which partitions it leads. This is soft state, which the metadata
+//! group does not record.
+
+use super::manager::{Broadcast, MAINTENANCE_PERIOD, ReplicaManager};
+use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_replication::partition::{Partition, Role};
+use larder_replication::raft::codec::Reader;
+use openraft::{AsyncRuntime, Instant};
+use std::sync::{Arc, atomic};
+
+/// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
+/// has this number, and nodes at the first feature level stop parsing at it.
+const ALL_KEYS: u16 = u16::MAX;
+
+impl<RT: AsyncRuntime> ReplicaManager<RT> {
+    /// Announces the partitions that this node leads to all peers, and updates the local routes. Until a peer learns of
+    /// a new leader, its forwarded requests carry a stale term and are refused. Changes are therefore announced
+    /// immediately, and repeated periodically for peers that missed a message.
+    pub(super) async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
+        let mut last = Bytes::new();
+        let mut told = RT::Instant::now();
+        loop {
+            let beat = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
+            let _ = RT::timeout(beat, self.host.roles_changed.notified()).await;
+            let leader_announcement = self.leader_announcement();
+            if leader_announcement != last || told.elapsed() > MAINTENANCE_PERIOD * 5 {
+                if !leader_announcement.is_empty() {
+                    hint(&leader_announcement);
+                }
+                last = leader_announcement;
+                told = RT::Instant::now();
+            }
+        }
+    }
+
+    /// Encodes the partitions that this node leads as `generation: u32, partition: u16, term: u32` each. If keys have
+    /// ever been merged, an entry for [`ALL_KEYS`] follows. Also updates the local routes.
+    fn leader_announcement(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        for (index, slot) in self.slots.iter().enumerate() {
+            let id = PartitionId(index as u16);
+            let role = self.partition(id).role();
+            let group = slot.group.read().clone();
+            let term = group.as_ref().map_or(0, |group| group.term() as u32);
+            let generation = slot.generation.load(atomic::Ordering::Acquire) as u32;
+            // A replica of the previous generation lives until the next one starts. Its term would outrank the new
+            // leader's.
+            if group.is_some_and(|group| group.generation() < generation) {
+                continue;
+            }
+            match role {
+                Role::Solo | Role::Leader => {
+                    self.routes.observe_leader(id, term, Some(self.me.node));
+                    out.put_u32_le(generation);
+                    out.put_u16_le(id.0);
+                    out.put_u32_le(term);
+                }
+                // An empty replica that waits to be added must not erase the route to the partition's solo leader.
+                Role::Follower(None) if term == 0 => {}
+                Role::Follower(leader) => {
+                    self.routes.observe_leader(id, term, leader);
+                }
+                Role::Absent => {}
+            }
+        }
+        // Only the leader announces the partition map epoch. Followers may have moved keys slightly earlier, and
+        // clients must not be routed there too soon.
+        let leads = |first: &&Arc<Partition>| matches!(first.role(), Role::Solo | Role::Leader);
+        let layout =
+            self.routes.partitions().first().filter(leads).map_or(PartitionMapEpoch::default(), |first| first.layout());
+        if !layout.is_first() {
+            self.routes.observe_layout(layout, (self.host.env.boot_ns)());
+            out.put_u32_le(0);
+            out.put_u16_le(ALL_KEYS);
+            out.put_u32_le(layout.0);
+        }
+        out.freeze()
+    }
+
+    /// Applies another node's leader announcement to the local routes.
+    pub fn on_message(&self, from: NodeNo, body: Bytes) {
+        let mut reader = Reader(body);
+        while let (Ok(generation), Ok(partition), Ok(term)) = (reader.u32(), reader.u16(), reader.u32()) {
+            if partition == ALL_KEYS {
+                self.routes.observe_layout(PartitionMapEpoch(term), (self.host.env.boot_ns)());
+                return;
+            }
+            let Some(slot) = self.slots.get(usize::from(partition)) else { return };
+            if u64::from(generation) >= slot.generation.load(atomic::Ordering::Acquire) {
+                self.routes.observe_leader(PartitionId(partition), term, Some(from));
+            }
+        }
+    }
+}

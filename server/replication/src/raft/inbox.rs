@@ -1,0 +1,90 @@
+//! The inbox of a Raft group: the queue between connections and the proposer.
+
+use super::handover::Handover;
+use super::in_flight::InFlightWindow;
+use crate::partition::proposals::Proposals;
+use crate::partition::sub_batch::ReplySlots;
+use crate::partition::{Refusal, SubBatch, SubBatchOutcome};
+use crossbeam::queue::SegQueue;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use tokio::sync::Notify;
+
+/// Where sub-batches wait for their entry. Any thread may push.
+#[derive(Default)]
+pub struct Inbox {
+    sub_batches: SegQueue<SubBatch>,
+    /// Sub-batches that free memory, which others may be waiting for.
+    first: SegQueue<SubBatch>,
+    pub(super) wake: Notify,
+    pub(super) flights: InFlightWindow,
+    /// The reply slots of entries that are not answered yet, for [`Inbox::give_up`].
+    proposed: Mutex<Vec<Weak<ReplySlots>>>,
+    pub(super) closed: AtomicBool,
+    pub(super) handover: Handover,
+}
+
+impl Proposals for Inbox {
+    fn push(&self, sub_batch: SubBatch) {
+        self.sub_batches.push(sub_batch);
+        self.pushed();
+    }
+
+    fn push_first(&self, sub_batch: SubBatch) {
+        self.first.push(sub_batch);
+        self.pushed();
+    }
+
+    fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.refuse_all();
+        self.wake.notify_one();
+    }
+}
+
+impl Inbox {
+    /// Takes the next sub-batch that goes ahead of the others.
+    pub(super) fn next_first(&self) -> Option<SubBatch> {
+        self.first.pop()
+    }
+
+    /// Takes the next of the other sub-batches.
+    pub(super) fn next(&self) -> Option<SubBatch> {
+        self.sub_batches.pop()
+    }
+
+    fn pushed(&self) {
+        self.wake.notify_one();
+        if self.closed.load(Ordering::Acquire) {
+            self.refuse_all();
+        }
+    }
+
+    /// Finishes an entry that was sent at `begun_ns`, whatever its outcome.
+    pub(super) fn finish_entry(&self, begun_ns: u64, now_ns: u64) {
+        self.flights.end(begun_ns, now_ns);
+        self.wake.notify_one();
+    }
+
+    pub(super) fn note(&self, waiting: &Arc<ReplySlots>) {
+        let mut proposed = self.proposed.lock();
+        proposed.retain(|waiting| waiting.strong_count() > 0);
+        proposed.push(Arc::downgrade(waiting));
+    }
+
+    /// Fails all pending writes, after a long time without a quorum. openraft keeps appended entries for as long as it
+    /// leads, so their outcome is reported as unknown now. Sub-batches that were not appended are refused.
+    pub fn give_up(&self) {
+        for waiting in self.proposed.lock().iter().filter_map(Weak::upgrade) {
+            waiting.answer_all(|| SubBatchOutcome::Uncertain);
+        }
+        self.refuse_all();
+    }
+
+    pub(super) fn refuse_all(&self) {
+        while let Some(sub_batch) = self.first.pop().or_else(|| self.sub_batches.pop()) {
+            let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NotLeader(None)));
+        }
+    }
+}
