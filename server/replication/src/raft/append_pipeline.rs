@@ -1,5 +1,5 @@
 //! Pipelines a leader's AppendEntries requests to one follower. On a high-latency link, several are in flight
-//! (`raft::flights`).
+//! (`raft::in_flight`).
 //!
 //! Requests arrive in order, but the follower's tasks may handle a later one first, and reject it because the preceding
 //! entries are missing. openraft must not see that conflict: it would conclude that the follower has lost its log. So
@@ -47,7 +47,7 @@ struct Pipeline<'s, RT: AsyncRuntime, W> {
     requests: Fuse<BoxStream<'static, AppendEntriesRequest<GroupTypes<RT>>>>,
     way: &'s W,
     timeout: Duration,
-    flights: &'s InFlightWindow,
+    window: &'s InFlightWindow,
     sent: VecDeque<PendingRequest>,
     answers: FuturesOrdered<BoxFuture<'s, Answer<RT>>>,
     /// The last log id of the latest request that the follower accepted.
@@ -60,13 +60,13 @@ pub(super) fn send_all<'s, RT: AsyncRuntime, W: Transport<RT>>(
     requests: BoxStream<'static, AppendEntriesRequest<GroupTypes<RT>>>,
     way: &'s W,
     timeout: Duration,
-    flights: &'s InFlightWindow,
+    window: &'s InFlightWindow,
 ) -> BoxStream<'s, Outcome<RT>> {
     let mut pipeline = Pipeline {
         requests: requests.fuse(),
         way,
         timeout,
-        flights,
+        window,
         sent: VecDeque::new(),
         answers: FuturesOrdered::new(),
         taken: None,
@@ -97,7 +97,7 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     }
 
     fn has_room(&self) -> bool {
-        self.flights.has_room() && self.unanswered_bytes() < UNANSWERED_BYTES_MAX
+        self.window.has_room() && self.unanswered_bytes() < UNANSWERED_BYTES_MAX
     }
 
     fn unanswered_bytes(&self) -> usize {
@@ -111,7 +111,7 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
         let sent = PendingRequest { body: self.way.encode(request), prev, last, begun_ns, again: false };
         self.answers.push_back(self.way.send(sent.body.clone(), self.unanswered_bytes(), self.timeout));
         self.sent.push_back(sent);
-        self.flights.begin();
+        self.window.begin();
     }
 
     /// Handles the response to the oldest request in flight. `None` if that request is sent again.
@@ -134,7 +134,7 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
             return None;
         }
         let PendingRequest { prev, last, begun_ns, .. } = self.sent.pop_front()?;
-        self.flights.end(begun_ns, self.way.boot_ns());
+        self.window.end(begun_ns, self.way.boot_ns());
         let outcome = answer.map(|answer| answer.into_stream_result(prev, last));
         match &outcome {
             Ok(Ok(taken)) if *taken == last => self.taken = last,
@@ -147,13 +147,13 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     fn stop(&mut self) {
         self.ended = true;
         self.answers = FuturesOrdered::new();
-        self.sent.drain(..).for_each(|_| self.flights.cancel());
+        self.sent.drain(..).for_each(|_| self.window.cancel());
     }
 }
 
 impl<RT: AsyncRuntime, W> Drop for Pipeline<'_, RT, W> {
     fn drop(&mut self) {
-        self.sent.drain(..).for_each(|_| self.flights.cancel());
+        self.sent.drain(..).for_each(|_| self.window.cancel());
     }
 }
 
@@ -245,10 +245,10 @@ mod tests {
 
     /// A link with a round trip of ten milliseconds.
     fn long_way() -> InFlightWindow {
-        let flights = InFlightWindow::default();
-        flights.begin();
-        flights.end(0, 10 * MS);
-        flights
+        let window = InFlightWindow::default();
+        window.begin();
+        window.end(0, 10 * MS);
+        window
     }
 
     proptest! {
@@ -258,11 +258,11 @@ mod tests {
             lengths in prop::collection::vec(0u64..3, 1..12),
             order in prop::collection::vec(0u64..4, 0..16),
         ) {
-            let (follower, flights) = (Follower::new(order), long_way());
+            let (follower, window) = (Follower::new(order), long_way());
             let mut last = 1;
             *follower.log.lock() = 1;
             let requests: Vec<_> = lengths.iter().map(|length| { last += length; request(last - length, last) }).collect();
-            let mut outcomes = send_all(stream::iter(requests).boxed(), &follower, Duration::ZERO, &flights);
+            let mut outcomes = send_all(stream::iter(requests).boxed(), &follower, Duration::ZERO, &window);
             let mut taken = Vec::new();
             for _ in 0..1000 {
                 match outcomes.next().now_or_never() {
@@ -272,7 +272,7 @@ mod tests {
                 }
             }
             drop(outcomes);
-            prop_assert!(flights.none());
+            prop_assert!(window.is_empty());
             let lost = taken.iter().position(Result::is_err);
             prop_assert!(taken.iter().flatten().all(Result::is_ok), "{taken:?}");
             // The pipeline gives up only after repeated reordering.
@@ -282,9 +282,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_follower_that_lacks_the_first_entry_is_in_conflict() {
-        let (follower, flights) = (Follower::new(Vec::new()), long_way());
+        let (follower, window) = (Follower::new(Vec::new()), long_way());
         let requests = stream::iter([request(5, 6), request(6, 7)]).boxed();
-        let mut outcomes = send_all(requests, &follower, Duration::ZERO, &flights);
+        let mut outcomes = send_all(requests, &follower, Duration::ZERO, &window);
         assert!(outcomes.next().now_or_never().is_none());
         assert_eq!(*follower.sent.lock(), 2, "both are under way at once");
         follower.hear();
@@ -294,10 +294,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_fast_link_has_one_request_in_flight() {
-        let (follower, flights) = (Follower::new(Vec::new()), InFlightWindow::default());
+        let (follower, window) = (Follower::new(Vec::new()), InFlightWindow::default());
         *follower.log.lock() = 9;
         let requests = stream::iter([request(5, 6), request(6, 7)]).boxed();
-        let mut outcomes = send_all(requests, &follower, Duration::ZERO, &flights);
+        let mut outcomes = send_all(requests, &follower, Duration::ZERO, &window);
         assert!(outcomes.next().now_or_never().is_none());
         assert_eq!(*follower.sent.lock(), 1);
     }

@@ -2,6 +2,7 @@
 
 use super::inbox::Inbox;
 use crate::partition::{Fences, Refusal, SubBatch, SubBatchOutcome, merge};
+use crate::persistence_hooks::write_gate;
 use std::collections::VecDeque;
 
 /// An entry gets no more sub-batches once it has this many commands. It may have more, since a sub-batch is never
@@ -53,8 +54,8 @@ impl Queue {
     /// Takes the sub-batches of the next entry. Sub-batches that free memory go before the others, but take turns with
     /// them if both can be proposed.
     pub(super) fn next(&mut self, inbox: &Inbox) -> Option<EntryBuilder> {
-        if let Some(draft) = self.deferred.take() {
-            return Some(draft);
+        if let Some(builder) = self.deferred.take() {
+            return Some(builder);
         }
         let others = if std::mem::take(&mut self.freed) { self.next_of_others(inbox) } else { None };
         others
@@ -76,40 +77,40 @@ impl Queue {
         if self.short_waits {
             return None;
         }
-        let mut draft = EntryBuilder::default();
-        while draft.commands < ENTRY_COMMANDS_MAX && draft.bytes < self.entry_bytes_max {
+        let mut builder = EntryBuilder::default();
+        while builder.commands < ENTRY_COMMANDS_MAX && builder.bytes < self.entry_bytes_max {
             let Some(sub_batch) = self.waiting.pop_front().or_else(|| inbox.next()) else { break };
             if sub_batch.watch.is_some() {
-                if draft.sub_batches.is_empty() {
+                if builder.sub_batches.is_empty() {
                     return Some(EntryBuilder::of(sub_batch));
                 }
                 self.waiting.push_front(sub_batch);
                 break;
             }
             if !self.is_long(&sub_batch) {
-                draft.add(sub_batch);
-            } else if draft.sub_batches.is_empty() && self.long.is_empty() {
+                builder.add(sub_batch);
+            } else if builder.sub_batches.is_empty() && self.long.is_empty() {
                 return Some(EntryBuilder { is_long: true, ..EntryBuilder::of(sub_batch) });
             } else {
                 self.long.push_back(sub_batch);
             }
         }
-        (!draft.sub_batches.is_empty()).then_some(draft)
+        (!builder.sub_batches.is_empty()).then_some(builder)
     }
 
     /// Keeps an entry that must be the only one in flight. Nothing overtakes it, or it could starve.
-    pub(super) fn defer(&mut self, draft: EntryBuilder) {
-        self.deferred = Some(draft);
+    pub(super) fn defer(&mut self, builder: EntryBuilder) {
+        self.deferred = Some(builder);
     }
 
     /// Puts back an entry that must wait for memory. In this round only the other size class of sub-batches proceeds.
-    pub(super) fn put_back(&mut self, draft: EntryBuilder) {
-        if draft.is_long {
+    pub(super) fn put_back(&mut self, builder: EntryBuilder) {
+        if builder.is_long {
             self.long_waits = true;
-            draft.sub_batches.into_iter().for_each(|sub_batch| self.long.push_front(sub_batch));
+            builder.sub_batches.into_iter().for_each(|sub_batch| self.long.push_front(sub_batch));
         } else {
             self.short_waits = true;
-            draft.sub_batches.into_iter().rev().for_each(|sub_batch| self.waiting.push_front(sub_batch));
+            builder.sub_batches.into_iter().rev().for_each(|sub_batch| self.waiting.push_front(sub_batch));
         }
     }
 
@@ -126,16 +127,16 @@ impl Queue {
     }
 
     /// Removes the sub-batches that `must_wait` from the entry, for this round. Returns whether there were any.
-    pub(super) fn hold_back(&mut self, draft: &mut EntryBuilder, must_wait: impl Fn(&SubBatch) -> bool) -> bool {
+    pub(super) fn hold_back(&mut self, builder: &mut EntryBuilder, must_wait: impl Fn(&SubBatch) -> bool) -> bool {
         let before = self.held_back.len();
-        if draft.sub_batches.iter().any(&must_wait) {
-            let EntryBuilder { sub_batches, is_long, .. } = std::mem::take(draft);
-            draft.is_long = is_long;
+        if builder.sub_batches.iter().any(&must_wait) {
+            let EntryBuilder { sub_batches, is_long, .. } = std::mem::take(builder);
+            builder.is_long = is_long;
             for sub_batch in sub_batches {
                 if sub_batch.grows && must_wait(&sub_batch) {
                     self.held_back.push(sub_batch);
                 } else {
-                    draft.add(sub_batch);
+                    builder.add(sub_batch);
                 }
             }
         }
@@ -143,8 +144,8 @@ impl Queue {
     }
 
     /// Refuses the entry's sub-batches that may allocate, and puts the others back.
-    pub(super) fn refuse_growth(&mut self, draft: EntryBuilder) {
-        let (grow, rest): (Vec<_>, Vec<_>) = draft.sub_batches.into_iter().partition(|sub_batch| sub_batch.grows);
+    pub(super) fn refuse_growth(&mut self, builder: EntryBuilder) {
+        let (grow, rest): (Vec<_>, Vec<_>) = builder.sub_batches.into_iter().partition(|sub_batch| sub_batch.grows);
         for sub_batch in grow {
             let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::OutOfMemory));
         }
@@ -162,9 +163,9 @@ impl Queue {
 
 impl EntryBuilder {
     fn of(sub_batch: SubBatch) -> Self {
-        let mut draft = Self::default();
-        draft.add(sub_batch);
-        draft
+        let mut builder = Self::default();
+        builder.add(sub_batch);
+        builder
     }
 
     fn add(&mut self, sub_batch: SubBatch) {
@@ -176,6 +177,10 @@ impl EntryBuilder {
     /// Whether it must be the only entry in flight: it has scripts, or a transaction under WATCH.
     pub(super) fn goes_alone(&self) -> bool {
         self.sub_batches.iter().any(|sub_batch| sub_batch.scripts || sub_batch.watch.is_some())
+    }
+
+    pub(super) fn has_scripts(&self) -> bool {
+        self.sub_batches.iter().any(|sub_batch| sub_batch.scripts)
     }
 
     /// Whether it orders a merge or a split.
@@ -192,7 +197,12 @@ impl EntryBuilder {
         );
     }
 
-    pub(super) fn refuse_unless(&mut self, may_enter: impl Fn(&SubBatch) -> bool, refusal: Refusal) {
+    /// Refuses the sub-batches that may change anything.
+    pub(super) fn refuse_writes(&mut self, refusal: Refusal) {
+        self.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.block), refusal);
+    }
+
+    fn refuse_unless(&mut self, may_enter: impl Fn(&SubBatch) -> bool, refusal: Refusal) {
         if self.sub_batches.iter().all(&may_enter) {
             return;
         }
@@ -256,8 +266,8 @@ mod tests {
     }
 
     fn next(queue: &mut Queue, inbox: &Inbox) -> Option<Vec<usize>> {
-        let draft = queue.next(inbox)?;
-        Some(draft.sub_batches.iter().map(|sub_batch| sub_batch.block.len()).collect())
+        let builder = queue.next(inbox)?;
+        Some(builder.sub_batches.iter().map(|sub_batch| sub_batch.block.len()).collect())
     }
 
     #[test]
@@ -269,10 +279,10 @@ mod tests {
         assert_eq!(next(&mut queue, &inbox), Some(vec![10, 11]));
         assert_eq!(next(&mut queue, &inbox), Some(vec![2]));
         inbox.push(sub_batch(12));
-        let draft = queue.next(&inbox).unwrap();
-        assert_eq!(draft.bytes, 12);
+        let builder = queue.next(&inbox).unwrap();
+        assert_eq!(builder.bytes, 12);
         // While it waits for memory, sub-batches that free some need not take turns.
-        queue.put_back(draft);
+        queue.put_back(builder);
         assert_eq!(next(&mut queue, &inbox), Some(vec![3]));
         assert_eq!(next(&mut queue, &inbox), None);
         queue.begin_round();
@@ -286,9 +296,9 @@ mod tests {
         let (mut queue, inbox) = (queue(), Inbox::default());
         [1, LONG, 2, LONG + 1, 3].into_iter().for_each(|bytes| inbox.push(sub_batch(bytes)));
         assert_eq!(next(&mut queue, &inbox), Some(vec![1, 2, 3]), "long ones go alone");
-        let draft = queue.next(&inbox).unwrap();
-        assert_eq!(draft.bytes, LONG);
-        queue.put_back(draft);
+        let builder = queue.next(&inbox).unwrap();
+        assert_eq!(builder.bytes, LONG);
+        queue.put_back(builder);
         assert_eq!(next(&mut queue, &inbox), None);
         [4, 5].into_iter().for_each(|bytes| inbox.push(sub_batch(bytes)));
         assert_eq!(next(&mut queue, &inbox), Some(vec![4, 5]));

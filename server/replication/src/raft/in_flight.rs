@@ -17,7 +17,7 @@ const WINDOW_NS: u64 = 2_000_000_000;
 /// The entries of a group that are in flight.
 #[derive(Debug)]
 pub(super) struct InFlightWindow {
-    under_way: AtomicU32,
+    in_flight: AtomicU32,
     entries_max: AtomicU32,
     fastest: Mutex<Fastest>,
 }
@@ -33,29 +33,29 @@ struct Fastest {
 impl Default for InFlightWindow {
     fn default() -> Self {
         let fastest = Fastest { window_begun_ns: 0, in_this_window_ns: u64::MAX, in_last_window_ns: u64::MAX };
-        Self { under_way: AtomicU32::new(0), entries_max: AtomicU32::new(1), fastest: Mutex::new(fastest) }
+        Self { in_flight: AtomicU32::new(0), entries_max: AtomicU32::new(1), fastest: Mutex::new(fastest) }
     }
 }
 
 impl InFlightWindow {
     /// Whether no entry is in flight.
-    pub fn none(&self) -> bool {
-        self.under_way.load(Ordering::Acquire) == 0
+    pub fn is_empty(&self) -> bool {
+        self.in_flight.load(Ordering::Acquire) == 0
     }
 
     /// Whether the window allows another entry.
     pub fn has_room(&self) -> bool {
-        self.under_way.load(Ordering::Acquire) < self.entries_max.load(Ordering::Relaxed)
+        self.in_flight.load(Ordering::Acquire) < self.entries_max.load(Ordering::Relaxed)
     }
 
     /// Counts an entry as in flight.
     pub fn begin(&self) {
-        self.under_way.fetch_add(1, Ordering::AcqRel);
+        self.in_flight.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Undoes `begin` for an entry that was not sent.
     pub fn cancel(&self) {
-        self.under_way.fetch_sub(1, Ordering::AcqRel);
+        self.in_flight.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Finishes an entry that was sent at `begun_ns`, whatever its outcome, and resizes the window.
@@ -63,7 +63,7 @@ impl InFlightWindow {
         let fastest_ns = self.fastest.lock().note(now_ns.saturating_sub(begun_ns), now_ns);
         let entries = (fastest_ns / LATENCY_PER_ENTRY_NS).clamp(1, ENTRIES_MAX.into()) as u32;
         self.entries_max.store(entries, Ordering::Relaxed);
-        self.under_way.fetch_sub(1, Ordering::AcqRel);
+        self.in_flight.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -85,38 +85,38 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// The window size after an entry with this latency.
-    fn after(flights: &InFlightWindow, now_ns: &mut u64, took_ns: u64) -> u32 {
+    fn after(window: &InFlightWindow, now_ns: &mut u64, took_ns: u64) -> u32 {
         let begun_ns = *now_ns;
         *now_ns += took_ns;
-        flights.begin();
-        flights.end(begun_ns, *now_ns);
+        window.begin();
+        window.end(begun_ns, *now_ns);
         let mut entries = 0;
-        while flights.has_room() {
-            flights.begin();
+        while window.has_room() {
+            window.begin();
             entries += 1;
         }
-        (0..entries).for_each(|_| flights.end(*now_ns, *now_ns + took_ns));
+        (0..entries).for_each(|_| window.end(*now_ns, *now_ns + took_ns));
         entries
     }
 
     #[test]
     fn high_latency_widens_the_window() {
-        let (flights, mut now_ns) = (InFlightWindow::default(), 10_000 * MS);
-        assert!(flights.none() && flights.has_room());
-        let mut settled = |took_ns| (0..5000 * MS / took_ns + 3).map(|_| after(&flights, &mut now_ns, took_ns)).last();
+        let (window, mut now_ns) = (InFlightWindow::default(), 10_000 * MS);
+        assert!(window.is_empty() && window.has_room());
+        let mut settled = |took_ns| (0..5000 * MS / took_ns + 3).map(|_| after(&window, &mut now_ns, took_ns)).last();
         assert_eq!(settled(MS / 10), Some(1));
         assert_eq!(settled(2 * MS), Some(4));
         assert_eq!(settled(100 * MS), Some(ENTRIES_MAX));
         assert_eq!(settled(MS / 10), Some(1));
-        assert!(flights.none());
+        assert!(window.is_empty());
     }
 
     #[test]
     fn a_busy_cpu_does_not_widen_the_window() {
-        let (flights, mut now_ns) = (InFlightWindow::default(), 10_000 * MS);
+        let (window, mut now_ns) = (InFlightWindow::default(), 10_000 * MS);
         for round in 0..2000 {
             let took_ns = if round % 100 == 0 { MS / 5 } else { 5 * MS };
-            assert_eq!(after(&flights, &mut now_ns, took_ns), 1, "round {round}");
+            assert_eq!(after(&window, &mut now_ns, took_ns), 1, "round {round}");
         }
     }
 }

@@ -17,11 +17,12 @@ pub struct Inbox {
     sub_batches: SegQueue<SubBatch>,
     /// Sub-batches that free memory, which others may be waiting for.
     first: SegQueue<SubBatch>,
+    /// Notified when a sub-batch arrives, an entry finishes, or the inbox is closed.
     pub(super) wake: Notify,
-    pub(super) flights: InFlightWindow,
+    pub(super) window: InFlightWindow,
     /// The reply slots of entries that are not answered yet, for [`Inbox::give_up`].
     proposed: Mutex<Vec<Weak<ReplySlots>>>,
-    pub(super) closed: AtomicBool,
+    closed: AtomicBool,
     pub(super) handover: Handover,
 }
 
@@ -54,20 +55,25 @@ impl Inbox {
         self.sub_batches.pop()
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
     fn pushed(&self) {
         self.wake.notify_one();
-        if self.closed.load(Ordering::Acquire) {
+        if self.is_closed() {
             self.refuse_all();
         }
     }
 
     /// Finishes an entry that was sent at `begun_ns`, whatever its outcome.
     pub(super) fn finish_entry(&self, begun_ns: u64, now_ns: u64) {
-        self.flights.end(begun_ns, now_ns);
+        self.window.end(begun_ns, now_ns);
         self.wake.notify_one();
     }
 
-    pub(super) fn note(&self, waiting: &Arc<ReplySlots>) {
+    /// Registers the reply slots of an entry, for [`Inbox::give_up`].
+    pub(super) fn note_proposed(&self, waiting: &Arc<ReplySlots>) {
         let mut proposed = self.proposed.lock();
         proposed.retain(|waiting| waiting.strong_count() > 0);
         proposed.push(Arc::downgrade(waiting));

@@ -191,7 +191,7 @@ impl<RT> Network<RT> {
             address,
             batched,
             transfer: 0,
-            flights: InFlightWindow::default(),
+            window: InFlightWindow::default(),
             runtime: PhantomData,
         }
     }
@@ -235,7 +235,7 @@ pub(super) struct ReplicaClient<RT> {
     /// Number of the last snapshot transfer.
     transfer: u64,
     /// The requests with entries that are in flight.
-    flights: InFlightWindow,
+    window: InFlightWindow,
     runtime: PhantomData<fn() -> RT>,
 }
 
@@ -455,7 +455,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         if self.batched {
             return stream_append_sequential(self, requests, option);
         }
-        let answers = send_all(requests, &*self, option.hard_ttl(), &self.flights);
+        let answers = send_all(requests, &*self, option.hard_ttl(), &self.window);
         Box::pin(async { Ok(answers) })
     }
 

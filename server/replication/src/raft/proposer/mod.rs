@@ -1,0 +1,187 @@
+//! The proposer: packs the waiting sub-batches of all connections into log entries (group commit). A sub-batch is one
+//! connection's commands for one partition in a batch.
+//!
+//! ```text
+//! connections --> inbox --> write gate --> admission --> speculative execution --> Raft --apply--> replies
+//! ```
+//! A log entry costs about the same however much it holds, so entries are made as full as the load allows: while one is
+//! in flight, sub-batches gather in the inbox. Only where an entry takes long to arrive are there several in flight
+//! (`raft::in_flight`).
+//!
+//! This file has the loop, and all that calls openraft. [`admission`] has the steps before that, which are not generic
+//! and so are compiled once. [`decisions`] has the rules that both follow, as pure functions.
+
+mod admission;
+mod decisions;
+
+use super::group::GroupHost;
+use super::inbox::Inbox;
+use super::machine::Machine;
+use super::types::{GroupTypes, SubBatchResponder};
+use crate::partition::Partition;
+use crate::partition::entry::{LeaderId, Mutations};
+use crate::partition::speculation::SpeculationOutcome;
+use crate::persistence_hooks::write_gate;
+use admission::{Admission, Proposal};
+use decisions::{Flow, FollowUp, Pause, SpeculativeProposal, next_tick};
+use larder_base::clock::{Tick, UnixMs, ticks_in};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{AsyncRuntime, Instant, Raft};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the proposer yields to other tasks before it makes an entry, so that connections with commands ready can
+/// add their sub-batches. On an idle core that takes no time; on a busy one it gathers more.
+const GATHERING_TURNS: usize = 3;
+/// Retry interval for entries that wait for memory, or for a speculative entry.
+const POLL_PERIOD: Duration = Duration::from_millis(2);
+
+/// Proposes what arrives in `inbox` for the group `raft`.
+pub(super) struct Proposer<RT: AsyncRuntime> {
+    pub raft: Raft<GroupTypes<RT>, Machine>,
+    pub partition: Arc<Partition>,
+    pub inbox: Arc<Inbox>,
+    pub host: Arc<GroupHost>,
+    pub seed: u64,
+}
+
+/// What a proposer remembers from one entry to the next.
+struct State<I> {
+    admission: Admission,
+    clock: EntryClock<I>,
+    /// The last speculatively executed entry, until it is committed or another leader is elected.
+    speculated: Option<SpeculativeProposal>,
+}
+
+/// The partition's clock as its leader advances it: the time of the last entry, and when that was made.
+struct EntryClock<I> {
+    last: Tick,
+    at: I,
+}
+
+impl<I: Instant> EntryClock<I> {
+    fn next(&mut self, applied: UnixMs, wall: Tick) -> Tick {
+        let now = I::now();
+        (self.last, self.at) = (next_tick(self.last, ticks_in(now - self.at), applied, wall), now);
+        self.last
+    }
+}
+
+/// Proposes until the inbox is closed. Each round fills the in-flight window as far as it can, and then pauses.
+pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
+    let Proposer { partition, inbox, host, seed, .. } = &proposer;
+    partition.set_proposer_thread();
+    let mut state = State {
+        admission: Admission::new(partition, inbox, host, *seed),
+        clock: EntryClock { last: 0, at: RT::Instant::now() },
+        speculated: None,
+    };
+    while !inbox.is_closed() {
+        state.admission.begin_round();
+        if inbox.window.has_room() {
+            for _ in 0..GATHERING_TURNS {
+                tokio::task::yield_now().await;
+            }
+        }
+        while inbox.window.has_room() && proposer.step(&mut state).await == Flow::Continue {}
+        match state.admission.end_round() {
+            Pause::UntilWoken => inbox.wake.notified().await,
+            Pause::Poll | Pause::EvictAndPoll => _ = RT::timeout(POLL_PERIOD, inbox.wake.notified()).await,
+        }
+    }
+    state.admission.refuse_all();
+}
+
+impl<RT: AsyncRuntime> Proposer<RT> {
+    /// Proposes at most one entry.
+    async fn step(&self, state: &mut State<RT::Instant>) -> Flow {
+        let leader = self.raft.server_metrics().borrow_watched().vote.leader_id;
+        state.speculated.take_if(|speculated| speculated.leader != leader);
+        if let Some(speculated) = &mut state.speculated {
+            match speculated.follow_up(!self.inbox.window.is_empty()) {
+                FollowUp::AwaitOutcome => return Flow::EndRound,
+                FollowUp::ProposeAgain => {
+                    self.propose_again(speculated).await;
+                    return Flow::Continue;
+                }
+                FollowUp::CheckCommit if self.is_committed(speculated).await => state.speculated = None,
+                FollowUp::CheckCommit => {
+                    state.admission.retry(Pause::Poll);
+                    return Flow::EndRound;
+                }
+            }
+        }
+        let Some(mut builder) = state.admission.next_entry(leader.term) else { return Flow::EndRound };
+        if leader.node_id == *self.raft.node_id()
+            && let Some(refusal) =
+                write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes).await
+        {
+            builder.refuse_writes(refusal);
+        }
+        match state.admission.admit(builder).await {
+            Ok(proposal) => {
+                self.propose(state, proposal, leader).await;
+                Flow::Continue
+            }
+            Err(flow) => flow,
+        }
+    }
+
+    /// Appends an admitted entry to the log, after its speculative execution if it needs one.
+    async fn propose(&self, state: &mut State<RT::Instant>, mut proposal: Proposal, leader: LeaderId) {
+        proposal.mutations.tick = state.clock.next(proposal.applied_clock, (self.host.env.tick)());
+        // Keeps the leadership here until the entry is in flight.
+        let handover_guard;
+        if proposal.is_speculative {
+            handover_guard = self.inbox.handover.prevent(leader.term).await;
+            let may_lead = handover_guard.is_some();
+            let commands = (proposal.speculative_commands(), proposal.is_memory_full);
+            let outcome = match may_lead && self.raft.is_leader() {
+                true => self.partition.execute_speculatively(leader, commands, self.host.env.boot_ns).await,
+                false => Ok(SpeculationOutcome::NotYet),
+            };
+            let leads = may_lead && self.raft.is_leader();
+            let Some(executed) = state.admission.end_speculation(proposal, outcome, leads) else { return };
+            proposal = executed;
+        }
+        let bytes = proposal.bytes();
+        let (mutations, responder, speculated) = state.admission.seal(proposal, leader);
+        state.speculated = speculated;
+        self.append(mutations, responder, leader).await;
+        let rest = self.host.pace.writers_rest(self.partition.id(), bytes);
+        if !rest.is_zero() {
+            RT::sleep(rest).await;
+        }
+    }
+
+    /// Proposes a speculative entry that did not enter the log. A leader that has lost its quorum for a while refuses
+    /// entries, and may still go on in the same term. Until this one is in the log, nothing else may be.
+    async fn propose_again(&self, speculated: &mut SpeculativeProposal) {
+        RT::sleep(POLL_PERIOD).await;
+        speculated.reset();
+        let (inbox, boot_ns) = (Arc::clone(&self.inbox), self.host.env.boot_ns);
+        let begun_ns = boot_ns();
+        inbox.window.begin();
+        let responder = SubBatchResponder::new(Vec::new(), Box::new(move || inbox.finish_entry(begun_ns, boot_ns())));
+        let responder = responder.of_speculated(speculated.leader.node_id, &speculated.refused);
+        self.append(Arc::clone(&speculated.mutations), responder, speculated.leader).await;
+    }
+
+    /// Whether a speculative entry that is no longer in flight was committed. If not, this counts towards its loss.
+    async fn is_committed(&self, speculated: &mut SpeculativeProposal) -> bool {
+        let (is_committed, applied) = {
+            let state = self.partition.locked().await;
+            (!state.has_uncommitted(), state.applied)
+        };
+        if !is_committed {
+            let last = self.raft.data_metrics().borrow_watched().last_log;
+            speculated.note_uncommitted(last == applied);
+        }
+        is_committed
+    }
+
+    async fn append(&self, mutations: Arc<Mutations>, responder: SubBatchResponder, leader: LeaderId) {
+        // An error means that the group has stopped; the dropped responder answers.
+        let _ = self.raft.write(mutations).with_leader(leader).responder(responder).await;
+    }
+}
