@@ -43,6 +43,13 @@ pub enum NodeState {
     Left,
 }
 
+impl NodeState {
+    /// Whether the node no longer belongs to the cluster: it was declared dead, or has left.
+    pub fn is_gone(self) -> bool {
+        matches!(self, Self::Down | Self::Left)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
     pub no: NodeNo,

@@ -1,6 +1,6 @@
 //! Readiness: whether a node is a full member, as `/readyz` reports it.
 
-use crate::metadata::MetadataState;
+use crate::metadata::{MetadataState, NodeRecord};
 use crate::node::ClusterNode;
 use crate::reconciler;
 use larder_base::clock;
@@ -41,13 +41,27 @@ impl ClusterNode {
             NodeState::Left => return Ok(()),
             NodeState::Up | NodeState::Draining => {}
         }
-        // A rolling restart proceeds when this node is ready, so it must not be ready before the cluster can tolerate
-        // the loss of the next one.
+        self.check_rolling_restart(&state, record)?;
+        if self.metadata.leader().is_none() {
+            return Err("the metadata group has no leader".into());
+        }
+        self.check_placement(&state, record, awaits_replicas)?;
+        self.check_replicas(&state)?;
+        self.is_new.store(false, Ordering::Relaxed);
+        if awaits_replicas {
+            self.was_ready.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// A rolling restart proceeds when this node is ready, so it must not be ready before the cluster can tolerate the
+    /// loss of the next one.
+    fn check_rolling_restart(&self, state: &MetadataState, record: &NodeRecord) -> Result<(), String> {
         if let Some((no, _)) = state.nodes.iter().find(|(no, node)| **no < self.no() && node.peer == record.peer) {
             return Err(format!("this node takes the place of node {}: that is not finished", self.member.label(*no)));
         }
         if self.is_new.load(Ordering::Relaxed)
-            && let Some(no) = self.stopped(&state)
+            && let Some(no) = self.stopped(state)
         {
             return Err(format!(
                 "node {} was stopped and is not back. Until it is, or was removed since it will not come, the cluster could not \
@@ -55,11 +69,13 @@ impl ClusterNode {
                 self.member.label(no)
             ));
         }
-        if self.metadata.leader().is_none() {
-            return Err("the metadata group has no leader".into());
-        }
+        Ok(())
+    }
+
+    /// Checks that this node is not waiting for replicas that it should hold.
+    fn check_placement(&self, state: &MetadataState, record: &NodeRecord, awaits_replicas: bool) -> Result<(), String> {
         // A node that has just come up is in no target yet, which does not mean that it has nothing to hold.
-        let placed = reconciler::wanted_targets(&state)
+        let placed = reconciler::wanted_targets(state)
             .is_some_and(|wanted| state.partitions.iter().map(|record| &record.target).eq(&wanted));
         if !placed && awaits_replicas {
             return Err("placement is changing".into());
@@ -76,6 +92,11 @@ impl ClusterNode {
                 None => "replicas are still being transferred".into(),
             });
         }
+        Ok(())
+    }
+
+    /// Checks that the partitions of this node take writes, and that its voters have caught up.
+    fn check_replicas(&self, state: &MetadataState) -> Result<(), String> {
         let topology = self.member.routes.topology();
         let mut mine = topology.owners.iter().enumerate().filter(|(_, owners)| owners.replicas.contains(&self.no()));
         if let Some((index, _)) = mine.find(|(_, owners)| !topology.is_served(owners)) {
@@ -96,10 +117,6 @@ impl ClusterNode {
             if !ready {
                 return Err(format!("the replica of partition {id} is not a caught-up voter"));
             }
-        }
-        self.is_new.store(false, Ordering::Relaxed);
-        if awaits_replicas {
-            self.was_ready.store(true, Ordering::Relaxed);
         }
         Ok(())
     }

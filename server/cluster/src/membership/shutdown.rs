@@ -13,6 +13,16 @@ use std::time::{Duration, Instant};
 /// Minimum time allowed for each step of a shutdown, even past the grace period.
 const ASK_MIN: Duration = Duration::from_secs(1);
 
+/// How the wait for the stop permit has ended.
+enum PermitWait {
+    /// This node is the only member, or is no member any more.
+    Unneeded,
+    /// The permit was granted, or the grace period is over.
+    Over,
+    /// All other nodes are shutting down, too.
+    ClusterStops,
+}
+
 impl ClusterNode {
     /// Acquires the stop permit, then transfers leaderships, within `grace` in total. Logs what it waits for. `saves`
     /// is set if this node writes a checkpoint before it exits. Returns whether all other nodes are shutting down, too.
@@ -23,16 +33,26 @@ impl ClusterNode {
         // If the caller drops this future while it waits for permission, it may call again later.
         let mut waiting = StoppingGuard(Some(&self.stopping));
         let deadline = Instant::now() + grace;
-        let mut told = String::new();
+        match self.await_stop_permit(deadline, saves).await {
+            PermitWait::Unneeded => false,
+            PermitWait::Over => {
+                waiting.0 = None;
+                self.hand_over_leaderships(deadline, saves).await
+            }
+            PermitWait::ClusterStops => {
+                waiting.0 = None;
+                true
+            }
+        }
+    }
+
+    async fn await_stop_permit(&self, deadline: Instant, saves: bool) -> PermitWait {
+        let mut logged = String::new();
         loop {
             let state = self.metadata.state();
-            let alone = !state
-                .nodes
-                .values()
-                .any(|node| node.no != self.no() && !matches!(node.state, NodeState::Down | NodeState::Left));
             let left = state.nodes.get(&self.no()).is_none_or(|node| node.state == NodeState::Left);
-            if alone || left || self.addresses.removal_reason().is_some() {
-                return false;
+            if state.is_alone(self.no()) || left || self.addresses.removal_reason().is_some() {
+                return PermitWait::Unneeded;
             }
             // A restarted node may be connected before the metadata group has recorded that its replicas are lost.
             let is_here = |node: &NodeRecord| {
@@ -57,25 +77,28 @@ impl ClusterNode {
                 () = self.until_cluster_stops(saves) => None,
             };
             match asked {
-                Some(Ok(_)) => break,
-                Some(Err(reason)) if reason != told => {
+                Some(Ok(_)) => return PermitWait::Over,
+                Some(Err(reason)) if reason != logged => {
                     tracing::warn!(reason, "waiting for the stop permit");
-                    told = reason;
+                    logged = reason;
                 }
                 Some(Err(_)) | None => {}
             }
             if self.is_cluster_stopping(saves).await {
                 tracing::info!("the whole cluster is being stopped: not waiting for the stop permit");
-                waiting.0 = None;
-                return true;
+                return PermitWait::ClusterStops;
             }
             if Instant::now() >= deadline {
                 tracing::warn!("stopping without permission: the grace period is over");
-                break;
+                return PermitWait::Over;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        waiting.0 = None;
+    }
+
+    /// Transfers the leaderships of partitions, and then that of the metadata group. Returns true, and gives up, if all
+    /// other nodes are shutting down, too.
+    async fn hand_over_leaderships(&self, deadline: Instant, saves: bool) -> bool {
         tracing::info!("handing leaderships over");
         let handing = async {
             while !self.member.replicas.hand_over().await {

@@ -21,16 +21,7 @@ impl MetadataState {
         {
             return Ok(Applied::Registered { no: node.no });
         }
-        if FeatureLevel::of_version(&new.version) < self.level {
-            return Err(Refused::ProgramTooOld { version: new.version, level: self.level });
-        }
-        let last = known.map(|node| self.last_number(node));
-        let highest = last.into_iter().chain(self.departed.get(&new.name).copied()).max();
-        if let Some(highest) = highest
-            && new.incarnation <= highest
-        {
-            return Err(Refused::StaleIncarnation { found: new.incarnation.0, known: highest.0 });
-        }
+        self.check_version_and_incarnation(&new, known)?;
         // A node that was declared dead or has left comes back under a new number, since other decisions may rely on
         // the death of the old one.
         let member = known.filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
@@ -80,6 +71,21 @@ impl MetadataState {
         self.nodes.insert(no, record);
         self.epoch += 1;
         Ok(Applied::Registered { no })
+    }
+
+    /// Refuses a start whose program is too old, or whose incarnation is not above all that its node has used.
+    fn check_version_and_incarnation(&self, new: &Registration, known: Option<&NodeRecord>) -> Result<(), Refused> {
+        if FeatureLevel::of_version(&new.version) < self.level {
+            return Err(Refused::ProgramTooOld { version: new.version.clone(), level: self.level });
+        }
+        let last = known.map(|node| self.last_number(node));
+        let highest = last.into_iter().chain(self.departed.get(&new.name).copied()).max();
+        if let Some(highest) = highest
+            && new.incarnation <= highest
+        {
+            return Err(Refused::StaleIncarnation { found: new.incarnation.0, known: highest.0 });
+        }
+        Ok(())
     }
 
     pub(super) fn set_node_state(&mut self, no: NodeNo, to: NodeState) -> MetadataResponse {

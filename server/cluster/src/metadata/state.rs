@@ -183,6 +183,11 @@ impl MetadataState {
         self.nodes.values().rev().find(|node| node.name == name)
     }
 
+    /// Whether no node other than `no` belongs to the cluster.
+    pub fn is_alone(&self, no: NodeNo) -> bool {
+        self.nodes.values().all(|node| node.no == no || node.state.is_gone())
+    }
+
     /// Whether every member that has not left and is not dead supports `level`.
     pub fn all_know(&self, level: FeatureLevel) -> bool {
         self.too_old_for(level).is_none()

@@ -26,20 +26,20 @@ use std::time::Duration;
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts a new generation of a partition if it can never commit again and all its live replicas answer. Returns true
-/// for the normal restart of a single-node cluster. `homes` describes the nodes' disks.
+/// for the normal restart of a single-node cluster. `disks` describes the nodes' disks.
 pub(super) async fn start_new_generation<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &MetadataState,
     partition: u16,
-    homes: &DiskSurvey,
+    disks: &DiskSurvey,
 ) -> Result<bool, MetadataError> {
     let record = &state.partitions[usize::from(partition)];
-    let saved = homes.has_all(&**node, state, partition, record);
+    let saved = disks.has_all(&**node, state, partition, record);
     // `None`: it is not known yet whether its items are on disk.
     let Some(saved) = saved else { return Ok(false) };
-    if let Some(away) = homes.awaited_node(&**node, state, partition, record) {
+    if let Some(away) = disks.awaited_node(&**node, state, partition, record) {
         static MISSED: WarningLimiter = WarningLimiter::new();
-        if homes.is_complete() && MISSED.may_repeat().is_some() {
+        if disks.is_complete() && MISSED.may_repeat().is_some() {
             tracing::warn!(
                 partition,
                 peer = away.0,
@@ -48,43 +48,18 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
         }
         return Ok(false);
     }
-    let is_out = |replica: &ReplicaId| planted(Bug::UnreachableIsDead) && !is_here(&**node, replica.node);
-    let living = record.replicas().filter(|replica| !state.is_dead(record, *replica) && !is_out(replica));
-    // A replica that could not form a quorum even if it came back is not waited for indefinitely.
-    let is_powerless = state.level >= FeatureLevel::ABANDONED_REPLICAS
-        && state.has_lost_quorum(record, &record.voters)
-        && record.planned.as_ref().is_none_or(|planned| state.has_lost_quorum(record, planned));
-    let (mut abandoned, living): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) =
-        living.partition(|replica| is_powerless && node.away().is_long_absent(&**node, replica.node));
-    // Every other live replica must be asked: one that is unreachable is not dead.
-    let Some(mut standings) = ask(node, partition, record, &living, &OrderKind::Report).await? else {
-        return Ok(false);
-    };
-    let mut sealed = Vec::new();
-    if record.planned.is_some() {
-        if !is_powerless && can_make_progress(&standings) {
-            return Ok(false);
-        }
-        match ask(node, partition, record, &living, &OrderKind::Seal).await? {
-            Some(last) => standings = last,
-            None => return Ok(false),
-        }
-        sealed = living.into_iter().collect();
+    let Some(reports) = collect_reports(node, state, partition).await? else { return Ok(false) };
+    let Reports { statuses, sealed, mut abandoned } = reports;
+    let on_disk = disks.furthest(partition, record);
+    let Choice { survivor, loses_entries } = choose(&statuses, on_disk, needs_disks(&**node, state, record));
+    if survivor.is_none() {
+        abandoned.extend(statuses.iter().map(|(replica, _)| *replica));
     }
-    let (generation, mut survivor) = (record.generation + 1, furthest(&standings));
-    let last = standings.iter().map(|(_, standing)| standing.last).max().unwrap_or_default();
-    let usable = standings.iter().map(|(_, standing)| standing.usable()).max().unwrap_or_default();
     let is_known = state.level >= FeatureLevel::RESUMED_REPLICAS;
-    // Entries that a replica logged after the effects of a lost script cannot be applied on top of those effects.
-    let lossy = is_known && last > usable && homes.furthest(partition, record) < Some(last);
     let start =
         |replica: &ReplicaId| Some(ReplicaId { incarnation: state.nodes.get(&replica.node)?.incarnation, ..*replica });
     let starts = sealed.iter().filter(|_| is_known).filter_map(start).collect();
-    if needs_disks(&**node, state, record) && homes.furthest(partition, record) > Some(usable) {
-        // The live replicas lagged, or were still receiving a snapshot. A restarted node has more on its disk.
-        survivor = None;
-        abandoned.extend(standings.iter().map(|(replica, _)| *replica));
-    }
+    let generation = record.generation + 1;
     let command = MetadataCommand::StartGeneration {
         partition,
         generation,
@@ -94,7 +69,7 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
         abandoned: abandoned.into_iter().collect(),
         saved,
         starts,
-        lossy,
+        lossy: is_known && loses_entries,
     };
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
@@ -105,11 +80,74 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
         }
         Err(error) => return Err(error),
     };
-    if is_alone(node, state, record) {
+    if is_single_node_restart(node, state, record) {
         return Ok(true);
     }
+    log_new_generation(partition, generation, survivor, applied == Applied::GenerationStarted { loss_possible: true });
+    Ok(false)
+}
+
+/// What the live replicas of a partition have reported.
+struct Reports {
+    statuses: Vec<(ReplicaId, ReplicaStatus)>,
+    /// Those that were sealed before they reported.
+    sealed: Vec<ReplicaId>,
+    /// Those that were not waited for.
+    abandoned: BTreeSet<ReplicaId>,
+}
+
+/// Asks the live replicas for the ends of their logs, and seals them first if a membership change is stuck. `None` if
+/// one does not answer, or if the group can still commit.
+async fn collect_reports<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &MetadataState,
+    partition: u16,
+) -> Result<Option<Reports>, MetadataError> {
+    let record = &state.partitions[usize::from(partition)];
+    let is_out = |replica: &ReplicaId| planted(Bug::UnreachableIsDead) && !is_here(&**node, replica.node);
+    let living = record.replicas().filter(|replica| !state.is_dead(record, *replica) && !is_out(replica));
+    // A replica that could not form a quorum even if it came back is not waited for indefinitely.
+    let is_powerless = state.level >= FeatureLevel::ABANDONED_REPLICAS
+        && state.has_lost_quorum(record, &record.voters)
+        && record.planned.as_ref().is_none_or(|planned| state.has_lost_quorum(record, planned));
+    let (abandoned, living): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) =
+        living.partition(|replica| is_powerless && node.away().is_long_absent(&**node, replica.node));
+    // Every other live replica must be asked: one that is unreachable is not dead.
+    let Some(statuses) = ask(node, partition, record, &living, &OrderKind::Report).await? else { return Ok(None) };
+    if record.planned.is_none() {
+        return Ok(Some(Reports { statuses, sealed: Vec::new(), abandoned }));
+    }
+    if !is_powerless && can_make_progress(&statuses) {
+        return Ok(None);
+    }
+    let statuses = ask(node, partition, record, &living, &OrderKind::Seal).await?;
+    Ok(statuses.map(|statuses| Reports { statuses, sealed: living.into_iter().collect(), abandoned }))
+}
+
+/// Where a new generation gets its items.
+#[derive(Debug, PartialEq, Eq)]
+struct Choice {
+    /// `None` if no replica lives, or if a disk has more than all of them.
+    survivor: Option<ReplicaId>,
+    /// Whether a replica has entries that cannot be used, and that no disk has. Entries that were logged after the
+    /// effects of a lost script cannot be applied on top of those effects.
+    loses_entries: bool,
+}
+
+/// Chooses between the live replicas and the disks. `on_disk` is the last entry on any disk.
+fn choose(statuses: &[(ReplicaId, ReplicaStatus)], on_disk: Option<(u64, u64, u64)>, needs_disks: bool) -> Choice {
+    let last = statuses.iter().map(|(_, status)| status.last).max().unwrap_or_default();
+    let usable = statuses.iter().map(|(_, status)| status.usable()).max().unwrap_or_default();
+    // The live replicas lagged, or were still receiving a snapshot. A restarted node has more on its disk.
+    let prefers_disk = needs_disks && on_disk > Some(usable);
+    Choice {
+        survivor: furthest(statuses).filter(|_| !prefers_disk),
+        loses_entries: last > usable && on_disk < Some(last),
+    }
+}
+
+fn log_new_generation(partition: u16, generation: u32, survivor: Option<ReplicaId>, loss_possible: bool) {
     let survivor = survivor.map(|replica| replica.node.0);
-    let loss_possible = applied == Applied::GenerationStarted { loss_possible: true };
     if !loss_possible {
         tracing::info!(
             partition,
@@ -126,11 +164,10 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
             "a majority of the replicas is dead: started a new generation"
         );
     }
-    Ok(false)
 }
 
 /// Whether this node is the whole cluster and had the only replica, which is expected to end with its process.
-fn is_alone<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState, record: &PartitionRecord) -> bool {
+fn is_single_node_restart<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState, record: &PartitionRecord) -> bool {
     state.nodes.len() == 1 && record.voters.iter().all(|replica| replica.node == node.no())
 }
 
@@ -161,11 +198,11 @@ async fn ask<N: ReconcilerNode>(
         Either::Left((answers, _)) => answers,
         Either::Right(_) => return Ok(None),
     };
-    let standing = |(replica, answer)| match answer {
-        OrderReply::Report(standing) => Some((replica, standing)),
+    let status = |(replica, answer)| match answer {
+        OrderReply::Report(status) => Some((replica, status)),
         _ => None,
     };
-    Ok(answers.into_iter().map(standing).collect())
+    Ok(answers.into_iter().map(status).collect())
 }
 
 /// Whether the group can still commit, given the reports of all live replicas: one of them can be elected, or one leads
@@ -182,10 +219,10 @@ fn can_make_progress(living: &[(ReplicaId, ReplicaStatus)]) -> bool {
 
 /// Whether a replica can be elected: the replicas whose logs are no longer than its own are a majority of each
 /// membership at the end of its log.
-fn can_win(candidate: ReplicaId, standing: &ReplicaStatus, living: &[(ReplicaId, ReplicaStatus)]) -> bool {
-    let votes = || living.iter().filter(|(_, other)| other.last <= standing.last).map(|(replica, _)| *replica);
-    standing.configs.iter().any(|config| config.contains(&candidate))
-        && standing.configs.iter().all(|config| is_majority(config, votes()))
+fn can_win(candidate: ReplicaId, status: &ReplicaStatus, living: &[(ReplicaId, ReplicaStatus)]) -> bool {
+    let votes = || living.iter().filter(|(_, other)| other.last <= status.last).map(|(replica, _)| *replica);
+    status.configs.iter().any(|config| config.contains(&candidate))
+        && status.configs.iter().all(|config| is_majority(config, votes()))
 }
 
 fn is_majority(config: &[ReplicaId], replicas: impl Iterator<Item = ReplicaId>) -> bool {
@@ -194,14 +231,11 @@ fn is_majority(config: &[ReplicaId], replicas: impl Iterator<Item = ReplicaId>) 
 
 /// The replica with the greatest last entry. It has everything that a majority of any of the memberships has committed,
 /// as long as one replica of that majority is alive.
-fn furthest(standings: &[(ReplicaId, ReplicaStatus)]) -> Option<ReplicaId> {
+fn furthest(statuses: &[(ReplicaId, ReplicaStatus)]) -> Option<ReplicaId> {
     let last =
         |one: &&(ReplicaId, ReplicaStatus)| (one.1.usable(), one.1.diverged_at.is_none(), std::cmp::Reverse(one.0));
-    let found = if planted(Bug::LaggardSurvives) {
-        standings.iter().min_by_key(last)
-    } else {
-        standings.iter().max_by_key(last)
-    };
+    let found =
+        if planted(Bug::LaggardSurvives) { statuses.iter().min_by_key(last) } else { statuses.iter().max_by_key(last) };
     found.map(|(replica, _)| *replica)
 }
 
@@ -259,8 +293,8 @@ mod tests {
     #[test]
     fn a_leader_finishes_a_change_that_blocks_elections() {
         let leader = |leads_on, last| {
-            let (replica, standing) = one(3, last, &[OLD, NEW]);
-            (replica, ReplicaStatus { leads_on, ..standing })
+            let (replica, status) = one(3, last, &[OLD, NEW]);
+            (replica, ReplicaStatus { leads_on, ..status })
         };
         let other = one(2, (1, 10), &[OLD, NEW]);
         assert!(can_make_progress(&[other.clone(), leader(true, (1, 12))]), "it goes back to the old voters");
@@ -273,9 +307,19 @@ mod tests {
 
     #[test]
     fn a_replica_that_takes_part_no_more_gives_no_vote() {
-        let (sealed, standing) = one(2, (1, 9), &[OLD]);
-        let sealed = (sealed, ReplicaStatus { sealed: true, ..standing });
+        let (sealed, status) = one(2, (1, 9), &[OLD]);
+        let sealed = (sealed, ReplicaStatus { sealed: true, ..status });
         assert!(!can_make_progress(&[sealed, one(3, (1, 9), &[OLD])]));
+    }
+
+    #[test]
+    fn a_disk_is_chosen_only_if_it_has_more_than_every_replica() {
+        let statuses = [one(2, (1, 9), &[OLD]), one(3, (1, 10), &[OLD])];
+        let survivor = |index, needs_disks| choose(&statuses, Some((1, 1, index)), needs_disks).survivor;
+        assert_eq!(survivor(10, true), Some(replica(3)));
+        assert_eq!(survivor(11, true), None);
+        assert_eq!(survivor(11, false), Some(replica(3)), "the replicas have every acknowledged write");
+        assert_eq!(choose(&[], None, true), Choice { survivor: None, loses_entries: false });
     }
 
     #[test]

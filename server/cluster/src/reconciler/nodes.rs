@@ -3,6 +3,7 @@
 use super::{ReconcilerNode, desired, is_here};
 use crate::metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord, PartitionRecord};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use std::sync::Arc;
 
@@ -47,10 +48,7 @@ pub(super) async fn advance_lifecycles<N: ReconcilerNode>(
                     }
                     node.metadata().balance(Some(no)).await?;
                 }
-                // After a crash of all nodes it has no replicas either, but its disk may be the second one that has the
-                // items.
-                let is_complete = |one: &PartitionRecord| one.voters.len() >= desired(&**node, state, one).len();
-                if !state.holds_replicas(no) && state.partitions.iter().all(is_complete) {
+                if is_drained(&**node, state, no) {
                     node.propose(MetadataCommand::SetNodeState { no, state: NodeState::Left }).await?;
                     tracing::info!(node = no.0, "node is drained");
                 }
@@ -78,6 +76,13 @@ pub(super) async fn advance_lifecycles<N: ReconcilerNode>(
         node.metadata().balance(None).await?;
     }
     Ok(())
+}
+
+/// Whether a draining node may leave. After a crash of all nodes it has no replicas either, but its disk may be the
+/// second one that has the items: so all partitions must have their voters.
+fn is_drained<N: ReconcilerNode>(node: &N, state: &MetadataState, no: NodeNo) -> bool {
+    let is_complete = |record: &PartitionRecord| record.voters.len() >= desired(node, state, record).len();
+    !state.holds_replicas(no) && state.partitions.iter().all(is_complete)
 }
 
 /// Drains nodes that are unreachable and whose address a newer node has: a node that lost its data directory comes back

@@ -30,6 +30,21 @@ pub struct Assignment {
 }
 
 impl Assignment {
+    /// Whether this node's replica is the only voter.
+    pub fn is_sole_voter(&self) -> bool {
+        self.voters == [self.replica]
+    }
+
+    /// Whether this node's replica votes, or is planned to.
+    pub fn may_vote(&self) -> bool {
+        self.voters.contains(&self.replica) || self.planned.contains(&self.replica)
+    }
+
+    /// Whether this node should hold a replica.
+    pub fn is_wanted(&self) -> bool {
+        self.target.contains(&self.replica.node) || self.may_vote()
+    }
+
     /// Returns the assignments of all partitions for the incarnation `me`, which must be registered in `state`.
     pub fn all(state: &MetadataState, me: ReplicaId) -> impl Iterator<Item = (PartitionId, Self)> {
         state.partitions.iter().enumerate().map(move |(index, record)| {

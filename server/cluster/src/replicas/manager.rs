@@ -1,8 +1,9 @@
 //! The replica manager: starts, stops and reconfigures the replicas of this node.
 //!
-//! [`ReplicaManager::follow`] applies the metadata state; [`ReplicaManager::order`] executes orders of the metadata leader. A partition
-//! is solo (it has no Raft group) while this node is its only voter and it never had another replica. The first order
-//! that adds a second replica turns it into a group. (If every write is synced to disk, it is a group from the start.)
+//! [`ReplicaManager::follow`] applies the metadata state; [`ReplicaManager::order`] executes orders of the metadata
+//! leader. A partition is solo (it has no Raft group) while this node is its only voter and it never had another
+//! replica. The first order that adds a second replica turns it into a group. A generation that must hold writes back
+//! until it has more voters is a group from the start.
 
 use super::assignment::Assignment;
 use crate::recovery::resume::ResumeState;
@@ -173,12 +174,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.configure(id, assignment);
         let replica = assignment.replica;
         self.over.lock().retain(|over, old| *over != id || *old == replica);
-        let alone = assignment.voters == [replica];
-        let wanted = assignment.target.contains(&replica.node)
-            || assignment.voters.contains(&replica)
-            || assignment.planned.contains(&replica);
         let group = self.group(id);
-        if !wanted {
+        if !assignment.is_wanted() {
             self.cancel_loading(id);
             self.over.lock().remove(&id);
             if group.is_some() || self.partition(id).role() == Role::Solo {
@@ -193,65 +190,72 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 if group.generation() == assignment.generation
                     && group.replica() == replica
                     && (!planted(Bug::EndedReplicaBeginsAgain) || group.is_running() || group.is_sealed()) => {}
-            Some(old) => {
-                // Either the partition has a new generation, whose sole survivor keeps its items, or this replica was
-                // replaced. Compare the group's own generation, not `slot.generation`, which may have risen before the
-                // first replica was chosen.
-                let survivor = (alone && old.replica() == replica).then_some(old);
-                self.stop(id, survivor.is_none()).await;
-                match survivor {
-                    Some(survivor) => {
-                        survivor.apply_rest().await;
-                        let last = self.partition(id).last_applied();
-                        let mut origin = match self.partition(id).locked().await.has_uncommitted() {
-                            // The script's effects are not in any log entry.
-                            true => Origin::Elsewhere,
-                            false => Origin::earlier(survivor.generation(), last),
-                        };
-                        if last.is_none() {
-                            // The survivor has not applied any entry.
-                            let shape = self.shape(id, assignment);
-                            if self.load(id, assignment, shape) {
-                                return;
-                            }
-                            self.partition(id).locked().await.begin_with(shape);
-                            origin = Origin::Empty(shape);
-                        }
-                        self.begin_group(id, assignment.generation, replica, origin).await;
-                    }
-                    None if alone => {
-                        let shape = self.shape(id, assignment);
-                        if !self.load(id, assignment, shape) {
-                            self.partition(id).locked().await.begin_with(shape);
-                            self.begin_group(id, assignment.generation, replica, Origin::Empty(shape)).await;
-                        }
-                    }
-                    None if planted(Bug::EndedReplicaBeginsAgain) => {
-                        self.start(id, assignment.generation, replica, Start::Empty).await;
-                    }
-                    None => self.begin_empty(id, assignment).await,
-                }
+            Some(old) => self.replace_group(id, assignment, old).await,
+            None => self.begin_if_missing(id, assignment).await,
+        }
+    }
+
+    /// Stops the replica `old` and starts its successor. Either the partition has a new generation, whose sole survivor
+    /// keeps its items, or this replica was replaced.
+    async fn replace_group(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, old: Arc<Group<RT>>) {
+        let survivor = (assignment.is_sole_voter() && old.replica() == assignment.replica).then_some(old);
+        self.stop(id, survivor.is_none()).await;
+        match survivor {
+            Some(survivor) => self.begin_from_survivor(id, assignment, &survivor).await,
+            None if assignment.is_sole_voter() => self.begin_group_from_disk(id, assignment).await,
+            None if planted(Bug::EndedReplicaBeginsAgain) => {
+                self.start(id, assignment.generation, assignment.replica, Start::Empty).await;
             }
-            None if self.partition(id).role() == Role::Solo => {}
+            None => self.begin_empty(id, assignment).await,
+        }
+    }
+
+    /// Starts a new generation from the items and the log of a stopped replica.
+    async fn begin_from_survivor(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, survivor: &Group<RT>) {
+        survivor.apply_rest().await;
+        let last = self.partition(id).last_applied();
+        let origin = match self.partition(id).locked().await.has_uncommitted() {
+            // The script's effects are not in any log entry.
+            true => Origin::Elsewhere,
+            // The group's own generation: that of the slot may have risen before the first replica was chosen.
+            false => Origin::earlier(survivor.generation(), last),
+        };
+        match last {
+            Some(_) => self.begin_group(id, assignment.generation, assignment.replica, origin).await,
+            None => self.begin_group_from_disk(id, assignment).await,
+        }
+    }
+
+    /// Starts a new generation from the items on disk, or empty if there are none.
+    async fn begin_group_from_disk(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
+        let shape = self.shape(id, assignment);
+        if !self.load(id, assignment, shape) {
+            self.partition(id).locked().await.begin_with(shape);
+            self.begin_group(id, assignment.generation, assignment.replica, Origin::Empty(shape)).await;
+        }
+    }
+
+    /// Starts the assigned replica of a partition that has no group here, unless it is solo.
+    async fn begin_if_missing(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
+        if self.partition(id).role() == Role::Solo {
+            return;
+        }
+        let (slot, replica) = (&self.slots[id.index()], assignment.replica);
+        if replica < self.me {
             // A replica with the id of an earlier incarnation either resumes or does not run at all.
-            None if replica < self.me => self.request_new_id(id, replica),
-            None if alone => {
-                *slot.begun.lock() = Some((assignment.generation, replica));
-                let shape = self.shape(id, assignment);
-                if !self.load(id, assignment, shape) {
-                    self.begin_first(id, (assignment.generation, replica), shape, None).await;
-                }
+            self.request_new_id(id, replica);
+        } else if assignment.is_sole_voter() {
+            *slot.begun.lock() = Some((assignment.generation, replica));
+            let shape = self.shape(id, assignment);
+            if !self.load(id, assignment, shape) {
+                self.begin_first(id, (assignment.generation, replica), shape, None).await;
             }
+        } else if assignment.is_lost && !assignment.may_vote() {
             // This generation is about to end, and the next one creates its own replicas. A replica started now would
             // be replaced immediately.
-            None if assignment.is_lost
-                && !assignment.voters.contains(&replica)
-                && !assignment.planned.contains(&replica) =>
-            {
-                *slot.resuming.lock() = ResumeState::Over;
-            }
-            None if self.resume(id, assignment) => {}
-            None => self.begin_empty(id, assignment).await,
+            *slot.resuming.lock() = ResumeState::Over;
+        } else if !self.resume(id, assignment) {
+            self.begin_empty(id, assignment).await;
         }
     }
 

@@ -7,9 +7,8 @@ use crate::raft::entry_bytes;
 use crate::raft::types::Vote;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{PartitionId, ReplicaId};
-use larder_base::map_epoch::PartitionMapEpoch;
+use larder_keyspace::KeyspaceShape;
 use larder_keyspace::collections::limits::Limits;
-use larder_keyspace::{Extent, KeyspaceShape};
 use larder_persist::wal::{Done, Record, RecordKind, Wal};
 use std::fmt;
 use std::sync::Arc;
@@ -155,9 +154,7 @@ impl Recorder {
         match origin {
             Origin::Empty(shape) => {
                 body.put_u8(0);
-                body.put_u8(shape.extent as u8);
-                body.put_u32_le(shape.layout.0);
-                body.put_u16_le(shape.regions);
+                body.put_shape(shape);
             }
             Origin::Earlier((generation, (term, leader, index))) => {
                 body.put_u8(1);
@@ -251,14 +248,7 @@ impl Change {
             RecordKind::Begin => {
                 let first = first_log_id(ReplicaId::unpack(body.u64()?));
                 let origin = match body.u8()? {
-                    0 => {
-                        let extent = Extent::from_number(body.u8()?).ok_or(Malformed)?;
-                        Origin::Empty(KeyspaceShape {
-                            extent,
-                            layout: PartitionMapEpoch(body.u32()?),
-                            regions: body.u16()?,
-                        })
-                    }
+                    0 => Origin::Empty(body.shape()?),
                     1 => Origin::Earlier((body.u32()?, (body.u64()?, body.u64()?, body.u64()?))),
                     2 => Origin::Elsewhere,
                     _ => return Err(Malformed),

@@ -9,7 +9,9 @@ use super::types::{GroupTypes, Vote};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use larder_base::clock::Tick;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::map_epoch::PartitionMapEpoch;
 use larder_keyspace::collections::limits::Limits;
+use larder_keyspace::{Extent, KeyspaceShape};
 use openraft::AsyncRuntime;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use std::collections::BTreeSet;
@@ -91,6 +93,11 @@ impl Reader {
             1 => self.log_id().map(Some),
             _ => Err(Malformed),
         }
+    }
+
+    pub(crate) fn shape(&mut self) -> Decoded<KeyspaceShape> {
+        let extent = Extent::from_number(self.u8()?).ok_or(Malformed)?;
+        Ok(KeyspaceShape { extent, layout: PartitionMapEpoch(self.u32()?), regions: self.u16()? })
     }
 
     pub fn membership(&mut self) -> Decoded<Membership> {
@@ -214,6 +221,12 @@ pub trait WriteMessage: BufMut {
     fn put_optional_vote(&mut self, vote: Option<&Vote>) {
         self.put_u8(u8::from(vote.is_some()));
         vote.into_iter().for_each(|vote| self.put_vote(vote));
+    }
+
+    fn put_shape(&mut self, shape: KeyspaceShape) {
+        self.put_u8(shape.extent as u8);
+        self.put_u32_le(shape.layout.0);
+        self.put_u16_le(shape.regions);
     }
 
     fn put_log_id(&mut self, id: &LogId) {

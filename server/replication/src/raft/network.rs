@@ -1,7 +1,7 @@
 //! Sends a group's messages to its other replicas, and receives snapshots. [`GroupRpc`] carries the bytes between
 //! nodes.
 //!
-//! A request is `partition: u16, generation: u32, from: copy, to: copy, kind: u8, payload`; a reply is
+//! A request is `partition: u16, generation: u32, from: replica, to: replica, kind: u8, payload`; a reply is
 //! `status: u8, payload`. A replica refuses requests that are addressed to another generation or incarnation.
 
 use super::append_pipeline::{Transport, send_all};
@@ -42,7 +42,7 @@ use std::time::Duration;
 const LOG_THROTTLE_DIVISOR: usize = 4;
 /// Items that change while a snapshot is sent are saved as they were (pre-images). If more bytes than this wait to be
 /// sent, the transfer starts again.
-const VIEW_BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
+const BACKLOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Interval at which a pause between parts checks whether a checkpoint is waiting for the snapshot reader.
 const PAUSE_STEP: Duration = Duration::from_millis(100);
 /// How long one part may take to be acknowledged.
@@ -197,7 +197,7 @@ impl<RT> Network<RT> {
     }
 
     /// Sends a snapshot to a replica that requested a resync.
-    pub(super) async fn serve_resync(self, to: ReplicaId, meta: SnapshotMeta, view: SnapshotReader)
+    pub(super) async fn serve_resync(self, to: ReplicaId, meta: SnapshotMeta, items: SnapshotReader)
     where
         RT: AsyncRuntime,
     {
@@ -206,7 +206,7 @@ impl<RT> Network<RT> {
         let transfer = 1 << 63 | (self.host.env.boot_ns)();
         let Some(last) = meta.last_log_id else { return };
         let vote = Vote { leader_id: last.leader_id, committed: true };
-        if let Err(error) = client.send_view((transfer, Kind::ItemsEnd), vote, meta, view).await {
+        if let Err(error) = client.send_snapshot((transfer, Kind::ItemsEnd), vote, meta, items).await {
             tracing::debug!(partition = self.partition.id().0, to = %to.node, %error, "the snapshot for a resync was not sent");
         }
     }
@@ -294,48 +294,31 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
     }
 
     /// Sends a snapshot as the transfer with this number, and returns the answer to the message that ends it.
-    async fn send_view(
+    async fn send_snapshot(
         &self,
         (transfer, end): (u64, Kind),
         vote: Vote,
         meta: SnapshotMeta,
-        mut view: SnapshotReader,
+        mut items: SnapshotReader,
     ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
-        self.call(Kind::SnapshotBegin, PART_TIMEOUT, |out| {
-            out.put_u64_le(transfer);
-            out.put_vote(&vote);
-            out.put_snapshot_meta(&meta);
-            out.put_u64_le(view.clock());
-            // Nodes of the first feature level expect a partition's own keys, and no further bytes.
-            if view.shape() != KeyspaceShape::FIRST || view.early().is_some() {
-                let KeyspaceShape { extent, layout, regions } = view.shape();
-                out.put_u8(extent as u8);
-                out.put_u32_le(layout.0);
-                out.put_u16_le(regions);
-            }
-            if let Some(SpeculativeEntry { leader_id, seed }) = view.early() {
-                out.put_u64_le(leader_id.term);
-                out.put_u64_le(leader_id.node_id);
-                out.put_u64_le(seed);
-            }
-        })
-        .await?;
-        let (mut number, mut sent_bytes, mut pieces) = (0u32, 0, PartSizer::new());
+        self.call(Kind::SnapshotBegin, PART_TIMEOUT, |out| put_snapshot_begin(out, transfer, &vote, &meta, &items))
+            .await?;
+        let (mut number, mut sent_bytes, mut sizer) = (0u32, 0, PartSizer::new());
         let boot_ns = self.host.env.boot_ns;
         let (start_ns, sending) = (boot_ns(), self.host.pace.begin(self.partition.id()));
         loop {
             let begun_ns = boot_ns();
-            let mut piece = BytesMut::with_capacity(pieces.bytes() + 4096);
-            let more = view.read(pieces.bytes(), VIEW_BACKLOG_BYTES_MAX, &mut piece).await;
+            let mut part = BytesMut::with_capacity(sizer.bytes() + 4096);
+            let more = items.read(sizer.bytes(), BACKLOG_BYTES_MAX, &mut part).await;
             let read_ns = boot_ns() - begun_ns;
             let Some(more) = more else {
                 return Err(unreachable("too much changed while the snapshot was sent; it starts again"));
             };
-            let sent = piece.len();
-            self.call_long(Kind::SnapshotPart, PART_TIMEOUT, piece.len() + 256, |out| {
+            let sent = part.len();
+            self.call_long(Kind::SnapshotPart, PART_TIMEOUT, part.len() + 256, |out| {
                 out.put_u64_le(transfer);
                 out.put_u32_le(number);
-                out.put_bytes_value(&piece);
+                out.put_bytes_value(&part);
             })
             .await?;
             number += 1;
@@ -347,17 +330,17 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             let log_grows = log_bytes > log_bytes_max / LOG_THROTTLE_DIVISOR;
             // Resyncs are rare and urgent. And a transfer that does not keep up with the writes would have to restart.
             let is_hurried = end == Kind::ItemsEnd
-                || view.backlog_bytes() > VIEW_BACKLOG_BYTES_MAX / 4
+                || items.backlog_bytes() > BACKLOG_BYTES_MAX / 4
                 || log_grows
                 || self.partition.is_reader_requested(ReaderPurpose::Saving);
             let now_ns = boot_ns();
             let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
-            let sharers = if pieces.are_held_up() { self.host.pace.sending() + receiving } else { 1 };
+            let sharers = if sizer.are_held_up() { self.host.pace.sending() + receiving } else { 1 };
             let (urgency, pause) = match is_hurried {
                 true => (Urgency::Urgent, Duration::ZERO),
                 false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, now_ns), sharers),
             };
-            pieces.sent(urgency, read_ns, now_ns - begun_ns);
+            sizer.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
             if log_grows {
                 let ratio_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
@@ -367,11 +350,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             } else {
                 sending.release();
             }
-            let goes_on_ns = boot_ns() + pause.as_nanos() as u64;
-            while boot_ns() < goes_on_ns && !self.partition.is_reader_requested(ReaderPurpose::Saving) {
-                let left = Duration::from_nanos(goes_on_ns.saturating_sub(boot_ns()));
-                RT::sleep(left.min(PAUSE_STEP)).await;
-            }
+            self.pause_transfer(pause).await;
         }
         let answer = self.call(end, PART_TIMEOUT, |out| {
             out.put_u64_le(transfer);
@@ -379,8 +358,35 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
         });
         let answer = answer.await;
         // Until now the log is kept for the receiver.
-        drop(view);
+        drop(items);
         answer
+    }
+
+    /// Pauses between two parts of a snapshot, but not while a checkpoint waits for the snapshot reader.
+    async fn pause_transfer(&self, pause: Duration) {
+        let boot_ns = self.host.env.boot_ns;
+        let until_ns = boot_ns() + pause.as_nanos() as u64;
+        while boot_ns() < until_ns && !self.partition.is_reader_requested(ReaderPurpose::Saving) {
+            let left = Duration::from_nanos(until_ns.saturating_sub(boot_ns()));
+            RT::sleep(left.min(PAUSE_STEP)).await;
+        }
+    }
+}
+
+/// Encodes the message that begins a snapshot transfer.
+fn put_snapshot_begin(out: &mut BytesMut, transfer: u64, vote: &Vote, meta: &SnapshotMeta, items: &SnapshotReader) {
+    out.put_u64_le(transfer);
+    out.put_vote(vote);
+    out.put_snapshot_meta(meta);
+    out.put_u64_le(items.clock());
+    // Nodes of the first feature level expect a partition's own keys, and no further bytes.
+    if items.shape() != KeyspaceShape::FIRST || items.early().is_some() {
+        out.put_shape(items.shape());
+    }
+    if let Some(SpeculativeEntry { leader_id, seed }) = items.early() {
+        out.put_u64_le(leader_id.term);
+        out.put_u64_le(leader_id.node_id);
+        out.put_u64_le(seed);
     }
 }
 
@@ -490,11 +496,11 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<GroupTypes<RT>>, StreamingError<GroupTypes<RT>>> {
-        let SnapshotData::SnapshotReader(view) = snapshot.snapshot else {
+        let SnapshotData::SnapshotReader(items) = snapshot.snapshot else {
             return Err(unreachable("another snapshot of this partition is being sent").into());
         };
         self.transfer += 1;
-        let transfer = pin!(self.send_view((self.transfer, Kind::SnapshotEnd), vote, snapshot.meta, view));
+        let transfer = pin!(self.send_snapshot((self.transfer, Kind::SnapshotEnd), vote, snapshot.meta, items));
         match select(pin!(cancel), transfer).await {
             Either::Left((closed, _)) => Err(closed.into()),
             Either::Right((answer, _)) => Ok(SnapshotResponse::new(answer?.vote().map_err(unreachable)?)),

@@ -8,8 +8,7 @@ use crate::partition::SpeculativeEntry;
 use crate::partition::entry::{LeaderId, SnapshotMeta};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::ReplicaId;
-use larder_base::map_epoch::PartitionMapEpoch;
-use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
+use larder_keyspace::{HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
 use openraft::storage::Snapshot;
 use std::sync::Arc;
 
@@ -82,13 +81,7 @@ impl Receiver {
         let clock = reader.u64()?;
         self.incoming = None;
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
-        let shape = match reader.u8() {
-            Ok(extent) => {
-                let extent = Extent::from_number(extent).ok_or(Malformed)?;
-                KeyspaceShape { extent, layout: PartitionMapEpoch(reader.u32()?), regions: reader.u16()? }
-            }
-            Err(_) => KeyspaceShape::FIRST,
-        };
+        let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
         let early = match reader.u64() {
             Ok(term) => {
                 let leader_id = LeaderId { term, node_id: reader.u64()? };

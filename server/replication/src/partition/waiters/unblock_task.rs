@@ -5,6 +5,7 @@ use super::queue::Waiters;
 use crate::partition::{ANY_TERM, Partition, PartitionState, Role, SubBatch, SubBatchOutcome};
 use bytes::BytesMut;
 use futures::future::join_all;
+use larder_base::clock::UnixMs;
 use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
@@ -39,9 +40,9 @@ pub(crate) fn attend(partition: &Arc<Partition>, waiters: &mut Waiters) {
 /// The unblock task's next action.
 enum Step {
     /// End: no command is blocked.
-    Go,
+    Exit,
     /// Wait until it is woken.
-    Rest,
+    Wait,
     /// Propose these attempts.
     Round {
         ids: Vec<u64>,
@@ -56,8 +57,8 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
     loop {
         let step = partition.locked().await.next_step(&partition);
         match step {
-            Step::Go => return,
-            Step::Rest => wake.notified().await,
+            Step::Exit => return,
+            Step::Wait => wake.notified().await,
             Step::Round { ids, homes, sub_batch, outcome } => {
                 if !homes.is_empty() && !is_still_wanted(&partition, &ids, &homes, env).await {
                     continue;
@@ -84,13 +85,13 @@ async fn is_still_wanted(partition: &Arc<Partition>, ids: &[u64], homes: &[(Node
     let silent = silent(homes, env).await;
     let nodes: Vec<NodeNo> = silent.iter().map(|(no, _)| *no).collect();
     {
-        let sure = partition.lease_holds((env.boot_ns)());
+        let has_lease = partition.lease_holds((env.boot_ns)());
         let mut guard = partition.locked().await;
         let state = &mut *guard;
-        if nodes.is_empty() && !(sure && state.waiters.has_any_ended(ids)) {
+        if nodes.is_empty() && !(has_lease && state.waiters.has_any_ended(ids)) {
             return true;
         }
-        state.waiters.cancel_round(ids, &nodes, sure, &mut state.keyspace);
+        state.waiters.cancel_round(ids, &nodes, has_lease, &mut state.keyspace);
     }
     for (no, ask) in silent {
         (env.spawn)(Box::pin(until_responsive(Arc::clone(partition), no, ask, env)));
@@ -120,13 +121,73 @@ impl PartitionState {
     fn next_step(&mut self, partition: &Partition) -> Step {
         if self.waiters.is_empty() {
             self.waiters.unregister_unblock_task();
-            return Step::Go;
+            return Step::Exit;
         }
         if self.role != Role::Leader || !self.waiters.is_between_rounds() {
-            return Step::Rest;
+            return Step::Wait;
         }
         let clocks = self.waiters.env;
         let now = clocks.unix_ms().max(self.clock);
+        let chosen = self.choose_attempts(now);
+        let has_lease = partition.lease_holds((clocks.boot_ns)());
+        let (mut ids, mut bytes, mut grows) = (Vec::new(), BytesMut::new(), false);
+        let mut homes: Vec<(NodeNo, NodeProbe)> = Vec::new();
+        let mut has_request_ids = false;
+        for id in chosen {
+            let Some(wanted) = self.waiters.wanted(id) else { continue };
+            if ids.len() == ROUND_COMMANDS_MAX {
+                // They go into the next round.
+                self.waiters.postpone(id);
+                continue;
+            }
+            if has_lease && !wanted.writes {
+                // Under the lease, a read can be attempted without a proposal.
+                let reply = wanted.attempt(self, now, id);
+                if !blocking::is_null(&reply) {
+                    let reply = SubBatchOutcome::Applied(super::one_reply(reply));
+                    self.waiters.answer(id, reply, &mut self.keyspace);
+                } else {
+                    self.waiters.note_empty_attempt(id, &mut self.keyspace);
+                }
+                continue;
+            }
+            if wanted.request_id.is_some() || has_request_ids {
+                let request_id = wanted.request_id.unwrap_or(RequestId::UNTRACKED);
+                request_id.encode(&mut bytes, encoded_batch::scope(&wanted.block), Answer::Follows);
+                has_request_ids = true;
+            }
+            bytes.extend_from_slice(&wanted.block);
+            grows |= wanted.grows;
+            // A command that has just arrived needs no probe.
+            if let Some(home) = wanted.home.as_ref().filter(|_| !self.waiters.is_first(id))
+                && !homes.iter().any(|(no, _)| *no == home.0)
+            {
+                homes.push(home.clone());
+            }
+            ids.push(id);
+        }
+        if ids.is_empty() {
+            return Step::Wait;
+        }
+        self.waiters.begin_round(&ids);
+        let (done, outcome) = oneshot::channel();
+        let sub_batch = SubBatch {
+            block: bytes.freeze(),
+            count: ids.len() as u32,
+            grows,
+            scripts: false,
+            watch: None,
+            by: 0,
+            // With this term, an origin node that has lost the response can decide whether its client may still be
+            // served (`partition::tracked_requests`).
+            term_max: if has_request_ids { self.term } else { ANY_TERM },
+            done,
+        };
+        Step::Round { ids, homes, sub_batch, outcome }
+    }
+
+    /// The blocked commands that are worth an attempt now, in the order of their arrival.
+    fn choose_attempts(&mut self, now: UnixMs) -> Vec<u64> {
         let mut chosen: BTreeSet<u64> = BTreeSet::new();
         let pending: Vec<u64> = self.waiters.pending().collect();
         let mut touched = self.keyspace.take_touched();
@@ -158,60 +219,6 @@ impl PartitionState {
         if planted(Bug::LastWaiterFirst) {
             chosen.reverse();
         }
-        let alone = partition.lease_holds((clocks.boot_ns)());
-        let (mut ids, mut bytes, mut grows) = (Vec::new(), BytesMut::new(), false);
-        let mut homes: Vec<(NodeNo, NodeProbe)> = Vec::new();
-        let mut signed = false;
-        for id in chosen {
-            let Some(wanted) = self.waiters.wanted(id) else { continue };
-            if ids.len() == ROUND_COMMANDS_MAX {
-                // They go into the next round.
-                self.waiters.postpone(id);
-                continue;
-            }
-            if alone && !wanted.writes {
-                // Under the lease, a read can be attempted without a proposal.
-                let reply = wanted.attempt(self, now, id);
-                if !blocking::is_null(&reply) {
-                    let reply = SubBatchOutcome::Applied(super::one_reply(reply));
-                    self.waiters.answer(id, reply, &mut self.keyspace);
-                } else {
-                    self.waiters.note_empty_attempt(id, &mut self.keyspace);
-                }
-                continue;
-            }
-            if wanted.request_id.is_some() || signed {
-                let request_id = wanted.request_id.unwrap_or(RequestId::UNTRACKED);
-                request_id.encode(&mut bytes, encoded_batch::scope(&wanted.block), Answer::Follows);
-                signed = true;
-            }
-            bytes.extend_from_slice(&wanted.block);
-            grows |= wanted.grows;
-            // A command that has just arrived needs no probe.
-            if let Some(home) = wanted.home.as_ref().filter(|_| !self.waiters.is_first(id))
-                && !homes.iter().any(|(no, _)| *no == home.0)
-            {
-                homes.push(home.clone());
-            }
-            ids.push(id);
-        }
-        if ids.is_empty() {
-            return Step::Rest;
-        }
-        self.waiters.begin_round(&ids);
-        let (done, outcome) = oneshot::channel();
-        let sub_batch = SubBatch {
-            block: bytes.freeze(),
-            count: ids.len() as u32,
-            grows,
-            scripts: false,
-            watch: None,
-            by: 0,
-            // With this term, an origin node that has lost the response can decide whether its client may still be
-            // served (`partition::tracked_requests`).
-            term_max: if signed { self.term } else { ANY_TERM },
-            done,
-        };
-        Step::Round { ids, homes, sub_batch, outcome }
+        chosen
     }
 }

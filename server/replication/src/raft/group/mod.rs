@@ -343,27 +343,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer: &mut BytesMut,
     ) -> Result<(), Option<Malformed>> {
         match kind {
-            Kind::Append => {
-                let request = body.append_request::<RT>()?;
-                if self.log.is_contradicted_by(&request) {
-                    let _ = self.host.diverged.set(self.partition.id());
-                    self.stop().await;
-                    return Err(None);
-                }
-                if let Some(wal) = self.host.wal.get() {
-                    let writes = request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
-                    let bytes = writes.map(entry_bytes).sum();
-                    if bytes > 0 && !wal.has_space_for(bytes) {
-                        wal.note_refusal(bytes);
-                        return Err(None);
-                    }
-                }
-                answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
-                answer.put_u64_le(self.host.room.free_bytes());
-                // Leaders of the first version do not read the demand.
-                answer.put_u64_le(self.host.room.demand_bytes() as u64);
-                answer.put_u8(self.host.lacks_disk_space(0).into());
-            }
+            Kind::Append => self.receive_entries(body, answer).await?,
             Kind::Vote => {
                 let request = body.vote_request::<RT>()?;
                 answer.put_vote_response(&self.raft.vote(request).await.map_err(|_| None)?);
@@ -394,19 +374,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 let taken = self.receiver.lock().piece(from, body, tick, (self.host.env.boot_ns)())?;
                 return if taken { Ok(()) } else { Err(None) };
             }
-            Kind::SnapshotEnd => {
-                let (vote, snapshot) = self.receiver.lock().end(from, body)?.ok_or(None)?;
-                let last = snapshot.meta.last_log_id;
-                self.resync.set_replaced(true);
-                let response = self.raft.install_full_snapshot(vote, snapshot).await;
-                self.resync.set_replaced(false);
-                // Record the gap only now, so that any later checkpoint has the new items.
-                self.log.skip_to(last);
-                // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing
-                // of it.
-                self.log.until_written::<RT>().await.map_err(|_| None)?;
-                answer.put_vote(&response.map_err(|_| None)?.vote);
-            }
+            Kind::SnapshotEnd => self.install_snapshot(from, body, answer).await?,
             Kind::Recency => self.receive_accesses(body)?,
             Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
             Kind::RejoinQuery => answer.put_u8(self.answer_rejoin(from, body).await?.ok_or(None)?.into()),
@@ -418,6 +386,51 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.resync.take(given);
             }
         }
+        Ok(())
+    }
+
+    /// Appends a leader's entries, and reports this node's free memory and disk space with the acknowledgement.
+    async fn receive_entries(&self, body: &mut Reader, answer: &mut BytesMut) -> Result<(), Option<Malformed>> {
+        let request = body.append_request::<RT>()?;
+        if self.log.is_contradicted_by(&request) {
+            let _ = self.host.diverged.set(self.partition.id());
+            self.stop().await;
+            return Err(None);
+        }
+        if let Some(wal) = self.host.wal.get() {
+            let writes = request.entries.iter().filter(|entry| matches!(entry.payload, Payload::Normal(_)));
+            let bytes = writes.map(entry_bytes).sum();
+            if bytes > 0 && !wal.has_space_for(bytes) {
+                wal.note_refusal(bytes);
+                return Err(None);
+            }
+        }
+        answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
+        answer.put_u64_le(self.host.room.free_bytes());
+        // Leaders of the first version do not read the demand.
+        answer.put_u64_le(self.host.room.demand_bytes() as u64);
+        answer.put_u8(self.host.lacks_disk_space(0).into());
+        Ok(())
+    }
+
+    /// Installs a leader's snapshot whose last part has arrived.
+    async fn install_snapshot(
+        &self,
+        from: ReplicaId,
+        body: &mut Reader,
+        answer: &mut BytesMut,
+    ) -> Result<(), Option<Malformed>> {
+        let (vote, snapshot) = self.receiver.lock().end(from, body)?.ok_or(None)?;
+        let last = snapshot.meta.last_log_id;
+        self.resync.set_replaced(true);
+        let response = self.raft.install_full_snapshot(vote, snapshot).await;
+        self.resync.set_replaced(false);
+        // Record the gap only now, so that any later checkpoint has the new items.
+        self.log.skip_to(last);
+        // The answer acknowledges the snapshot, so the replica must not resume from a disk that knows nothing
+        // of it.
+        self.log.until_written::<RT>().await.map_err(|_| None)?;
+        answer.put_vote(&response.map_err(|_| None)?.vote);
         Ok(())
     }
 
