@@ -11,6 +11,7 @@ use super::statistics::Counters;
 use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
+use larder_base::limits::METADATA_VOTERS_MAX;
 use larder_base::topology::NodeState;
 use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError, MetadataPort, MetadataState};
 use parking_lot::Mutex;
@@ -22,8 +23,6 @@ use tokio::sync::Notify;
 const PROPOSE_MS_MAX: u64 = 10_000;
 /// A leader that has lost its majority is deposed after this long.
 const ELECTION_MS: u64 = 900;
-/// Maximum number of voters.
-const VOTERS_MAX: usize = 5;
 
 /// One node's view of the metadata state. It is on the node's disk, so it outlives the process.
 #[derive(Clone)]
@@ -236,7 +235,7 @@ impl MetadataGroup {
         // The leader remains a voter; of the others, the lowest numbers come first.
         let mut ranked: Vec<NodeNo> = all.into_iter().filter(|no| *no == by || self.reaches(by, *no)).collect();
         ranked.sort_by_key(|no| (*no != by, *no));
-        let count = match ranked.len().min(VOTERS_MAX) {
+        let count = match ranked.len().min(METADATA_VOTERS_MAX) {
             even @ 4.. if even % 2 == 0 => even - 1,
             count => count,
         };

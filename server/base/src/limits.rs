@@ -13,6 +13,8 @@ pub const OUTPUT_BATCH_BYTES_MAX: usize = 1024 * 1024;
 pub const REMOTE_WATCHES_MAX: usize = 64 * 1024;
 /// Most memory that the commands between MULTI and EXEC take.
 pub const TRANSACTION_BYTES_MAX: usize = 1 << 30;
+/// Most voters of the metadata group. More would make its writes slower and nothing safer.
+pub const METADATA_VOTERS_MAX: usize = 5;
 /// Databases unless `databases` says otherwise.
 pub const DATABASES_DEFAULT: u16 = 16;
 /// Approximate overhead of a command between MULTI and EXEC, besides its arguments.

@@ -17,7 +17,6 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_base::topology::NodeState;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -307,7 +306,7 @@ fn is_here<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
 
 fn current_replica(state: &MetadataState, record: &PartitionRecord, no: NodeNo) -> Option<ReplicaId> {
     let node = state.nodes.get(&no)?;
-    let alive = !matches!(node.state, NodeState::Down | NodeState::Left);
+    let alive = !node.state.is_gone();
     state.replica_on(record, no).filter(|_| alive)
 }
 

@@ -9,7 +9,6 @@
 use super::{Event, Invariant, Scene};
 use crate::simulation::node::Node;
 use larder_base::ids::{PartitionId, ReplicaId};
-use larder_base::topology::NodeState;
 use larder_cluster::metadata::{MetadataCommand, MetadataState, PartitionRecord};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -31,7 +30,7 @@ fn is_proven_dead(state: &MetadataState, record: &PartitionRecord, replica: Repl
     let own = record.renewed.iter().find(|other| other.node == replica.node);
     state.nodes.get(&replica.node).is_none_or(|node| {
         let current = own.map_or(node.incarnation, |own| own.incarnation);
-        current > replica.incarnation || matches!(node.state, NodeState::Down | NodeState::Left)
+        current > replica.incarnation || node.state.is_gone()
     })
 }
 

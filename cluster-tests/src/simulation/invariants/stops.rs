@@ -6,7 +6,6 @@
 
 use super::{Event, Invariant};
 use larder_base::ids::{NodeNo, ReplicaId};
-use larder_base::topology::NodeState;
 use larder_cluster::metadata::MetadataState;
 use std::sync::Arc;
 
@@ -21,8 +20,7 @@ impl Stops {
     /// Whether others may stop again: the node is a full member again, or will not come back.
     fn is_over(stopped: ReplicaId, state: &MetadataState) -> bool {
         state.nodes.get(&stopped.node).is_none_or(|node| {
-            matches!(node.state, NodeState::Down | NodeState::Left)
-                || node.incarnation > stopped.incarnation && state.is_settled(stopped.node)
+            node.state.is_gone() || node.incarnation > stopped.incarnation && state.is_settled(stopped.node)
         })
     }
 

@@ -37,7 +37,7 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
         }
         (Change::Drain { .. }, Some(no)) => {
             let node = then.nodes.get_mut(&no).ok_or("ERR Unknown node")?;
-            if matches!(node.state, NodeState::Down | NodeState::Left) {
+            if node.state.is_gone() {
                 return Err("ERR this node holds nothing any more".into());
             }
             node.state = NodeState::Draining;

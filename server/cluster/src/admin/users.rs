@@ -5,7 +5,6 @@ use crate::metadata::MetadataCommand;
 use crate::node::ClusterNode;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
-use larder_base::topology::NodeState;
 use larder_base::users::Users;
 use larder_engine::node::UpdateError;
 use tokio::time::timeout;
@@ -36,8 +35,7 @@ impl ClusterNode {
             let may_stop = state
                 .stop_permit
                 .is_some_and(|holder| (holder.node, holder.incarnation) == (node.no, node.incarnation));
-            let is_gone = matches!(node.state, NodeState::Down | NodeState::Left)
-                || may_stop && !self.peers.is_connected(node.no);
+            let is_gone = node.state.is_gone() || may_stop && !self.peers.is_connected(node.no);
             node.no != self.no() && !is_gone
         });
         others.map(|node| node.no).collect()

@@ -29,9 +29,7 @@ impl MetadataState {
     }
 
     pub(super) fn set_away(&mut self, no: NodeNo, incarnation: Incarnation, away: bool) -> MetadataResponse {
-        if self.level < FeatureLevel::REPAIRS {
-            return Err(stale(FeatureLevel::REPAIRS, self.level));
-        }
+        self.require(FeatureLevel::REPAIRS)?;
         let replicas = self.replicas();
         let present =
             self.nodes.values().filter(|node| node.state == NodeState::Up && !node.away && node.no != no).count();

@@ -2,7 +2,7 @@
 //! gets the same result.
 
 use super::command::{Applied, MetadataCommand, MetadataResponse, Refused};
-use super::state::{Cluster, ClusterId, MembershipId, MetadataState, NodeRecord, PartitionRecord, Settings, quorum};
+use super::state::{Cluster, ClusterId, MembershipId, MetadataState, PartitionRecord, Settings, quorum};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
@@ -58,8 +58,8 @@ impl MetadataState {
                 starts,
                 lossy,
             } => {
-                if saved && self.level < FeatureLevel::SAVED_ITEMS {
-                    return Err(stale(FeatureLevel::SAVED_ITEMS, self.level));
+                if saved {
+                    self.require(FeatureLevel::SAVED_ITEMS)?;
                 }
                 self.check_starts(&starts)?;
                 let may_lack =
@@ -184,8 +184,8 @@ impl MetadataState {
         sealed: &[ReplicaId],
         abandoned: &[ReplicaId],
     ) -> Result<bool, Refused> {
-        if !abandoned.is_empty() && self.level < FeatureLevel::ABANDONED_REPLICAS {
-            return Err(stale(FeatureLevel::ABANDONED_REPLICAS, self.level));
+        if !abandoned.is_empty() {
+            self.require(FeatureLevel::ABANDONED_REPLICAS)?;
         }
         let record = self.partitions.get(usize::from(partition)).ok_or(Refused::UnknownPartition(partition))?;
         if record.generation.checked_add(1) != Some(generation) {
@@ -239,10 +239,8 @@ impl MetadataState {
             }
             _ => {}
         }
-        let is_member = |node: &&NodeRecord| !matches!(node.state, NodeState::Down | NodeState::Left);
-        let alone = self.nodes.values().filter(is_member).all(|node| node.no == replica.node);
         // A single node need not wait: no client is served while it is down anyway.
-        if !alone {
+        if !self.is_alone(replica.node) {
             self.check_majorities_without(replica.node, unavailable)?;
         }
         self.stop_permit = Some(replica);
@@ -302,9 +300,7 @@ impl MetadataState {
     }
 
     fn set_libraries(&mut self, libraries: Libraries) -> MetadataResponse {
-        if self.level < FeatureLevel::LIBRARIES {
-            return Err(stale(FeatureLevel::LIBRARIES, self.level));
-        }
+        self.require(FeatureLevel::LIBRARIES)?;
         if libraries == self.libraries {
             return Ok(Applied::Done);
         }
@@ -316,9 +312,7 @@ impl MetadataState {
     }
 
     fn set_users(&mut self, users: Users) -> MetadataResponse {
-        if self.level < FeatureLevel::USERS {
-            return Err(stale(FeatureLevel::USERS, self.level));
-        }
+        self.require(FeatureLevel::USERS)?;
         if users == self.users {
             return Ok(Applied::Done);
         }
@@ -363,9 +357,7 @@ impl MetadataState {
     /// its data may be needed to start a new generation. The exceptions are replicas that are only planned, which have
     /// nothing that the recorded voters lack, and replicas of the `lost` partitions, which hold nothing.
     fn renew_replicas(&mut self, number: Incarnation, over: &[(u16, ReplicaId)], lost: &[u16]) -> MetadataResponse {
-        if self.level < FeatureLevel::RENEWED_REPLICAS {
-            return Err(stale(FeatureLevel::RENEWED_REPLICAS, self.level));
-        }
+        self.require(FeatureLevel::RENEWED_REPLICAS)?;
         let Some(no) = over.first().map(|(_, replica)| replica.node) else { return Ok(Applied::Done) };
         let node = self.nodes.get(&no).ok_or(Refused::UnknownNode(no))?;
         let last = self.last_number(node);

@@ -484,12 +484,6 @@ impl MetadataGroup {
         Ok(())
     }
 
-    /// Stops this member and deletes all that it knew, for a node that joins another cluster.
-    pub async fn wipe(self) -> Result<(), MetadataError> {
-        self.shutdown().await?;
-        Ok(disk::remove(&self.0.data_dir)?)
-    }
-
     fn metrics<T>(&self, get: impl FnOnce(&Metrics) -> T) -> T {
         get(&self.raft().metrics().borrow_watched())
     }

@@ -274,7 +274,9 @@ async fn a_leader_hands_over_before_it_is_removed() {
 async fn a_wiped_node_knows_nothing() {
     let mut cluster = Cluster::of(2).await;
     let second = cluster.links.0.lock().remove(&NodeNo(2)).unwrap();
-    second.wipe().await.unwrap();
+    second.shutdown().await.unwrap();
+    drop(second);
+    MetadataGroup::forget(cluster.dirs[&NodeNo(2)].path()).unwrap();
     let again = cluster.start(2).await;
     assert_eq!(*again.state(), MetadataState::default());
 }

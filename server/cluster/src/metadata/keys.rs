@@ -1,6 +1,6 @@
 //! The rules for merging, splitting and co-locating keys.
 
-use super::apply::{nodes_of, stale};
+use super::apply::nodes_of;
 use super::command::{Applied, MetadataResponse, Refused};
 use super::state::{MetadataState, PartitionRecord};
 use larder_base::feature_level::FeatureLevel;
@@ -10,9 +10,7 @@ use std::collections::BTreeSet;
 
 impl MetadataState {
     pub(super) fn change_keys(&mut self, order: KeyOrder) -> MetadataResponse {
-        if self.level < FeatureLevel::MERGED_KEYS {
-            return Err(stale(FeatureLevel::MERGED_KEYS, self.level));
-        }
+        self.require(FeatureLevel::MERGED_KEYS)?;
         match order {
             KeyOrder::Arrange { together, from } => return self.arrange_keys(together, from),
             KeyOrder::Arranged(layout) if layout >= self.keys.layout => {

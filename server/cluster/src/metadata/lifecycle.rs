@@ -1,6 +1,6 @@
 //! The rules for the lifecycle of nodes: registration, changes of state, replacement and departure.
 
-use super::apply::{NODES_MAX, stale};
+use super::apply::NODES_MAX;
 use super::command::{Applied, MetadataResponse, Refused, Registration};
 use super::state::{MetadataState, NodeRecord};
 use larder_base::feature_level::FeatureLevel;
@@ -24,7 +24,7 @@ impl MetadataState {
         self.check_version_and_incarnation(&new, known)?;
         // A node that was declared dead or has left comes back under a new number, since other decisions may rely on
         // the death of the old one.
-        let member = known.filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
+        let member = known.filter(|node| !node.state.is_gone());
         // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
@@ -112,7 +112,7 @@ impl MetadataState {
         node.state = to;
         node.replaced = false;
         node.away = false;
-        if matches!(to, Down | Left) && self.stop_permit.is_some_and(|holder| holder.node == no) {
+        if to.is_gone() && self.stop_permit.is_some_and(|holder| holder.node == no) {
             self.stop_permit = None;
         }
         self.epoch += 1;
@@ -123,9 +123,7 @@ impl MetadataState {
     /// lost its address. Its replicas are replaced by ordinary membership changes, which need a majority among the
     /// other replicas.
     pub(super) fn replace_node(&mut self, no: NodeNo, by: NodeNo) -> MetadataResponse {
-        if self.level < FeatureLevel::REPLACED_NODES {
-            return Err(stale(FeatureLevel::REPLACED_NODES, self.level));
-        }
+        self.require(FeatureLevel::REPLACED_NODES)?;
         let peer_of = |no| self.nodes.get(&no).map(|node| &node.peer).ok_or(Refused::UnknownNode(no));
         if by <= no || peer_of(no)? != peer_of(by)? {
             return Err(Refused::NotInPlace { no, by });

@@ -7,7 +7,6 @@ use super::command::{Applied, MetadataResponse};
 use super::state::MetadataState;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, ReplicaId};
-use larder_base::topology::NodeState;
 use larder_config::Values;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +93,7 @@ impl MetadataState {
     }
 
     fn members(&self) -> impl Iterator<Item = NodeNo> {
-        self.nodes.values().filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left)).map(|node| node.no)
+        self.nodes.values().filter(|node| !node.state.is_gone()).map(|node| node.no)
     }
 
     fn declared(&self) -> impl Iterator<Item = (NodeNo, &Declaration)> {

@@ -195,7 +195,7 @@ impl MetadataState {
 
     /// Returns a member that does not support `level`, if there is one.
     pub fn too_old_for(&self, level: FeatureLevel) -> Option<&NodeRecord> {
-        let mut members = self.nodes.values().filter(|node| !matches!(node.state, NodeState::Down | NodeState::Left));
+        let mut members = self.nodes.values().filter(|node| !node.state.is_gone());
         members.find(|node| FeatureLevel::of_version(&node.version) < level)
     }
 
@@ -219,8 +219,7 @@ impl MetadataState {
             // Only nodes without replicas leave or are forgotten.
             None => true,
             Some(node) => {
-                matches!(node.state, NodeState::Down | NodeState::Left)
-                    || self.replica_on(record, replica.node).is_some_and(|current| current > replica)
+                node.state.is_gone() || self.replica_on(record, replica.node).is_some_and(|current| current > replica)
             }
         }
     }

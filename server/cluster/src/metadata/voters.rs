@@ -1,10 +1,8 @@
 //! Chooses the members of the metadata group that vote.
 
 use larder_base::ids::NodeNo;
+use larder_base::limits::METADATA_VOTERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// More voters than this would make writes slower and nothing safer.
-const VOTERS_MAX: usize = 5;
 
 /// A node that may vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +15,7 @@ pub(super) struct Candidate {
 
 /// Chooses up to five of the candidates, spread over zones: an odd number, or two. Present voters are preferred.
 pub(super) fn choose(candidates: &[Candidate]) -> BTreeSet<NodeNo> {
-    let wanted = match candidates.len().min(VOTERS_MAX) {
+    let wanted = match candidates.len().min(METADATA_VOTERS_MAX) {
         // An even number of voters is no safer than one less. Two are the exception: a single voter might be the only
         // one that has the newest state.
         even @ 4.. if even.is_multiple_of(2) => even - 1,

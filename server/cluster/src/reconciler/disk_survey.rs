@@ -12,7 +12,6 @@ use futures::future::{Either, join_all, select};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_base::topology::NodeState;
 use larder_persist::checkpoint::Position;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -68,7 +67,7 @@ fn has_majority<N: ReconcilerNode>(
 }
 
 fn is_member(state: &MetadataState, no: NodeNo) -> bool {
-    state.nodes.get(&no).is_some_and(|node| !matches!(node.state, NodeState::Down | NodeState::Left))
+    state.nodes.get(&no).is_some_and(|node| !node.state.is_gone())
 }
 
 impl DiskSurvey {
@@ -92,7 +91,7 @@ impl DiskSurvey {
             return Ok(homes);
         }
         let metadata_term = node.confirm_leadership().await?;
-        let members = state.nodes.values().filter(|one| !matches!(one.state, NodeState::Down | NodeState::Left));
+        let members = state.nodes.values().filter(|one| !one.state.is_gone());
         let asked = members.filter(|one| is_here(&**node, one.no)).map(|one| {
             let order =
                 Order { partition: PartitionId(0), generation: 0, metadata_term, kind: OrderKind::DiskPositions };

@@ -7,6 +7,7 @@
 use super::ring::Ring;
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, LogId, Payload, StoredMembership};
+use crate::partition::memory::budget::OVERHEAD_BYTES;
 use crate::persistence_hooks::raft_state::RaftState;
 use crate::persistence_hooks::recorder::Recorder;
 use larder_base::ids::ReplicaId;
@@ -80,8 +81,7 @@ impl State {
 
 /// The size that an entry is counted with: its encoded batches and a flat amount for the rest.
 pub fn entry_bytes(entry: &Entry) -> usize {
-    const FLAT: usize = 160;
-    FLAT + if let Payload::Normal(mutations) = &entry.payload { mutations.bytes() } else { 0 }
+    OVERHEAD_BYTES + if let Payload::Normal(mutations) = &entry.payload { mutations.bytes() } else { 0 }
 }
 
 impl MemoryLog {

@@ -2,6 +2,7 @@
 //! accepted.
 
 use super::status::{NodeStatus, Status};
+use larder_base::limits::METADATA_VOTERS_MAX;
 
 impl Status {
     /// A command line addressed to the responding node.
@@ -16,8 +17,7 @@ impl Status {
 
     /// Whether the metadata group has a majority, whichever of the members are its voters.
     fn has_majority(&self) -> bool {
-        const VOTERS_MAX: usize = 5;
-        2 * self.members().filter(|node| !node.connected).count() < self.members().count().min(VOTERS_MAX)
+        2 * self.members().filter(|node| !node.connected).count() < self.members().count().min(METADATA_VOTERS_MAX)
     }
 
     /// Whether all replicas are in place and reachable. Only then can keys be merged or split.

@@ -25,7 +25,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
 /// Approximate overhead of an item, and of a log entry.
-const FLAT_BYTES: usize = 160;
+pub(crate) const OVERHEAD_BYTES: usize = 160;
 /// Resident memory may exceed the limit by 1/64 of it before the excess counts as used.
 const SLACK_DIVISOR: usize = 64;
 /// The minimum slack, so that a small node does not evict because of noise.
@@ -340,7 +340,7 @@ impl MemoryBudget {
             0 => bytes,
             limit => bytes.min(limit / 4),
         };
-        bytes + logged + FLAT_BYTES * (1 + commands as usize)
+        bytes + logged + OVERHEAD_BYTES * (1 + commands as usize)
     }
 
     /// Whether `bytes` are more than the whole limit.
