@@ -1,4 +1,4 @@
-//! Newtypes for the numbers and names of partitions, nodes, databases and replicas.
+//! Newtypes for the numbers and names of partitions, nodes, clients, databases and replicas.
 
 use std::fmt;
 
@@ -36,6 +36,48 @@ pub struct NodeNo(pub u32);
 impl fmt::Display for NodeNo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// The client connection that sent a command, unique in the cluster: its node's number in the upper 24 bits, and the
+/// connection's local id below. CLIENT ID shows another number, whose upper bits count the nodes from 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
+pub struct ClientId(pub u64);
+
+impl ClientId {
+    /// No client, or an unknown one.
+    pub const NONE: Self = Self(0);
+    /// Bits of a connection's local id.
+    pub const LOCAL_BITS: u32 = 40;
+
+    /// The connection with the id `local` on `node`.
+    #[inline]
+    pub fn new(node: NodeNo, local: u64) -> Self {
+        Self(u64::from(node.0) << Self::LOCAL_BITS | local)
+    }
+
+    /// The node that the client is connected to.
+    #[inline]
+    pub fn node(self) -> NodeNo {
+        NodeNo((self.0 >> Self::LOCAL_BITS) as u32)
+    }
+
+    /// The connection's local id, if the client is connected to `node`.
+    #[inline]
+    pub fn local_on(self, node: NodeNo) -> Option<u64> {
+        (self.node() == node).then_some(self.without_node().0)
+    }
+
+    /// The form for a request to another node, which knows the sender.
+    #[inline]
+    pub fn without_node(self) -> Self {
+        Self(self.0 & ((1 << Self::LOCAL_BITS) - 1))
+    }
+
+    /// The inverse of [`ClientId::without_node`]. An id that has a node keeps it: its request was forwarded twice.
+    #[inline]
+    pub fn with_default_node(self, sender: NodeNo) -> Self {
+        if self.node() == NodeNo(0) { Self::new(sender, self.0) } else { self }
     }
 }
 
@@ -104,6 +146,15 @@ impl ReplicaId {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_id_keeps_its_first_node_when_it_is_forwarded() {
+        let client = ClientId::new(NodeNo(3), 7);
+        assert_eq!((client.0, client.node(), client.without_node().0), (3 << 40 | 7, NodeNo(3), 7));
+        assert_eq!([2, 3].map(|node| client.local_on(NodeNo(node))), [None, Some(7)]);
+        assert_eq!(client.without_node().with_default_node(NodeNo(3)), client);
+        assert_eq!(client.with_default_node(NodeNo(2)), client);
+    }
 
     #[test]
     fn partitions_cover_all_slots_in_order() {

@@ -12,7 +12,7 @@ use super::run::EncodedBatch;
 use super::serve::unreadable;
 use bytes::Bytes;
 use larder_base::clock::UnixMs;
-use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::client::session::{Client, PortKind, Unblock};
 use larder_engine::exec::encoded_batch;
@@ -156,8 +156,8 @@ impl Dispatcher {
         // Rounded up, so that the answer does not come early.
         let left_ns = wait.deadline_ns.map(|deadline_ns| deadline_ns.saturating_sub(self.moment().boot_ns));
         let timeout_ms = left_ns.map(|left_ns| left_ns.div_ceil(1_000_000));
-        let by = u64::from(self.routes.topology().me.0) << 40 | wait.client.id;
-        let trace = wait.wanted.writes().then(|| self.trace_for(&wait.partition, by)).flatten();
+        let client = ClientId::new(self.routes.topology().me, wait.client.id);
+        let trace = wait.wanted.writes().then(|| self.trace_for(&wait.partition, client)).flatten();
         let request = (wait.partition.id(), block, trace.as_ref());
         let (mut there, mut outcome) = self.begin_remote_wait(leader, request, timeout_ms, kind);
         let why = tokio::select! {

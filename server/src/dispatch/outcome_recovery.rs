@@ -6,6 +6,7 @@
 
 use super::Dispatcher;
 use super::route::RoutedBatch;
+use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
 use larder_engine::internal::request_id::RequestId;
 use larder_replication::partition::{OutcomeTracker, Partition, RecoveredOutcome, Replies};
@@ -22,15 +23,15 @@ impl Dispatcher {
     /// Assigns a request id to a batch that is about to be forwarded, if this node can recover its outcome.
     pub(super) fn trace(&self, routed: &RoutedBatch) -> Option<OutcomeTracker> {
         let block = &routed.block;
-        (block.writes && block.arranges.is_none()).then(|| self.trace_for(&routed.partition, block.by)).flatten()
+        (block.writes && block.arranges.is_none()).then(|| self.trace_for(&routed.partition, block.client)).flatten()
     }
 
-    /// Like `trace`, for a sub-batch of the connection `by`.
-    pub(crate) fn trace_for(&self, partition: &Arc<Partition>, by: u64) -> Option<OutcomeTracker> {
-        if by == 0 {
+    /// Like `trace`, for a sub-batch of the connection `client`.
+    pub(crate) fn trace_for(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
+        if client == ClientId::NONE {
             return None;
         }
-        let request_id = RequestId { by, number: self.tracked_requests.fetch_add(1, Ordering::Relaxed) };
+        let request_id = RequestId { client, number: self.tracked_requests.fetch_add(1, Ordering::Relaxed) };
         partition.track_outcome(request_id, self.routes.term(partition.id()))
     }
 

@@ -147,7 +147,8 @@ impl Dispatcher {
     /// A batch of other commands for another partition, from the same client as `routed`.
     fn batch_from_same_client(&self, routed: &RoutedBatch, id: PartitionId, bytes: Bytes) -> Option<RoutedBatch> {
         let partition = Arc::clone(self.partition(id));
-        let block = EncodedBatch { by: routed.block.by, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };
+        let block =
+            EncodedBatch { client: routed.block.client, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };
         Some(RoutedBatch { partition, block, port: routed.port, whole: routed.whole })
     }
 

@@ -167,10 +167,9 @@ impl Dispatcher {
     /// The request for the leader's node. Counts the forwarded commands.
     fn request(&self, routed: &RoutedBatch) -> Forward {
         self.node.stats().forwarded_commands.fetch_add(u64::from(routed.block.count), Ordering::Relaxed);
-        let EncodedBatch { bytes, count, by, .. } = &routed.block;
-        // Strip the node number: the receiver knows the sender.
-        let by = by & ((1 << 40) - 1);
-        Forward { by, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) }
+        let EncodedBatch { bytes, count, client, .. } = &routed.block;
+        let client = client.without_node();
+        Forward { client, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) }
     }
 
     /// [`Dispatcher::send`] for several batches. Read-only batches for the same node travel in one message, unless they

@@ -5,7 +5,7 @@ use super::keys::KeysScan;
 use super::watch::WatchedKeys;
 use super::{ClockReading, Dispatcher};
 use bytes::{Bytes, BytesMut};
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
@@ -77,8 +77,8 @@ pub(crate) struct EncodedBatch {
     pub is_full: bool,
     /// Whether their cost has to be estimated before they run.
     pub needs_estimate: bool,
-    /// The client that has sent them ([`Context::by`](larder_engine::Context::by)).
-    pub by: u64,
+    /// The client that has sent them.
+    pub client: ClientId,
     /// The last term in which they may be appended to the log ([`SubBatch::term_max`]).
     pub term_max: u64,
     /// Whether its commands name their keys, so that the partition must hold those. Other commands apply to whichever
@@ -101,7 +101,7 @@ impl EncodedBatch {
             scripts: false,
             is_full: false,
             needs_estimate: false,
-            by: 0,
+            client: ClientId::NONE,
             term_max: ANY_TERM,
             keyed: false,
             arranges: None,
@@ -174,7 +174,7 @@ impl EncodedBatch {
                     let limit =
                         if reply_max < REPLY_BYTES_MAX { ReplyLimit::Abandon(bytes) } else { ReplyLimit::Fail(bytes) };
                     let invocation =
-                        moment.invocation(Caller::Batch { is_full: self.is_full }, self.by, command.options, seed);
+                        moment.invocation(Caller::Batch { is_full: self.is_full }, self.client, command.options, seed);
                     let data = DataCommand { spec, handler, args: command.args, key_hash };
                     let execution = state.execute(data, invocation, limit, Some(timing), &mut out);
                     ran += execution.outcome;
@@ -223,8 +223,14 @@ impl EncodedBatch {
 impl ClockReading {
     /// The invocation of a command at this time.
     #[inline]
-    pub(crate) fn invocation(self, caller: Caller<'_>, by: u64, options: CommandOptions, seed: u64) -> Invocation<'_> {
-        Invocation { caller, by, options, now: self.wall(), tick: self.tick, seed }
+    pub(crate) fn invocation(
+        self,
+        caller: Caller<'_>,
+        client: ClientId,
+        options: CommandOptions,
+        seed: u64,
+    ) -> Invocation<'_> {
+        Invocation { caller, client, options, now: self.wall(), tick: self.tick, seed }
     }
 }
 
@@ -313,9 +319,9 @@ impl Dispatcher {
         // An entry that moves keys contains nothing else. The proposer ensures that for sub-batches with a watch, so
         // this one gets an empty one.
         let watch = watched.map(|watched| watched.token.clone()).or_else(|| block.arranges.map(|_| Arc::default()));
-        let (by, term_max, grows, scripts) = (block.by, block.term_max, block.denyoom, block.scripts);
+        let (client, term_max, grows, scripts) = (block.client, block.term_max, block.denyoom, block.scripts);
         let (block, count) = (block.bytes.clone(), block.count);
-        partition.propose(SubBatch { block, count, grows, scripts, watch, by, term_max, done });
+        partition.propose(SubBatch { block, count, grows, scripts, watch, by: client.0, term_max, done });
         Submission::Later(outcome)
     }
 

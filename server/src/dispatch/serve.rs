@@ -6,7 +6,7 @@ use super::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, WatchRefusal, WatchedKeys};
 use super::{ClockReading, Dispatcher, fencing};
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
 use larder_base::limits;
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::scripting::eval::unknown_digest;
@@ -79,7 +79,7 @@ impl Dispatcher {
 
     /// Checks and decodes a request. The error is the outcome of a request that must not run.
     fn accept(&self, request: Forward, from: NodeNo) -> Result<AcceptedRequest, SubBatchOutcome> {
-        let Forward { partition, kind, block, count, by, term_max, request_id: _ } = request;
+        let Forward { partition, kind, block, count, client, term_max, request_id: _ } = request;
         let Some(partition) = self.routes.partitions().get(partition.index()).cloned() else {
             return Err(SubBatchOutcome::Refused(Refusal::NoReplica));
         };
@@ -89,9 +89,8 @@ impl Dispatcher {
         }
         match EncodedBatch::inspect(block, partition.seed()) {
             Ok(block) if block.count == count => {
-                // A request that was forwarded twice already carries the number of its origin node.
-                let by = if by == 0 || by >> 40 != 0 { by } else { u64::from(from.0) << 40 | by };
-                Ok((partition, kind, EncodedBatch { by, term_max: u64::from(term_max), ..block }))
+                let client = if client == ClientId::NONE { client } else { client.with_default_node(from) };
+                Ok((partition, kind, EncodedBatch { client, term_max: u64::from(term_max), ..block }))
             }
             Ok(_) => Err(unreadable(count, "the number of commands is not the one announced")),
             Err(error) => Err(unreadable(count, &error.to_string())),
@@ -281,7 +280,7 @@ impl Dispatcher {
             outcome = self.admit_and_run(partition, block, Some(&watch.watched), moment).await;
             if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {
                 let (node, session) = who;
-                let session = if session >> 40 == 0 { u64::from(node.0) << 40 | session } else { session };
+                let session = ClientId(session).with_default_node(node).0;
                 outcome = self.exec_at_leader(partition, block, &watch.watched, session).await;
             }
         }

@@ -165,7 +165,7 @@ impl ClientExecutor {
             writes,
             denyoom: entry.has(Flags::DENYOOM),
             needs_estimate: entry.needs_estimate(piece.command.get(0)),
-            by: self.by,
+            client: self.client_id,
             term_max: ANY_TERM,
             keyed: !entry.is_everywhere(),
             arranges: None,

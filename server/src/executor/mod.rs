@@ -52,6 +52,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use gates::{Candidate, Keys};
 use keyed::Cursor;
+use larder_base::ids::ClientId;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
@@ -104,8 +105,7 @@ pub struct ClientExecutor {
     /// Whether memory was full when its last script came.
     is_full: bool,
     rng: SplitMix,
-    /// See [`Context::by`](larder_engine::Context::by).
-    by: u64,
+    client_id: ClientId,
     closing: bool,
 }
 
@@ -164,7 +164,7 @@ impl ClientExecutor {
         let rng = SplitMix::new(dispatcher.next_seed());
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
         let seen = NodeView { moment: dispatcher.moment(), together: false, stores_events: false, scripts_run: false };
-        let by = u64::from(dispatcher.routes.topology().me.0) << 40 | session.client.id;
+        let client_id = ClientId::new(dispatcher.routes.topology().me, session.client.id);
         Self {
             dispatcher,
             session,
@@ -184,7 +184,7 @@ impl ClientExecutor {
             written: WrittenPartitions::default(),
             is_full: false,
             rng,
-            by,
+            client_id,
             closing: false,
         }
     }
@@ -417,7 +417,7 @@ impl ClientExecutor {
     /// The invocation of a command that this connection runs now.
     #[inline]
     fn invocation(&self, caller: Caller<'static>, options: CommandOptions, seed: u64) -> Invocation<'static> {
-        self.seen.moment.invocation(caller, self.by, options, seed)
+        self.seen.moment.invocation(caller, self.client_id, options, seed)
     }
 
     /// Refreshes the clocks, against which leases are checked, and the merge state after a wait. No command may be

@@ -125,7 +125,7 @@ impl ClientExecutor {
     #[inline]
     fn route(&self, sub_batch: PendingSubBatch, whole: bool) -> RoutedBatch {
         let partition = Arc::clone(self.dispatcher.partition(sub_batch.partition));
-        let block = sub_batch.into_block(self.by);
+        let block = sub_batch.into_block(self.client_id);
         // After READONLY, reads are forwarded to the leader instead of being redirected.
         let port = if self.session.readonly && !block.writes { PortKind::Client } else { self.session.port };
         RoutedBatch { partition, block, port, whole }

@@ -3,7 +3,7 @@
 
 use crate::dispatch::run::EncodedBatch;
 use bytes::BytesMut;
-use larder_base::ids::PartitionId;
+use larder_base::ids::{ClientId, PartitionId};
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::spec::lookup::CommandEntry;
@@ -78,7 +78,7 @@ impl PendingSubBatch {
         }
     }
 
-    pub fn into_block(self, by: u64) -> EncodedBatch {
+    pub fn into_block(self, client: ClientId) -> EncodedBatch {
         EncodedBatch {
             bytes: self.bytes.freeze(),
             count: self.count,
@@ -87,7 +87,7 @@ impl PendingSubBatch {
             scripts: self.scripts,
             is_full: false,
             needs_estimate: self.needs_estimate,
-            by,
+            client,
             term_max: ANY_TERM,
             keyed: true,
             arranges: None,

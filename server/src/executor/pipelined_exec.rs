@@ -90,7 +90,7 @@ pub(super) async fn deliver_pieces(
             settled.push(Delivery::Failed(Failure::Uncertain));
             continue;
         };
-        let block = EncodedBatch { by: routed.block.by, ..block };
+        let block = EncodedBatch { client: routed.block.client, ..block };
         let partition = Arc::clone(&routed.partition);
         let piece = RoutedBatch { partition, block, port: routed.port, whole: piece.whole };
         settled.extend(dispatcher.deliver_independent(&[piece], dispatcher.moment()).await);

@@ -392,7 +392,7 @@ impl ClientExecutor {
             scripts: transaction.iter().any(|(queued, _)| queued.entry.spec.runs_scripts),
             is_full: false,
             needs_estimate: transaction.iter().any(|(queued, args)| queued.entry.needs_estimate(args)),
-            by: self.by,
+            client: self.client_id,
             term_max: ANY_TERM,
             keyed: true,
             arranges: None,

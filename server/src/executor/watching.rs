@@ -85,7 +85,7 @@ impl ClientExecutor {
             let outcome = match (there, here) {
                 (None, None) => SubBatchOutcome::Dirty,
                 (Some(node), _) => {
-                    trace = block.writes.then(|| dispatcher.trace_for(partition, self.by)).flatten();
+                    trace = block.writes.then(|| dispatcher.trace_for(partition, self.client_id)).flatten();
                     let request = exec_request(partition.id(), session, block, trace.as_ref());
                     Submission::Later(dispatcher.routes.forward(node, request)).outcome().await
                 }

@@ -5,7 +5,7 @@ use super::hang_detector;
 use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, Reads};
 use crate::rpc::service;
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::request_id::Answer;
 use larder_peer::{CallError, Peers};
@@ -42,10 +42,10 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     let (kind, session) = match request.kind {
         // Version 0.1 does not know these four.
         ForwardKind::Fence { last, .. } => (10, last),
-        ForwardKind::Run if request.request_id.is_some() => (7, request.by),
+        ForwardKind::Run if request.request_id.is_some() => (7, request.client.0),
         ForwardKind::Exec { session } if request.request_id.is_some() => (8, session),
         ForwardKind::Wait { session, .. } if request.request_id.is_some() => (9, session),
-        ForwardKind::Run => (0, request.by),
+        ForwardKind::Run => (0, request.client.0),
         ForwardKind::Watch { session } => (1, session),
         ForwardKind::Unwatch { session } => (2, session),
         ForwardKind::Exec { session } => (3, session),
@@ -102,7 +102,7 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let partition = PartitionId(reader.u16()?);
     let kind = reader.u8()?;
     let session = reader.u64()?;
-    let by = if matches!(kind, 0 | 3 | 7 | 8) { session } else { 0 };
+    let client = if matches!(kind, 0 | 3 | 7 | 8) { ClientId(session) } else { ClientId::NONE };
     let kind = match kind {
         0 | 7 => ForwardKind::Run,
         1 => ForwardKind::Watch { session },
@@ -117,7 +117,7 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let count = reader.u32()?;
     let term_max = reader.u32()?;
     let block = reader.bytes()?;
-    Ok(Forward { partition, kind, block, count, by, term_max, request_id: None })
+    Ok(Forward { partition, kind, block, count, client, term_max, request_id: None })
 }
 
 /// A timeout in milliseconds; `None` if there is no limit.
@@ -375,7 +375,7 @@ mod tests {
                 kind,
                 block: Bytes::from_static(b"xyz"),
                 count: 3,
-                by: 0,
+                client: ClientId::NONE,
                 term_max: 9,
                 request_id: None,
             };
@@ -390,7 +390,7 @@ mod tests {
             kind: ForwardKind::Run,
             block: Bytes::from_static(b"xyz"),
             count: 3,
-            by: 5,
+            client: ClientId(5),
             term_max: 9,
             request_id: None,
         };

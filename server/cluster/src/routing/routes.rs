@@ -3,7 +3,7 @@
 use super::forwarding;
 use super::hang_detector::HungNodes;
 use bytes::Bytes;
-use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::topology::Topology;
 use larder_engine::internal::request_id::RequestId;
@@ -30,12 +30,12 @@ pub struct Forward {
     /// The partition. The other node is believed to lead it.
     pub partition: PartitionId,
     pub kind: ForwardKind,
-    /// The commands, as `commands::block` encodes them.
+    /// The commands, as `encoded_batch` encodes them.
     pub block: Bytes,
     /// The number of commands.
     pub count: u32,
-    /// The id of the client connection that sent them; 0 if irrelevant.
-    pub by: u64,
+    /// The client that sent them, usually [without its node](ClientId::without_node); `NONE` if irrelevant.
+    pub client: ClientId,
     /// The last term in which the receiver may execute this; [`Routes::forward`] caps it at the current term. Once
     /// another node leads in a later term, the sender stops waiting and may have sent newer commands there. This
     /// request must not run after those.
@@ -47,7 +47,7 @@ pub struct Forward {
 impl Forward {
     /// Creates a request that is for the current term.
     pub fn new(partition: PartitionId, kind: ForwardKind, block: Bytes, count: u32) -> Self {
-        Self { partition, kind, block, count, by: 0, term_max: u32::MAX, request_id: None }
+        Self { partition, kind, block, count, client: ClientId::NONE, term_max: u32::MAX, request_id: None }
     }
 }
 

@@ -6,6 +6,7 @@ use super::run::{Run, RunOutcome};
 use crate::CommandSpec;
 use crate::scripting::effects::Effects;
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::ClientId;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_protocol::Args;
 
@@ -49,7 +50,7 @@ pub enum Caller<'a> {
 pub struct Invocation<'a> {
     pub caller: Caller<'a>,
     /// The client that sent the command.
-    pub by: u64,
+    pub client: ClientId,
     pub options: CommandOptions,
     /// The time against which TTLs are checked.
     pub now: UnixMs,

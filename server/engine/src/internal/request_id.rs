@@ -8,10 +8,11 @@ use crate::exec::encoded_batch;
 use crate::exec::encoded_batch::CommandOptions;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use bytes::BytesMut;
+use larder_base::ids::ClientId;
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
-/// RECEIPT by number [ends replies]
+/// RECEIPT client number [ends replies]
 pub static REQUEST_ID: CommandSpec = CommandSpec {
     name: "receipt",
     id: 0xFF05,
@@ -29,7 +30,7 @@ pub static REQUEST_ID: CommandSpec = CommandSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RequestId {
     /// The id of the sending connection, unique in the cluster; 0 if the outcome is not tracked.
-    pub by: u64,
+    pub client: ClientId,
     /// Unique on the connection's node.
     pub number: u64,
 }
@@ -47,7 +48,7 @@ pub enum Answer<'a> {
 
 impl RequestId {
     /// The untracked id, which ends the scope of the previous one.
-    pub const UNTRACKED: Self = Self { by: 0, number: 0 };
+    pub const UNTRACKED: Self = Self { client: ClientId::NONE, number: 0 };
 
     /// Appends the command to an encoded batch with this key scope.
     pub fn encode(self, out: &mut BytesMut, scope: Scope, answer: Answer<'_>) {
@@ -58,7 +59,7 @@ impl RequestId {
             ranges.push((start, bytes.len() as u32));
         };
         put(b"");
-        put(&self.by.to_le_bytes());
+        put(&self.client.0.to_le_bytes());
         put(&self.number.to_le_bytes());
         match answer {
             Answer::Follows => {}
@@ -84,7 +85,7 @@ impl RequestId {
             (Some(_), None) => Answer::Lost,
             (None, _) => Answer::Follows,
         };
-        Some((Self { by: number(1)?, number: number(2)? }, answer))
+        Some((Self { client: ClientId(number(1)?), number: number(2)? }, answer))
     }
 }
 
@@ -101,7 +102,7 @@ mod tests {
 
     #[test]
     fn request_ids_round_trip() {
-        let request_id = RequestId { by: 3 << 40 | 7, number: u64::MAX };
+        let request_id = RequestId { client: ClientId(3 << 40 | 7), number: u64::MAX };
         for answer in [Answer::Follows, Answer::Lost, Answer::Given(b"1234", b"+OK\r\n")] {
             let mut out = BytesMut::new();
             request_id.encode(&mut out, Scope::All, answer);

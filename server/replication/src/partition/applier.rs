@@ -13,6 +13,7 @@ use super::sub_batch::Replies;
 use super::tracked_requests;
 use bytes::Bytes;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::ClientId;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::Cost;
 use larder_engine::exec::encoded_batch::{BatchCommand, BatchError, BatchReader};
@@ -229,8 +230,8 @@ impl EntryApplier {
                 pass.prefetcher = Prefetcher::default();
                 continue;
             }
-            let by = senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or_default();
-            if !progress.apply_sub_batch(state, &mut pass, batch, by)? {
+            let client = ClientId(senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or_default());
+            if !progress.apply_sub_batch(state, &mut pass, batch, client)? {
                 return Ok(false);
             }
             progress.end_sub_batch(state);
@@ -288,7 +289,7 @@ impl Progress {
         state: &mut PartitionState,
         pass: &mut Pass<'_>,
         batch: &Bytes,
-        by: u64,
+        client: ClientId,
     ) -> Result<bool, BatchError> {
         let later = &pass.mutations.blocks[self.next.0 + 1..];
         let mut reader = BatchReader::starting_at(batch, self.next.1);
@@ -297,7 +298,7 @@ impl Progress {
             let Some(command) = reader.next_command()? else { break };
             if let Some(request) = RequestId::read(command.spec, command.args) {
                 self.begin_request(state, request, pass.is_in_log);
-            } else if !self.apply_command(state, pass, &command, key_hash, by) {
+            } else if !self.apply_command(state, pass, &command, key_hash, client) {
                 return Ok(false);
             }
             self.number += 1;
@@ -340,7 +341,7 @@ impl Progress {
         pass: &mut Pass<'_>,
         command: &BatchCommand<'_>,
         key_hash: Option<u64>,
-        by: u64,
+        client: ClientId,
     ) -> bool {
         let handler = command.spec.handler.data();
         // An entry contains reads that follow a write of the same connection. Only a replica that sends or keeps the
@@ -359,7 +360,7 @@ impl Progress {
         self.out.set_version(command.options.version);
         let mark = self.out.len();
         if let Some(handler) = handler {
-            if !self.execute(state, pass, command, handler, key_hash, by) {
+            if !self.execute(state, pass, command, handler, key_hash, client) {
                 return false;
             }
         } else {
@@ -385,7 +386,7 @@ impl Progress {
         command: &BatchCommand<'_>,
         handler: Run,
         key_hash: Option<u64>,
-        by: u64,
+        client: ClientId,
     ) -> bool {
         let (spec, args, options, tick) = (command.spec, command.args, command.options, pass.mutations.tick);
         let (mark, events, messages) = (self.out.len(), state.events.len(), state.messages.len());
@@ -396,7 +397,7 @@ impl Progress {
         let limit = reply_limit(self.budget.bytes_for(spec, handler.1), handler.1, pass.cost_max);
         let caller = Caller::LogEntry { replies: self.reply, is_full: self.is_full, effects: self.effects.as_mut() };
         let seed = seed_of(pass.mutations.seed, self.number);
-        let invocation = Invocation { caller, by, options, now: state.clock, tick, seed };
+        let invocation = Invocation { caller, client, options, now: state.clock, tick, seed };
         let command = DataCommand { spec, handler, args, key_hash };
         let execution = state.execute(command, invocation, limit, pass.timing, &mut self.out);
         if execution.is_abandoned {

@@ -7,6 +7,7 @@
 use super::guarded::Role;
 use super::state::PartitionState;
 use larder_base::clock::{Tick, UnixMs, tick_of};
+use larder_base::ids::ClientId;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
@@ -44,7 +45,8 @@ impl PartitionState {
             let (options, args) = (CommandOptions { database, ..options }, Args::new(&bytes, &ranges));
             let seed = effects.as_ref().map_or(0, |effects| effects.seed());
             let command = DataCommand { spec: xadd, handler, args, key_hash: None };
-            let invocation = Invocation { caller: Caller::EventStream, by: 0, options, now, tick, seed };
+            let invocation =
+                Invocation { caller: Caller::EventStream, client: ClientId::NONE, options, now, tick, seed };
             // If another type is stored at the stream's key, this fails, and changes nothing.
             self.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut ReplyBuffer::default());
             if let Some(effects) = &mut effects {

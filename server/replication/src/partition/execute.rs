@@ -76,12 +76,12 @@ impl PartitionState {
 
     #[inline(always)]
     fn context_for<'a>(&'a mut self, invocation: Invocation<'a>) -> Context<'a> {
-        let Invocation { caller, by, options, now, tick, seed } = invocation;
+        let Invocation { caller, client, options, now, tick, seed } = invocation;
         let mut context = match caller {
             Caller::LogEntry { .. } => self.context_at(now, tick, options, seed),
             _ => self.context(now, tick, options, seed),
         };
-        context.by = by;
+        context.by = client.0;
         match caller {
             Caller::Connection { may_restart_offloaded } => context.may_restart_offloaded = may_restart_offloaded,
             Caller::Batch { is_full } => context.is_full |= is_full,
@@ -103,6 +103,7 @@ mod tests {
     use super::*;
     use crate::partition::Role;
     use crate::partition::testing::{encode, partition};
+    use larder_base::ids::ClientId;
     use larder_engine::exec::encoded_batch::BatchReader;
 
     const CONNECTION: Caller<'static> = Caller::Connection { may_restart_offloaded: false };
@@ -114,7 +115,8 @@ mod tests {
         let read = reader.next_command().unwrap().unwrap();
         let handler = read.spec.handler.data().unwrap();
         let command = DataCommand { spec: read.spec, handler, args: read.args, key_hash: None };
-        let invocation = Invocation { caller, by: 0, options: read.options, now: 5, tick: 50_000, seed: 1 };
+        let invocation =
+            Invocation { caller, client: ClientId::NONE, options: read.options, now: 5, tick: 50_000, seed: 1 };
         let (timing, mut out) = (Timing::default(), ReplyBuffer::default());
         timing.set(0, 0);
         let execution = state.execute(command, invocation, limit, Some(&timing), &mut out);

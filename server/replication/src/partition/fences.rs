@@ -26,7 +26,7 @@ pub struct Fence {
 
 impl Fence {
     fn covers(&self, request_id: RequestId) -> bool {
-        request_id.by >> 40 == u64::from(self.node.0) && (self.first..=self.last).contains(&request_id.number)
+        request_id.client.node() == self.node && (self.first..=self.last).contains(&request_id.number)
     }
 }
 
@@ -94,12 +94,13 @@ mod tests {
     use crate::partition::ANY_TERM;
     use crate::partition::testing::encode;
     use bytes::BytesMut;
+    use larder_base::ids::ClientId;
     use larder_engine::internal::request_id::Answer;
     use larder_keyspace::Scope;
     use tokio::sync::oneshot;
 
-    fn request_id(node: u64, number: u64) -> RequestId {
-        RequestId { by: node << 40 | 17, number }
+    fn request_id(node: u32, number: u64) -> RequestId {
+        RequestId { client: ClientId::new(NodeNo(node), 17), number }
     }
 
     fn sub_batch(by: u64, tracked_requests: &[RequestId]) -> SubBatch {

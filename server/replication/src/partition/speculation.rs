@@ -250,7 +250,7 @@ mod tests {
     use crate::partition::entry::{Membership, StoredMembership};
     use crate::partition::testing::encode;
     use larder_base::feature_level::FeatureLevel;
-    use larder_base::ids::PartitionId;
+    use larder_base::ids::{ClientId, PartitionId};
     use larder_engine::internal::request_id::{Answer, RequestId};
     use larder_engine::scripting::scripts::Scripts;
     use larder_keyspace::{HashSeed, Scope};
@@ -330,7 +330,7 @@ mod tests {
                     // Some come from another node, and some change nothing unless their script does.
                     let mut block = bytes::BytesMut::new();
                     if statements.len() % 2 == 1 {
-                        RequestId { by: 1, number: at as u64 }.encode(&mut block, Scope::Own, Answer::Follows);
+                        RequestId { client: ClientId(1), number: at as u64 }.encode(&mut block, Scope::Own, Answer::Follows);
                     }
                     if statements.len() > 2 {
                         block.extend_from_slice(&other);

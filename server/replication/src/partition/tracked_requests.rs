@@ -183,6 +183,7 @@ mod tests {
     use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload};
     use crate::partition::testing::{encode, partition};
     use futures::FutureExt;
+    use larder_base::ids::ClientId;
     use larder_engine::exec::cost::Cost;
     use larder_keyspace::Scope;
     use proptest::prelude::*;
@@ -201,7 +202,7 @@ mod tests {
     const SLOW: usize = 7;
 
     fn request_id(number: u64) -> RequestId {
-        RequestId { by: 1 << 40 | 5, number }
+        RequestId { client: ClientId(1 << 40 | 5), number }
     }
 
     fn sub_batch(request_id: RequestId, commands: &[usize]) -> Bytes {

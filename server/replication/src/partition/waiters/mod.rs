@@ -31,7 +31,7 @@ use crate::partition::{Partition, PartitionState, Refusal, Replies, Role, SubBat
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::clock;
-use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::CommandError;
 use larder_engine::exec::encoded_batch;
@@ -238,7 +238,7 @@ impl BlockedCommand {
         out.set_version(command.options.version);
         let Some(handler) = command.spec.handler.data() else { return Bytes::new() };
         let (caller, options) = (Caller::Batch { is_full: false }, command.options);
-        let invocation = Invocation { caller, by: 0, options, now, tick: clock::tick_of(now), seed };
+        let invocation = Invocation { caller, client: ClientId::NONE, options, now, tick: clock::tick_of(now), seed };
         let command = DataCommand { spec: command.spec, handler, args: command.args, key_hash: None };
         let execution = state.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut out);
         state.count(execution.outcome);

@@ -5,6 +5,7 @@ use super::*;
 use crate::partition::testing::{encode, partition};
 use futures::FutureExt;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::ClientId;
 use larder_engine::internal::request_id::Answer;
 use larder_keyspace::{HashSeed, Keyspace, Scope};
 use larder_telemetry::Stats;
@@ -247,7 +248,7 @@ fn a_fenced_command_gets_no_attempt() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
     let mut add = |number| {
         let mut block = BytesMut::new();
-        RequestId { by: 1, number }.encode(&mut block, Scope::Own, Answer::Follows);
+        RequestId { client: ClientId(1), number }.encode(&mut block, Scope::Own, Answer::Follows);
         block.extend_from_slice(&encode(&["blpop", "a", "0"]));
         let (done, outcome) = oneshot::channel();
         let wanted = BlockedCommand::read(block.freeze()).unwrap().unwrap();
