@@ -35,7 +35,8 @@ pub(crate) enum Submission {
     Now(SubBatchOutcome),
     /// The outcome will arrive here. If the sender is dropped, it is unknown.
     Later(oneshot::Receiver<SubBatchOutcome>),
-    /// The outcome will arrive from another node. If it is lost, this node can recover it ([`Dispatcher::recover_outcome`]).
+    /// The outcome will arrive from another node. If it is lost, this node can recover it
+    /// ([`Dispatcher::recover_outcome`]).
     Traced(oneshot::Receiver<SubBatchOutcome>, OutcomeTracker),
     /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
     /// again.
@@ -86,7 +87,8 @@ pub(crate) struct EncodedBatch {
     pub keyed: bool,
     /// The partition map epoch that it brings its partition to, if it is a merge or split command.
     pub arranges: Option<PartitionMapEpoch>,
-    /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the batch.
+    /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
+    /// batch.
     pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
 }
 
@@ -134,12 +136,12 @@ impl EncodedBatch {
     }
 
     /// Estimates the cost of its commands. Stops once that exceeds [`OFFLOAD_COST`].
-    fn effort(&self, state: &mut PartitionState) -> Cost {
+    fn estimate_cost(&self, state: &mut PartitionState) -> Cost {
         let mut sum = Cost::from(self.count) * cost::COMMAND;
         let mut reader = BatchReader::new(&self.bytes);
         while self.needs_estimate && sum <= OFFLOAD_COST {
             let Ok(Some(command)) = reader.next_command() else { break };
-            sum = sum.saturating_add(effort(state, command.spec, command.options, command.args));
+            sum = sum.saturating_add(estimate_cost(state, command.spec, command.options, command.args));
         }
         sum
     }
@@ -256,7 +258,12 @@ pub(crate) fn answers_locally(
 }
 
 /// Estimates the cost of a command.
-pub(crate) fn effort(state: &mut PartitionState, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> Cost {
+pub(crate) fn estimate_cost(
+    state: &mut PartitionState,
+    spec: &CommandSpec,
+    options: CommandOptions,
+    args: Args<'_>,
+) -> Cost {
     if spec.runs_scripts {
         return if state.is_slow_script(args) { Cost::MAX } else { cost::COMMAND };
     }
@@ -305,7 +312,7 @@ impl Dispatcher {
         }
         if answers_locally(&guard, partition, (block.scope(), block.writes), moment) {
             let seed = self.next_seed();
-            if block.effort(&mut guard) <= OFFLOAD_COST {
+            if block.estimate_cost(&mut guard) <= OFFLOAD_COST {
                 let reply_max = if block.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
                 if let Some((replies, ran)) = block.run(&mut guard, moment, seed, (reply_max, &self.stats.timing)) {
                     ran.count_changes(&self.stats);

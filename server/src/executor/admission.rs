@@ -58,11 +58,11 @@ impl ClientExecutor {
     ) -> Option<Next<'a>> {
         let (entry, args) = (candidate.entry, candidate.args);
         let merge_failure =
-            self.tried.merge_failure.take_if(|(failed, _)| *failed == at).map(|(_, rejection)| rejection);
+            self.retry.merge_failure.take_if(|(failed, _)| *failed == at).map(|(_, rejection)| rejection);
         let may_merge = self.session.port == PortKind::Client && !self.seen.together && merge_failure.is_none();
         let mut admitted = gates::admit(&self.gate_state(may_merge), candidate);
         if self.seen.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
-            match self.tried.busy.filter(|(checked, _)| *checked == at) {
+            match self.retry.busy.filter(|(checked, _)| *checked == at) {
                 None => return Some(Next::Retry(Prerequisite::BusyCheck)),
                 Some((_, true)) => admitted = Err(Rejection::Busy),
                 Some((_, false)) => {}

@@ -146,11 +146,11 @@ impl ClientExecutor {
     /// Appends the reply of a wait that is over.
     pub(super) fn end_wait(
         &mut self,
-        (settled, why): WaitResult,
+        (delivered, why): WaitResult,
         slot: Slot,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        match settled {
+        match delivered {
             Delivery::Applied(replies) => match why {
                 Some(Unblock::Error) if is_null(replies.get(0)) => Err(Rejection::Unblocked),
                 Some(Unblock::Denied) if is_null(replies.get(0)) => Err(Rejection::DeniedNow),

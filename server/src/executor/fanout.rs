@@ -81,9 +81,9 @@ impl ClientExecutor {
                 Ok(reply) => Some(Ok(reply)),
                 Err(DeferReason::Long) if !entry.is_write() => {
                     self.meter.stop();
-                    let settled = self.dispatcher.deliver(&self.routed(entry, piece), self.seen.moment).await;
+                    let delivered = self.dispatcher.deliver(&self.routed(entry, piece), self.seen.moment).await;
                     self.read_clocks();
-                    Some(settled.into())
+                    Some(delivered.into())
                 }
                 Err(DeferReason::Long | DeferReason::NotLocal) => None,
             };
@@ -105,9 +105,9 @@ impl ClientExecutor {
             self.meter.stop();
             let waiting: Vec<usize> = (0..pieces.len()).filter(|at| results[*at].is_none()).collect();
             let routed_batches: Vec<RoutedBatch> = waiting.iter().map(|at| self.routed(entry, &pieces[*at])).collect();
-            let settled = self.dispatcher.deliver_all(&routed_batches, self.seen.moment).await;
-            for (at, settled) in waiting.into_iter().zip(settled) {
-                results[at] = Some(settled.into());
+            let delivered = self.dispatcher.deliver_all(&routed_batches, self.seen.moment).await;
+            for (at, delivered) in waiting.into_iter().zip(delivered) {
+                results[at] = Some(delivered.into());
             }
             if results.iter().map(bytes_of).sum::<usize>() > bytes_max {
                 return too_long(pieces);
@@ -130,7 +130,7 @@ impl ClientExecutor {
         if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.seen.moment) {
             return Err(DeferReason::NotLocal);
         }
-        if entry.needs_estimate(args) && run::effort(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
+        if entry.needs_estimate(args) && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
             return Err(DeferReason::Long);
         }
         let mut out = ReplyBuffer::new(self.session.version);

@@ -112,7 +112,7 @@ impl ClientExecutor {
             let args = command.data.args;
             if entry.needs_estimate(args)
                 && !entry.spec.runs_scripts
-                && run::effort(&mut guard, entry.spec, options, args) > OFFLOAD_COST
+                && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST
             {
                 break;
             }
@@ -164,7 +164,7 @@ impl ClientExecutor {
         rest: &mut Cursor<'a>,
         out: &ReplyBuffer,
     ) -> Option<(Args<'a>, (Slot, u64))> {
-        let prefetched = self.ahead.of(rest.at)?;
+        let prefetched = self.prefetcher.of(rest.at)?;
         let key = prefetched.key?;
         if !std::ptr::eq(prefetched.entry, before)
             || !before.has(Flags::FAST)

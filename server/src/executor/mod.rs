@@ -92,8 +92,8 @@ pub struct ClientExecutor {
     /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
     parked_slow: Option<Box<(Commands, u64)>>,
     seen: NodeView,
-    ahead: Prefetcher,
-    tried: RetryState,
+    prefetcher: Prefetcher,
+    retry: RetryState,
     outstanding: Outstanding,
     logging: Logging,
     meter: Meter,
@@ -174,8 +174,8 @@ impl ClientExecutor {
             parked: None,
             parked_slow: None,
             seen,
-            ahead: Prefetcher::default(),
-            tried: RetryState::default(),
+            prefetcher: Prefetcher::default(),
+            retry: RetryState::default(),
             outstanding: Outstanding::default(),
             logging: Logging::default(),
             meter,
@@ -239,7 +239,7 @@ impl ClientExecutor {
                         out.truncate(mark);
                     }
                     self.end_command(mark, out);
-                    if self.outstanding.pending.holes.len() >= self.outstanding.pipeline_limit.commands() {
+                    if self.outstanding.pending.placeholders.len() >= self.outstanding.pipeline_limit.commands() {
                         Box::pin(self.flush(out)).await;
                     }
                 }
@@ -257,7 +257,7 @@ impl ClientExecutor {
         }
         let commands = rest.at - from;
         if commands > 1 {
-            self.ahead.learn(input.len() * commands / batch.len() + out.len(), commands);
+            self.prefetcher.learn(input.len() * commands / batch.len() + out.len(), commands);
         }
         self.end_batch(commands);
         rest.at
@@ -273,14 +273,14 @@ impl ClientExecutor {
         self.seen.together = self.dispatcher.routes.is_merged();
         self.seen.stores_events = self.dispatcher.stores_notifications(self.seen.moment);
         self.session.databases = self.dispatcher.node.settings().live().databases();
-        self.tried = RetryState::default();
+        self.retry = RetryState::default();
         let clients = self.dispatcher.node.clients();
         self.seen.scripts_run = clients.scripts.running.may_be_busy();
         self.logging = Logging::wanted(clients, bytes);
         if clients.access.version() != self.session.users_version {
             self.renew_user();
         }
-        self.ahead.clear();
+        self.prefetcher.clear();
     }
 
     fn end_batch(&mut self, commands: usize) {
@@ -299,14 +299,14 @@ impl ClientExecutor {
                 if merged.is_err() {
                     self.dispatcher.suspend_notification_stream(self.seen.moment);
                 }
-                self.tried.merge_failure = merged.err().map(|rejection| (rest.at, rejection));
+                self.retry.merge_failure = merged.err().map(|rejection| (rest.at, rejection));
             }
             Prerequisite::Script => {
                 let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
                 Box::pin(propagation::find(&self.dispatcher.node, digest)).await;
-                self.tried.sought = Some(rest.at);
+                self.retry.sought = Some(rest.at);
             }
-            Prerequisite::BusyCheck => self.tried.busy = Some((rest.at, Box::pin(self.is_script_busy()).await)),
+            Prerequisite::BusyCheck => self.retry.busy = Some((rest.at, Box::pin(self.is_script_busy()).await)),
             Prerequisite::EndOfPause { writes } => return self.park_paused(writes),
         }
         self.resume();
@@ -316,7 +316,7 @@ impl ClientExecutor {
     /// hold.
     fn run<'a>(&mut self, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
         let args = rest.batch.args(rest.input, rest.at);
-        let prefetched = self.ahead.of(rest.at);
+        let prefetched = self.prefetcher.of(rest.at);
         rest.at += 1;
         if out.version() != self.session.version {
             out.set_version(self.session.version);
@@ -403,7 +403,7 @@ impl ClientExecutor {
     /// yet.
     fn lacks_script(&self, entry: &CommandEntry, args: Args<'_>, at: usize) -> bool {
         entry.spec.runs_scripts
-            && self.tried.sought != Some(at)
+            && self.retry.sought != Some(at)
             && unknown_digest(&self.dispatcher.node.clients().scripts, entry.spec, args).is_some()
     }
 

@@ -14,7 +14,7 @@ use larder_protocol::Args;
 pub(super) struct PendingMonitorLine {
     command: Bytes,
     /// The position of its reply among the pending ones; `None` if it has run.
-    hole: Option<usize>,
+    placeholder: Option<usize>,
 }
 
 impl ClientExecutor {
@@ -37,7 +37,7 @@ impl ClientExecutor {
         for command in commands {
             match self.outstanding.unshown.is_empty() {
                 true => node.clients().monitors.show(&**node, &command),
-                false => self.outstanding.unshown.push(PendingMonitorLine { command, hole: None }),
+                false => self.outstanding.unshown.push(PendingMonitorLine { command, placeholder: None }),
             }
         }
     }
@@ -45,22 +45,23 @@ impl ClientExecutor {
     /// Shows the command that became pending last, once it has run.
     #[cold]
     pub(super) fn show_later(&mut self, entry: &CommandEntry, args: Args<'_>) {
-        let (command, hole) = (self.describe(entry, args), self.outstanding.pending.holes.len().checked_sub(1));
-        self.outstanding.unshown.extend(command.map(|command| PendingMonitorLine { command, hole }));
+        let (command, placeholder) =
+            (self.describe(entry, args), self.outstanding.pending.placeholders.len().checked_sub(1));
+        self.outstanding.unshown.extend(command.map(|command| PendingMonitorLine { command, placeholder }));
     }
 
     /// Shows the commands that were waiting for these outcomes.
     #[cold]
-    pub(super) fn show_settled(&mut self, holes: &[ReplyPlaceholder], settled: &[Delivery]) {
-        for PendingMonitorLine { command, hole } in std::mem::take(&mut self.outstanding.unshown) {
-            let Some(hole) = hole.map(|hole| &holes[hole]) else {
+    pub(super) fn show_delivered(&mut self, placeholders: &[ReplyPlaceholder], delivered: &[Delivery]) {
+        for PendingMonitorLine { command, placeholder } in std::mem::take(&mut self.outstanding.unshown) {
+            let Some(placeholder) = placeholder.map(|placeholder| &placeholders[placeholder]) else {
                 self.show_all([command]);
                 continue;
             };
-            if let Delivery::Applied(replies) = &settled[hole.sub_batch]
-                && !is_busy_reply(replies.get(hole.index))
+            if let Delivery::Applied(replies) = &delivered[placeholder.sub_batch]
+                && !is_busy_reply(replies.get(placeholder.index))
             {
-                self.show_all([command].into_iter().chain(replies.calls_of(hole.index).cloned()));
+                self.show_all([command].into_iter().chain(replies.calls_of(placeholder.index).cloned()));
             }
         }
     }

@@ -155,14 +155,14 @@ impl ClientExecutor {
         }
     }
 
-    /// [`ClientExecutor::log_command`] for the commands of an encoded batch. `hole_at` returns the reply placeholder at a
-    /// position.
+    /// [`ClientExecutor::log_command`] for the commands of an encoded batch. `placeholder_at` returns the reply
+    /// placeholder at a position.
     #[cold]
     pub(super) fn log_batch_commands<'h>(
         &self,
         block: &EncodedBatch,
         replies: &Replies,
-        hole_at: impl Fn(usize) -> Option<&'h ReplyPlaceholder>,
+        placeholder_at: impl Fn(usize) -> Option<&'h ReplyPlaceholder>,
     ) {
         let slow = replies.slow.as_ref().map_or(&[][..], |slow| slow);
         let mut reader = BatchReader::new(&block.bytes);
@@ -171,13 +171,13 @@ impl ClientExecutor {
             let us = slow.iter().find(|(at, _)| *at as usize == number).map(|(_, us)| *us);
             let reply_bytes = if number < replies.len() { replies.get(number).len() } else { 0 };
             if (us.is_some() || reply_bytes >= self.logging.large_from[1])
-                && let Some(hole) = hole_at(number)
-                && let Some((name, _)) = table::named().get(usize::from(hole.command))
+                && let Some(placeholder) = placeholder_at(number)
+                && let Some((name, _)) = table::named().get(usize::from(placeholder.command))
             {
                 // An encoded batch does not contain the name of a command, or that of the container if it is a
                 // subcommand.
                 let name = name.split('|').next().unwrap_or(name);
-                let name = if hole.is_lowercase { name.to_owned() } else { name.to_ascii_uppercase() };
+                let name = if placeholder.is_lowercase { name.to_owned() } else { name.to_ascii_uppercase() };
                 let words = Commands::one([name.as_bytes()].into_iter().chain(command.args.iter().skip(1)));
                 if let Ok(entry) = Lookup::global().find(words.get(0)) {
                     us.into_iter().for_each(|us| self.note_late(entry, words.get(0), us));

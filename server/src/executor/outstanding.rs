@@ -81,7 +81,7 @@ impl ClientExecutor {
             return;
         }
         self.meter.stop();
-        let Pending { mut sub_batches, mut holes } = std::mem::take(&mut self.outstanding.pending);
+        let Pending { mut sub_batches, mut placeholders } = std::mem::take(&mut self.outstanding.pending);
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
         let dispatcher = Arc::clone(&self.dispatcher);
@@ -96,27 +96,28 @@ impl ClientExecutor {
         if let Some((_, true)) = in_flight {
             self.read_clocks();
         }
-        let mut settled = dispatcher.deliver_independent(&routed_batches, self.seen.moment).await;
+        let mut delivered = dispatcher.deliver_independent(&routed_batches, self.seen.moment).await;
         for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
-            if is_divisible(&settled[sub_batch]) {
+            if is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
-                deliver_pieces(&dispatcher, refused, pieces, &mut holes, &mut settled).await;
+                deliver_pieces(&dispatcher, refused, pieces, &mut placeholders, &mut delivered).await;
             }
         }
-        self.log_delivered(&routed_batches, &settled, &holes);
+        self.log_delivered(&routed_batches, &delivered, &placeholders);
         if !self.outstanding.unshown.is_empty() {
-            self.show_settled(&holes, &settled);
+            self.show_delivered(&placeholders, &delivered);
         }
-        let reply_bytes = settled.iter().map(|settled| match settled {
+        let reply_bytes = delivered.iter().map(|delivered| match delivered {
             Delivery::Applied(replies) => replies.bytes.len(),
             Delivery::Dirty | Delivery::Failed(_) => 0,
         });
         let reply_bytes = reply_bytes.sum();
-        self.outstanding.pipeline_limit.learn(holes.len(), reply_bytes);
+        self.outstanding.pipeline_limit.learn(placeholders.len(), reply_bytes);
         let is_replica_reader = self.session.readonly && self.session.port == PortKind::Cluster;
         let writer = Arc::clone(&dispatcher);
-        let fill =
-            move |out: &mut ReplyBuffer| fill_placeholders(&writer, &holes, &mut settled, is_replica_reader, out);
+        let fill = move |out: &mut ReplyBuffer| {
+            fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out)
+        };
         dispatcher.write_off_core(reply_bytes, out, fill).await;
         self.resume();
     }
@@ -125,7 +126,7 @@ impl ClientExecutor {
     #[inline]
     fn route(&self, sub_batch: PendingSubBatch, whole: bool) -> RoutedBatch {
         let partition = Arc::clone(self.dispatcher.partition(sub_batch.partition));
-        let block = sub_batch.into_block(self.client_id);
+        let block = sub_batch.into_batch(self.client_id);
         // After READONLY, reads are forwarded to the leader instead of being redirected.
         let port = if self.session.readonly && !block.writes { PortKind::Client } else { self.session.port };
         RoutedBatch { partition, block, port, whole }
@@ -133,13 +134,17 @@ impl ClientExecutor {
 
     /// Logs the commands of delivered sub-batches that were slow or have a large reply.
     #[inline]
-    fn log_delivered(&self, routed_batches: &[RoutedBatch], settled: &[Delivery], holes: &[ReplyPlaceholder]) {
-        for (sub_batch, (routed, settled)) in routed_batches.iter().zip(settled).enumerate() {
-            if let Delivery::Applied(replies) = settled
+    fn log_delivered(&self, routed_batches: &[RoutedBatch], delivered: &[Delivery], placeholders: &[ReplyPlaceholder]) {
+        for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(delivered).enumerate() {
+            if let Delivery::Applied(replies) = delivered
                 && (replies.slow.is_some() || replies.bytes.len() >= self.logging.large_from[1])
             {
-                let hole = |at: usize| holes.iter().find(|hole| hole.sub_batch == sub_batch && hole.index == at);
-                self.log_batch_commands(&routed.block, replies, hole);
+                let placeholder = |at: usize| {
+                    placeholders
+                        .iter()
+                        .find(|placeholder| placeholder.sub_batch == sub_batch && placeholder.index == at)
+                };
+                self.log_batch_commands(&routed.block, replies, placeholder);
             }
         }
     }
@@ -149,53 +154,57 @@ impl ClientExecutor {
 /// READONLY client on the cluster port, a script that tried to write is answered with MOVED.
 fn fill_placeholders(
     dispatcher: &Dispatcher,
-    holes: &[ReplyPlaceholder],
-    settled: &mut [Delivery],
+    placeholders: &[ReplyPlaceholder],
+    delivered: &mut [Delivery],
     is_replica_reader: bool,
     out: &mut ReplyBuffer,
 ) {
     // If the replies go behind the output as they are, they need not be copied.
-    let is_last = |hole: &ReplyPlaceholder| hole.at == out.len() && hole.part == ReplyPart::Alone { silent: false };
-    if let [Delivery::Applied(replies)] = settled
-        && holes.iter().all(is_last)
+    let is_last = |placeholder: &ReplyPlaceholder| {
+        placeholder.at == out.len() && placeholder.part == ReplyPart::Alone { silent: false }
+    };
+    if let [Delivery::Applied(replies)] = delivered
+        && placeholders.iter().all(is_last)
         && !is_replica_reader
     {
-        for hole in holes {
-            meter::answered(&dispatcher.stats, usize::from(hole.command), replies.get(hole.index));
+        for placeholder in placeholders {
+            meter::answered(&dispatcher.stats, usize::from(placeholder.command), replies.get(placeholder.index));
         }
         return out.raw_owned(std::mem::take(&mut replies.bytes));
     }
-    splice(out, holes, |hole, out| {
+    splice(out, placeholders, |placeholder, out| {
         let mark = out.len();
-        write(dispatcher, hole, &settled[hole.sub_batch], out);
+        write(dispatcher, placeholder, &delivered[placeholder.sub_batch], out);
         if is_replica_reader
-            && let Some(moved) = redirection(dispatcher, hole.command.into(), hole.slot, &out.as_slice()[mark..])
+            && let Some(moved) =
+                redirection(dispatcher, placeholder.command.into(), placeholder.slot, &out.as_slice()[mark..])
         {
             out.truncate(mark);
             moved.write(Args::new(&[], &[]), out);
         }
-        meter::answered(&dispatcher.stats, usize::from(hole.command), &out.as_slice()[mark..]);
+        meter::answered(&dispatcher.stats, usize::from(placeholder.command), &out.as_slice()[mark..]);
     });
 }
 
 /// Writes the reply to one command, or its part of the reply to EXEC.
-fn write(dispatcher: &Dispatcher, hole: &ReplyPlaceholder, settled: &Delivery, out: &mut ReplyBuffer) {
-    let rejection = match settled {
+fn write(dispatcher: &Dispatcher, placeholder: &ReplyPlaceholder, delivered: &Delivery, out: &mut ReplyBuffer) {
+    let rejection = match delivered {
         Delivery::Applied(replies)
-            if !matches!(hole.part, ReplyPart::Alone { .. }) && is_busy_reply(replies.get(hole.index)) =>
+            if !matches!(placeholder.part, ReplyPart::Alone { .. })
+                && is_busy_reply(replies.get(placeholder.index)) =>
         {
             Rejection::ExecRefused(Box::new(Rejection::Busy))
         }
         Delivery::Applied(replies) => {
-            if let ReplyPart::First(length) = hole.part {
+            if let ReplyPart::First(length) = placeholder.part {
                 out.array_header(length);
             }
-            return out.raw(replies.get(hole.index));
+            return out.raw(replies.get(placeholder.index));
         }
         Delivery::Dirty => return out.null_array(),
         Delivery::Failed(failure) => {
-            let rejection = dispatcher.rejection(*failure, hole.slot);
-            match (hole.part, failure) {
+            let rejection = dispatcher.rejection(*failure, placeholder.slot);
+            match (placeholder.part, failure) {
                 (ReplyPart::First(_), Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread) => {
                     Rejection::ExecRefused(Box::new(rejection))
                 }
@@ -204,7 +213,7 @@ fn write(dispatcher: &Dispatcher, hole: &ReplyPlaceholder, settled: &Delivery, o
         }
     };
     // For a transaction, the first part has already written the error.
-    if hole.part != ReplyPart::Next {
+    if placeholder.part != ReplyPart::Next {
         rejection.write(Args::new(&[], &[]), out);
     }
 }

@@ -78,7 +78,7 @@ impl PendingSubBatch {
         }
     }
 
-    pub fn into_block(self, client: ClientId) -> EncodedBatch {
+    pub fn into_batch(self, client: ClientId) -> EncodedBatch {
         EncodedBatch {
             bytes: self.bytes.freeze(),
             count: self.count,
@@ -117,7 +117,7 @@ pub(super) struct ReplyPlaceholder {
 #[derive(Default)]
 pub(super) struct Pending {
     pub sub_batches: Vec<PendingSubBatch>,
-    pub holes: Vec<ReplyPlaceholder>,
+    pub placeholders: Vec<ReplyPlaceholder>,
 }
 
 impl Pending {
@@ -160,7 +160,7 @@ impl Pending {
         sub_batch.denyoom |= entry.has(Flags::DENYOOM);
         sub_batch.needs_estimate |= entry.needs_estimate(args);
         let (command, is_lowercase) = (entry.index as u16, args[0].first().is_some_and(u8::is_ascii_lowercase));
-        self.holes.push(ReplyPlaceholder {
+        self.placeholders.push(ReplyPlaceholder {
             at: out.len(),
             sub_batch: position,
             index,
@@ -175,22 +175,22 @@ impl Pending {
 /// Puts replies into their places: `reply` writes the reply for a hole.
 pub(super) fn splice(
     out: &mut ReplyBuffer,
-    holes: &[ReplyPlaceholder],
+    placeholders: &[ReplyPlaceholder],
     mut reply: impl FnMut(&ReplyPlaceholder, &mut ReplyBuffer),
 ) {
-    let Some(first) = holes.first() else { return };
+    let Some(first) = placeholders.first() else { return };
     let start = first.at;
     // The replies behind the first hole have to move. If every command had to wait, there are none.
     let ready = out.as_slice()[start..].to_vec();
     out.truncate(start);
     let mut copied = 0;
-    for hole in holes {
-        let until = hole.at - start;
+    for placeholder in placeholders {
+        let until = placeholder.at - start;
         out.raw(&ready[copied..until]);
         copied = until;
         let mark = out.len();
-        reply(hole, out);
-        if hole.part == (ReplyPart::Alone { silent: true }) {
+        reply(placeholder, out);
+        if placeholder.part == (ReplyPart::Alone { silent: true }) {
             out.truncate(mark);
         }
     }

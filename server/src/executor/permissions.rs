@@ -9,7 +9,7 @@ use larder_engine::acl::denials::Origin;
 use larder_engine::acl::user::DEFAULT;
 
 impl ClientExecutor {
-    /// Reloads the connection's user. A deleted user is logged out; `access::install` closes its connections.
+    /// Reloads the connection's user. A deleted user is logged out; `acl::install` closes its connections.
     #[cold]
     pub(super) fn renew_user(&mut self) {
         let access = &self.dispatcher.node.clients().access;

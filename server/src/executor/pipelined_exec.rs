@@ -63,9 +63,9 @@ impl ClientExecutor {
 }
 
 /// Whether a sub-batch with transactions was refused because not all of it could be executed.
-pub(super) fn is_divisible(settled: &Delivery) -> bool {
+pub(super) fn is_divisible(delivered: &Delivery) -> bool {
     matches!(
-        settled,
+        delivered,
         Delivery::Failed(Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread | Failure::KeysMoved)
     )
 }
@@ -75,24 +75,24 @@ pub(super) async fn deliver_pieces(
     dispatcher: &Dispatcher,
     (sub_batch, routed): (usize, &RoutedBatch),
     pieces: &[Piece],
-    holes: &mut [ReplyPlaceholder],
-    settled: &mut Vec<Delivery>,
+    placeholders: &mut [ReplyPlaceholder],
+    delivered: &mut Vec<Delivery>,
 ) {
-    let first = settled.len();
-    for hole in holes.iter_mut().filter(|hole| hole.sub_batch == sub_batch) {
-        let at = pieces.partition_point(|piece| piece.index <= hole.index) - 1;
-        (hole.sub_batch, hole.index) = (first + at, hole.index - pieces[at].index);
+    let first = delivered.len();
+    for placeholder in placeholders.iter_mut().filter(|placeholder| placeholder.sub_batch == sub_batch) {
+        let at = pieces.partition_point(|piece| piece.index <= placeholder.index) - 1;
+        (placeholder.sub_batch, placeholder.index) = (first + at, placeholder.index - pieces[at].index);
     }
     let ends = pieces.iter().skip(1).map(|next| next.byte).chain([routed.block.bytes.len()]);
     for (piece, end) in pieces.iter().zip(ends) {
         let block = EncodedBatch::inspect(routed.block.bytes.slice(piece.byte..end), routed.partition.seed());
         let Ok(block) = block else {
-            settled.push(Delivery::Failed(Failure::Uncertain));
+            delivered.push(Delivery::Failed(Failure::Uncertain));
             continue;
         };
         let block = EncodedBatch { client: routed.block.client, ..block };
         let partition = Arc::clone(&routed.partition);
         let piece = RoutedBatch { partition, block, port: routed.port, whole: piece.whole };
-        settled.extend(dispatcher.deliver_independent(&[piece], dispatcher.moment()).await);
+        delivered.extend(dispatcher.deliver_independent(&[piece], dispatcher.moment()).await);
     }
 }

@@ -64,13 +64,13 @@ impl ClientExecutor {
     /// left.
     #[inline]
     pub(super) fn prefetch_if_needed(&mut self, rest: &Cursor<'_>) {
-        if rest.at >= self.ahead.begin + self.ahead.prefetched.len() && rest.batch.len() - rest.at > 1 {
+        if rest.at >= self.prefetcher.begin + self.prefetcher.prefetched.len() && rest.batch.len() - rest.at > 1 {
             self.prefetch_group(rest.input, rest.batch, rest.at);
         }
     }
 
     fn prefetch_group(&mut self, input: &[u8], batch: &CommandBatch, at: usize) {
-        let Prefetcher { begin, prefetched, values_are_long } = &mut self.ahead;
+        let Prefetcher { begin, prefetched, values_are_long } = &mut self.prefetcher;
         *begin = at;
         prefetched.clear();
         let routes = &self.dispatcher.routes;
@@ -107,7 +107,7 @@ impl ClientExecutor {
 
     /// Several commands in a row on one key are likely to work on members of one collection: prefetches those members.
     fn prefetch_collection_members(&self, input: &[u8], batch: &CommandBatch) {
-        let Prefetcher { begin, prefetched, .. } = &self.ahead;
+        let Prefetcher { begin, prefetched, .. } = &self.prefetcher;
         let key = |prefetched: &Option<PrefetchedCommand>| prefetched.and_then(|prefetched| prefetched.key);
         let mut end = *begin;
         for row in prefetched.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {

@@ -275,7 +275,7 @@ impl ClientExecutor {
         if !answers_locally(&guard, &partition, (self.options().scope, transaction.writes), self.seen.moment) {
             return false;
         }
-        if transaction.effort(&mut guard, self.options()) > OFFLOAD_COST {
+        if transaction.estimate_cost(&mut guard, self.options()) > OFFLOAD_COST {
             return false;
         }
         let start = out.len();
@@ -323,7 +323,7 @@ impl ClientExecutor {
         self.meter.stop();
         let block = self.encode(transaction);
         let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
-        let settled = match watch {
+        let delivered = match watch {
             Some(watch) => self.exec_watched(slot, watch, &block).await,
             None => {
                 let port = self.port_for(&partition, block.writes);
@@ -335,7 +335,7 @@ impl ClientExecutor {
                 }
             }
         };
-        match settled {
+        match delivered {
             // Clients check the reply to EXEC for errors, not its elements.
             Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Delivery::Applied(replies) => {

@@ -3,7 +3,7 @@
 //! ```text
 //!  listener (core 0) -- accept, admit --> a core (`core_balancer`) -- one task a connection:
 //!
-//!      read -> decode a batch -> Conversation::execute -> one write -> again
+//!      read -> decode a batch -> ClientExecutor::execute -> one write -> again
 //! ```
 //!
 //! Replies that the socket does not take wait in `connection_io`, and the task goes on reading: many clients send all

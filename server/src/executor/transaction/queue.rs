@@ -130,11 +130,11 @@ impl Transaction {
     }
 
     /// Estimates its cost.
-    pub(super) fn effort(&self, state: &mut PartitionState, options: CommandOptions) -> Cost {
+    pub(super) fn estimate_cost(&self, state: &mut PartitionState, options: CommandOptions) -> Cost {
         let commands = self.entries.len() as Cost * cost::COMMAND;
         let needs_estimate = self.iter().filter(|(queued, args)| queued.entry.needs_estimate(*args));
         needs_estimate.fold(commands, |sum, (Queued { entry, .. }, args)| {
-            sum.saturating_add(run::effort(state, entry.spec, options, args))
+            sum.saturating_add(run::estimate_cost(state, entry.spec, options, args))
         })
     }
 
