@@ -20,7 +20,8 @@ use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError, Registra
 use larder_cluster::recovery::inspection::Inspection;
 use larder_cluster::routing::forwarding;
 use larder_cluster::rpc::service;
-use larder_engine::bus::{exchange, receiver};
+use larder_engine::bus::exchange;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::{Client, PortKind, Session};
 use larder_engine::node::NodePort;
 use larder_engine::scripting::propagation;
@@ -204,10 +205,12 @@ impl Node {
                 let requests = forwarding::decode_requests(body).expect("messages come whole");
                 forwarding::encode_outcomes(&self.dispatcher.serve_reads(requests, from).await)
             }
-            service::MESSAGES if receiver::is_batch(&body) || body[..] == [watchdog::ASK] => {
-                self.member.messages.answer(from, body).await
-            }
-            service::MESSAGES => exchange::answer(&*self.port, body),
+            service::MESSAGES => match PeerRequest::decode(body.clone()) {
+                Some(PeerRequest::Batch(_) | PeerRequest::WatchdogPoll) | None => {
+                    self.member.messages.answer(from, body).await
+                }
+                Some(request) => exchange::answer(&*self.port, request),
+            },
             service::LEADERS => {
                 self.member.on_message(from, number, body);
                 Bytes::new()

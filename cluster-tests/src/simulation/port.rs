@@ -10,6 +10,7 @@ use larder_base::topology::{HostPort, Topology};
 use larder_cluster::member::Member;
 use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError};
 use larder_config::Settings;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::Clients;
 use larder_engine::exec::observers::Observers;
 use larder_engine::node::{
@@ -75,7 +76,7 @@ impl NodePort for Port {
         env()
     }
 
-    fn ask_other_nodes(&self, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+    fn ask_other_nodes(&self, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.member.messages.ask_others(request)
     }
 

@@ -1,50 +1,139 @@
-//! Answers the requests that other nodes send over the cluster bus.
+//! Executes the requests of the cluster bus.
 
-use crate::cluster::larder::{several_slots, top};
 use crate::connection::client;
-use crate::server::{acl, hotkeys, replicaof};
+use crate::server::acl;
 use bytes::Bytes;
-use larder_engine::bus::exchange::{GET_NOTIFICATION_SETTINGS, KEY_EVENTS, SET_NOTIFICATION_SETTINGS};
-use larder_engine::client::{busy, logged_commands, pause};
+use larder_base::clock;
+use larder_engine::bus::request::PeerRequest;
+use larder_engine::client::{busy, pause};
 use larder_engine::node::NodePort;
 use larder_engine::pubsub::key_events;
-use larder_engine::scripting;
+use larder_engine::scripting::propagation;
 use larder_engine::tracking::redirect;
+use serde::Serialize;
 
-/// Handles a peer request.
-pub fn answer(node: &dyn NodePort, request: Bytes) -> Bytes {
-    match request.first() {
-        Some(&KEY_EVENTS) => key_events::receive(node, &request[1..]),
-        Some(&redirect::ASK) => return redirect::answer(node, &request[1..]),
-        Some(&GET_NOTIFICATION_SETTINGS) => return key_events::shared(node.settings()),
-        Some(&SET_NOTIFICATION_SETTINGS) => key_events::choose(node, &request[1..]),
-        _ => {
-            let others = logged_commands::answer(node, &request)
-                .or_else(|| client::answer(node, &request))
-                .or_else(|| pause::answer(node, &request))
-                .or_else(|| busy::answer(node, &request))
-                .or_else(|| hotkeys::answer(node, &request))
-                .or_else(|| acl::answer(node, &request))
-                .or_else(|| replicaof::answer(node, &request))
-                .or_else(|| scripting::propagation::answer(node, &request))
-                .or_else(|| top::answer(node, &request))
-                .or_else(|| several_slots::answer(node, &request));
-            return others.unwrap_or_default();
+/// Executes a request on this node and returns the reply that [`PeerRequest`] describes.
+pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
+    let clients = node.clients();
+    let (scripts, hot_keys) = (&clients.scripts, &clients.hot_keys);
+    match request {
+        // These need the state of the sender's link, so the transport executes them.
+        PeerRequest::Batch(_) | PeerRequest::WatchdogPoll => Bytes::new(),
+        PeerRequest::KeyEvents(events) => silently(|| key_events::receive(node, &events)),
+        PeerRequest::GetNotificationSettings => key_events::encode_settings(node.settings()),
+        PeerRequest::SetNotificationSettings(settings) => silently(|| key_events::adopt_settings(node, &settings)),
+        PeerRequest::GetCommandLog(log) => clients.command_logs.to_json(log),
+        PeerRequest::ResetCommandLog(log) => confirmed(|| clients.command_logs.clear(log)),
+        PeerRequest::RegisterRedirect { client, from } => match redirect::register_target(clients, client, from) {
+            true => flag(true),
+            false => Bytes::new(),
+        },
+        PeerRequest::StartHotKeys(options) => {
+            hot_keys.start(options);
+            node.settings_changed();
+            Bytes::new()
         }
+        PeerRequest::StopHotKeys => {
+            let was_active = hot_keys.stop();
+            node.settings_changed();
+            flag(was_active)
+        }
+        PeerRequest::ResetHotKeys => silently(|| hot_keys.reset()),
+        PeerRequest::GetHotKeys => hot_keys.report().map_or_else(Bytes::new, |report| json(&report)),
+        PeerRequest::UpdateUsers(update) => json(&acl::propagation::apply_update(node, *update)),
+        PeerRequest::LegacySetUsers(users) => acl::propagation::apply_legacy_update(node, &users),
+        PeerRequest::GetAclLog => json(&clients.access.denials.entries()),
+        PeerRequest::ResetAclLog => confirmed(|| clients.access.denials.clear()),
+        PeerRequest::AddScript { text, is_loaded } => silently(|| drop(propagation::add(scripts, &text, is_loaded))),
+        PeerRequest::FindScript { digest } => propagation::encode_one(scripts, &digest),
+        PeerRequest::GetScripts => propagation::encode_all(scripts),
+        PeerRequest::FlushScripts => confirmed(|| scripts.flush()),
+        PeerRequest::KillScript { functions } => Bytes::copy_from_slice(&[scripts.running.kill(functions) as u8]),
+        PeerRequest::SetLibraries(libraries) => confirmed(|| scripts.install(&libraries)),
+        PeerRequest::AnnounceBusyScript => silently(|| busy::note_announcement(node)),
+        PeerRequest::HasBusyScript => flag(busy::is_busy_here(node)),
+        PeerRequest::GetTopKeys => json(&node.stats().key_use.report(clock::boot_ns())),
+        PeerRequest::GetCrossSlotStats => json(&node.stats().several_slots.report(clock::boot_ns())),
+        PeerRequest::Client(words) => client::run_for_peer(node, &words),
+        PeerRequest::Pause(state) => pause::merge_and_report(node, state),
+        PeerRequest::StopReplicating => flag(node.follow(None, b"").is_ok()),
     }
+}
+
+/// Runs an action whose reply is empty.
+fn silently(action: impl FnOnce()) -> Bytes {
+    action();
     Bytes::new()
+}
+
+/// Runs an action whose reply is 1.
+fn confirmed(action: impl FnOnce()) -> Bytes {
+    action();
+    flag(true)
+}
+
+fn flag(value: bool) -> Bytes {
+    Bytes::from_static(if value { &[1] } else { &[0] })
+}
+
+fn json(value: &impl Serialize) -> Bytes {
+    serde_json::to_vec(value).unwrap_or_default().into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::stub_node::StubNode;
+    use larder_engine::client::session::PortKind;
+
+    fn reply_to(node: &StubNode, encoded: &[u8]) -> Vec<u8> {
+        let request = PeerRequest::decode(Bytes::copy_from_slice(encoded));
+        request.map_or_else(Vec::new, |request| answer(node, request).to_vec())
+    }
 
     #[test]
     fn malformed_requests_get_an_empty_reply() {
         let node = StubNode::new();
-        for request in [&[][..], &[0, 255, 255, 255, 255, 1], &[5, 9], &[7, 1], &[35], &[35, 1, 2], &[77, 1, 2]] {
-            assert!(answer(&*node, Bytes::from_static(request)).is_empty(), "{request:?}");
+        let unknown_subcommand = b"\x22\x02\0\0\0id";
+        for request in [&[][..], &[0, 255, 255, 1], &[5, 9], &[7, 1], &[34], unknown_subcommand, &[35, 1, 2], &[77, 1]]
+        {
+            assert!(reply_to(&node, request).is_empty(), "{request:?}");
+        }
+    }
+
+    /// Nodes of different versions exchange these bytes during an upgrade.
+    #[test]
+    fn replies_keep_their_bytes() {
+        let node = StubNode::new();
+        let _session = node.connect(PortKind::Client);
+        let paused = [&[7][..], &[0; 31]].concat();
+        let exchanges: &[(&[u8], &[u8])] = &[
+            (&[8], b"[]"),
+            (&[9, 1], &[1]),
+            (&[11, 1], &[0]),
+            (&[11, 3], b""),
+            (b"\x0d{\"version\":0,\"last\":0,\"all\":{}}", &[1]),
+            (
+                b"\x0d{\"All\":{\"version\":0,\"last\":0,\"all\":{}}}",
+                b"{\"node\":1,\"version\":0,\"is_denying\":false}",
+            ),
+            (&[14], b"[]"),
+            (&[15], &[1]),
+            (b"\x10\x01return 1", b""),
+            (b"\x11e0e1f9fabfc9d4800c877a703b823ac0578ff8db", b"\x01return 1"),
+            (&[21], b"\x01\x08\0\0\0return 1"),
+            (&[18], &[1]),
+            (&[21], b""),
+            (b"\x22\x07\0\0\0unblock\x01\0\0\x001", &[0; 8]),
+            (&[35, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0], &[1]),
+            (&[35, 9, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0], b""),
+            (&[&[60][..], &paused].concat(), &[&paused[..], &[0; 8]].concat()),
+            (&[61, 1], b""),
+            (&[61, 0], &[0]),
+            (&[100], &[1]),
+        ];
+        for (request, reply) in exchanges {
+            assert_eq!(reply_to(&node, request), *reply, "{}", request.escape_ascii());
         }
     }
 }

@@ -32,6 +32,7 @@ use larder_cluster::recovery::checkpoint::Pace;
 use larder_commands::cluster::larder::top;
 use larder_config::key_events::Classes;
 use larder_config::{DatabaseLimit, Settings, database_limits, setting};
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::{Client, Clients, PortKind};
 use larder_engine::exec::observers::Observers;
 use larder_engine::node::plan::{Change, Plan};
@@ -502,7 +503,7 @@ impl NodePort for Node {
         })
     }
 
-    fn ask_other_nodes(&self, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+    fn ask_other_nodes(&self, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.cluster.member().messages.ask_others(request)
     }
 

@@ -1,4 +1,4 @@
-//! Transport of the cluster bus: carries bus messages and requests between nodes. `commands::pubsub` interprets them.
+//! Transport of the cluster bus: carries bus messages and requests between nodes. `larder_engine::bus` defines them.
 
 use super::service;
 use crate::membership::addresses::PeerLinks;
@@ -9,6 +9,7 @@ use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_engine::bus::message::BusMessage;
 use larder_engine::bus::peers::BusPeer;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::bus::send_queue::Backpressure;
 use larder_engine::bus::{exchange, receiver};
 use larder_engine::node::NodePort;
@@ -42,7 +43,7 @@ pub struct Messages {
     /// Set once the node serves clients.
     node: OnceLock<Weak<dyn NodePort>>,
     /// Passes newly connected nodes to the task that drains their send queues. Locked while the queues are replaced.
-    feeds: Mutex<Option<mpsc::UnboundedSender<NewPeer>>>,
+    new_peers: Mutex<Option<mpsc::UnboundedSender<NewPeer>>>,
     /// Nodes that have timed out. They still get requests, but callers do not wait for them until they reply again.
     silent: Mutex<BTreeSet<NodeNo>>,
     /// Held while a batch is applied, so that the first batch of a new link does not overtake the last one of the old
@@ -57,7 +58,7 @@ impl Messages {
             links,
             env,
             node: OnceLock::new(),
-            feeds: Mutex::default(),
+            new_peers: Mutex::default(),
             silent: Mutex::default(),
             receiver_lock: tokio::sync::Mutex::default(),
             link_changes: AtomicU64::new(0),
@@ -68,7 +69,7 @@ impl Messages {
     /// the core of the links.
     pub fn serve(self: &Arc<Self>, node: &Arc<dyn NodePort>) -> impl Future<Output = ()> + use<> {
         let (sender, mut begun) = mpsc::unbounded_channel();
-        let mut feeds = self.feeds.lock();
+        let mut new_peers = self.new_peers.lock();
         let _ = self.node.set(Arc::downgrade(node));
         for other in self.links.connected() {
             let peer = receiver::link_made(node.clients(), other);
@@ -76,7 +77,7 @@ impl Messages {
             receiver::ask_for_table(&peer);
             let _ = sender.send((other, peer));
         }
-        *feeds = Some(sender);
+        *new_peers = Some(sender);
         let this = Arc::clone(self);
         async move {
             while let Some((other, peer)) = begun.recv().await {
@@ -92,10 +93,10 @@ impl Messages {
     /// To be called when a link to a node was made or lost, before anything is read from a new one.
     pub fn link_changed(&self, other: NodeNo) {
         self.link_changes.fetch_add(1, Ordering::Relaxed);
-        let feeds = self.feeds.lock();
-        let (Some(feeds), Some(node)) = (&*feeds, self.node()) else { return };
+        let new_peers = self.new_peers.lock();
+        let (Some(new_peers), Some(node)) = (&*new_peers, self.node()) else { return };
         match self.links.is_connected(other) {
-            true => drop(feeds.send((other, receiver::link_made(node.clients(), other)))),
+            true => drop(new_peers.send((other, receiver::link_made(node.clients(), other)))),
             false => receiver::link_lost(node.clients(), other),
         }
     }
@@ -136,11 +137,12 @@ impl Messages {
     }
 
     /// Sends a request to all nodes that there is a link to. Returns their replies; `None` if there is no link.
-    pub fn ask_others(self: &Arc<Self>, request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+    pub fn ask_others(self: &Arc<Self>, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         let (this, nodes) = (Arc::clone(self), self.links.connected());
         if nodes.is_empty() {
             return None;
         }
+        let request = request.encode();
         Some(Box::pin(async move {
             let replies = nodes.into_iter().map(|node| this.ask(node, request.clone()));
             join_all(replies).await.into_iter().flatten().collect()
@@ -151,15 +153,15 @@ impl Messages {
         if self.silent.lock().contains(&node) {
             if self.links.unsent_bytes(node) < UNSENT_BYTES_MAX {
                 let this = Arc::clone(self);
-                let mut told = Box::pin(async move {
+                let mut call = Box::pin(async move {
                     let answer = this.links.call(node, service::MESSAGES, request, ANSWER_TIMEOUT).await;
                     if answer != Err(CallError::Timeout) && this.silent.lock().remove(&node) {
                         this.link_changes.fetch_add(1, Ordering::Relaxed);
                     }
                 });
                 // Sent at once, so that the next request does not overtake it.
-                if (&mut told).now_or_never().is_none() {
-                    (self.env.spawn)(told);
+                if (&mut call).now_or_never().is_none() {
+                    (self.env.spawn)(call);
                 }
             }
             return None;
@@ -177,20 +179,22 @@ impl Messages {
     /// Answers a request of another node. Everything except batches is executed before this returns, and so in link
     /// order.
     pub fn answer(self: &Arc<Self>, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes> {
-        let Some(node) = self.node() else { return Box::pin(ready(Bytes::new())) };
+        let (Some(node), Some(request)) = (self.node(), PeerRequest::decode(request)) else {
+            return Box::pin(ready(Bytes::new()));
+        };
         let peer = node.clients().other_nodes.get(from).unwrap_or_default();
-        if request.first() == Some(&watchdog::ASK) {
-            return Box::pin(ready(watchdog::answer(&*node, &peer)));
+        match request {
+            PeerRequest::Batch(messages) => {
+                let this = Arc::clone(self);
+                Box::pin(async move {
+                    let _alone = this.receiver_lock.lock().await;
+                    receiver::receive(&*node, (from, &peer), &messages).await;
+                    Bytes::from_static(&[1])
+                })
+            }
+            PeerRequest::WatchdogPoll => Box::pin(ready(watchdog::answer(&*node, &peer))),
+            request => Box::pin(ready(exchange::answer(&*node, request))),
         }
-        if !receiver::is_batch(&request) {
-            return Box::pin(ready(exchange::answer(&*node, request)));
-        }
-        let this = Arc::clone(self);
-        Box::pin(async move {
-            let _alone = this.receiver_lock.lock().await;
-            receiver::receive(&*node, (from, &peer), &request).await;
-            Bytes::from_static(&[1])
-        })
     }
 
     /// Counts link changes: a link came up or went down, or an unresponsive node replied again.

@@ -40,7 +40,7 @@ impl Pair {
     fn carry(&self) -> usize {
         let next = || (0..2).find_map(|from| Some((1 - from, self.peers[from].send_queue.take()?)));
         let carry = |(to, (batch, done)): (usize, (Bytes, Option<futures::channel::oneshot::Sender<()>>))| {
-            receive(&*self.nodes[to], (other(to), &self.peers[to]), &batch).now_or_never().unwrap();
+            receive(&*self.nodes[to], (other(to), &self.peers[to]), &batch.slice(1..)).now_or_never().unwrap();
             done.into_iter().for_each(|done| _ = done.send(()));
             batch.len()
         };

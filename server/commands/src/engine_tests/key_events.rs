@@ -5,7 +5,8 @@ use futures::FutureExt;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, NodeNo};
 use larder_config::key_events::Classes;
-use larder_engine::bus::{exchange, receiver};
+use larder_engine::bus::receiver;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::node::NodePort;
@@ -28,15 +29,15 @@ fn a_polling_node_is_notified_of_the_next_change() {
     watchdog::answer(&*node, &peer);
     notify(&*node, FeatureLevel::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
     let (request, _) = peer.send_queue.take().unwrap();
-    assert_eq!(request[0], exchange::KEY_EVENTS);
-    assert_eq!(decode(&request[1..]).collect::<Vec<_>>(), [(2, 0, &b""[..], &b"k"[..])]);
+    let Some(PeerRequest::KeyEvents(events)) = PeerRequest::decode(request) else { panic!("not the legacy request") };
+    assert_eq!(decode(&events).collect::<Vec<_>>(), [(2, 0, &b""[..], &b"k"[..])]);
 }
 
 #[test]
 fn events_reach_subscribers_here_and_elsewhere() {
     let (here, there) = (StubNode::new(), StubNode::new());
     for node in [&here, &there] {
-        choose(&**node, br#"[["notify-keyspace-events","KE$"],["maxmemory","1"]]"#);
+        adopt_settings(&**node, br#"[["notify-keyspace-events","KE$"],["maxmemory","1"]]"#);
         assert_eq!(node.settings.live().maxmemory(), 0, "only these settings are shared");
     }
     let events = [event("set", Classes::STRING), event("del", Classes::GENERIC)];
@@ -49,7 +50,7 @@ fn events_reach_subscribers_here_and_elsewhere() {
     let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
     let peer = receiver::link_made(here.clients(), NodeNo(2));
     notify(&*here, FeatureLevel::NEWEST, &events);
-    receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0)
+    receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0.slice(1..))
         .now_or_never()
         .unwrap();
     let taken = |session: &larder_engine::client::session::Session| {

@@ -22,9 +22,9 @@ fn the_latest_commands_stay_and_are_cut_short() {
     let entry = Lookup::global().find(args).unwrap();
     let logs = &node.clients().command_logs;
     (0..5).for_each(|us| logs.add(Reason::Slow, &*node, &session.client, (entry, args), us));
-    let all = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9);
+    let all = merge(&[logs.to_json(Reason::Slow)], 9);
     assert_eq!(all.iter().map(|command| command.amount).collect::<Vec<_>>(), [2, 3, 4]);
-    let log = answer(&*node, &[GET_REQUEST]).unwrap();
+    let log = logs.to_json(Reason::Slow);
     let twice = merge(&[log.clone(), log], 4);
     assert!(twice.len() == 4 && twice.is_sorted_by(|one, next| one.id < next.id), "{twice:?}");
     let args: Vec<&str> = all[0].args.iter().map(|arg| std::str::from_utf8(arg).unwrap()).collect();
@@ -33,12 +33,11 @@ fn the_latest_commands_stay_and_are_cut_short() {
     let limits = [("slowlog-entry-max-argc".into(), "2".into()), ("slowlog-entry-max-string-len".into(), "3".into())];
     node.settings.set(&limits).unwrap();
     logs.add(Reason::Slow, &*node, &session.client, (entry, Args::new(&buffer, &ranges)), 5);
-    let last = merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 1);
+    let last = merge(&[logs.to_json(Reason::Slow)], 1);
     assert_eq!(last[0].args, [&b"MGE... (1 more bytes)"[..], b"... (39 more arguments)"]);
-    assert_eq!(merge(&[answer(&*node, &[GET_REQUEST, 2]).unwrap()], 9), []);
-    answer(&*node, &[RESET_REQUEST]);
-    assert_eq!(merge(&[answer(&*node, &[GET_REQUEST]).unwrap()], 9), []);
-    assert_eq!(answer(&*node, &[GET_REQUEST, 3]), None);
+    assert_eq!(merge(&[logs.to_json(Reason::LargeReply)], 9), []);
+    logs.clear(Reason::Slow);
+    assert_eq!(merge(&[logs.to_json(Reason::Slow)], 9), []);
 }
 
 #[test]

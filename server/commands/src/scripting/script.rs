@@ -130,7 +130,7 @@ fn kill(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -
 fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let script = eval::learn(&context.node.clients().scripts, &args[2], true)?;
     // The other nodes have the script before the client gets its digest.
-    let replies = context.node.ask_other_nodes(propagation::add_request(&script));
+    let replies = context.node.ask_other_nodes(&propagation::add_request(&script));
     Ok(Flow::Wait(Box::pin(async move {
         if let Some(replies) = replies {
             replies.await;

@@ -2,12 +2,12 @@
 
 use super::SERVER;
 use crate::tips;
-use bytes::Bytes;
 use larder_engine::bus::exchange::{answer_with, ask};
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::key_costs::{HotKeysOptions, HotKeysReport, KeyCost};
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, SLOTS};
 
@@ -57,38 +57,7 @@ static GET: CommandSpec = CommandSpec {
     ..ROW
 };
 
-/// Opcode of the peer request. An action byte follows, and for START its options.
-const REQUEST: u8 = 11;
-const STARTS: u8 = 0;
-const STOPS: u8 = 1;
-const RESETS: u8 = 2;
-const REPORTS: u8 = 3;
-
 const SHOWN: usize = 10;
-
-/// Handles a peer request for HOTKEYS; `None` if its opcode belongs to another module.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let (&[REQUEST, wanted], plan) = request.split_first_chunk()? else { return None };
-    let hot_keys = &node.clients().hot_keys;
-    Some(match wanted {
-        STARTS => {
-            hot_keys.start(serde_json::from_slice(plan).ok()?);
-            node.settings_changed();
-            Bytes::new()
-        }
-        STOPS => {
-            let did = hot_keys.stop();
-            node.settings_changed();
-            Bytes::copy_from_slice(&[u8::from(did)])
-        }
-        RESETS => {
-            hot_keys.reset();
-            Bytes::new()
-        }
-        REPORTS => hot_keys.report().and_then(|report| serde_json::to_vec(&report).ok()).unwrap_or_default().into(),
-        _ => return None,
-    })
-}
 
 fn syntax(text: &'static str) -> CommandError {
     CommandError::text(text)
@@ -161,13 +130,12 @@ fn start(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     if context.node.clients().hot_keys.report().is_some_and(|report| report.active) {
         return Err(syntax("ERR hotkey tracking session already in progress"));
     }
-    let plan = serde_json::to_vec(&plan).unwrap_or_default();
-    let started = ask(context, [&[REQUEST, STARTS], &plan[..]].concat().into());
+    let started = ask(context, PeerRequest::StartHotKeys(plan));
     Ok(answer_with(started, reply, |_, out| out.ok()))
 }
 
 fn stop(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let stopped = ask(context, Bytes::from_static(&[REQUEST, STOPS]));
+    let stopped = ask(context, PeerRequest::StopHotKeys);
     Ok(answer_with(stopped, reply, |replies, out| match replies.iter().any(|did| did[..] == [1]) {
         true => out.ok(),
         false => out.null(),
@@ -178,12 +146,12 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     if context.node.clients().hot_keys.report().is_some_and(|report| report.active) {
         return Err(syntax("ERR hotkey tracking session in progress, stop tracking first"));
     }
-    let forgotten = ask(context, Bytes::from_static(&[REQUEST, RESETS]));
+    let forgotten = ask(context, PeerRequest::ResetHotKeys);
     Ok(answer_with(forgotten, reply, |_, out| out.ok()))
 }
 
 fn get(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let reports = ask(context, Bytes::from_static(&[REQUEST, REPORTS]));
+    let reports = ask(context, PeerRequest::GetHotKeys);
     Ok(answer_with(reports, reply, |replies, out| {
         let mut reports = replies.iter().filter_map(|reply| serde_json::from_slice::<HotKeysReport>(reply).ok());
         let Some(mut sum) = reports.next() else { return out.null() };

@@ -2,15 +2,12 @@
 
 use super::SERVER;
 use crate::connection::arguments::is;
-use bytes::Bytes;
 use futures::FutureExt;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
-
-/// Opcode of the peer request that stops replication from an external server.
-const STOP_REPLICATING: u8 = 100;
 
 const FOLLOW: CommandSpec = CommandSpec {
     name: "replicaof",
@@ -52,17 +49,12 @@ fn replicaof(
         return Ok(Flow::Done);
     }
     // The cluster follows one server at most.
-    let replies = context.node.ask_other_nodes(Bytes::from_static(&[STOP_REPLICATING]));
+    let replies = context.node.ask_other_nodes(&PeerRequest::StopReplicating);
     context.node.follow(source, context.session.user_name()).map_err(|reason| CommandError::Other(reason.into()))?;
     reply.ok();
     let Some(replies) = replies else { return Ok(Flow::Done) };
     let ok = reply.take();
     Ok(Flow::Wait(replies.map(move |_| ok).boxed()))
-}
-
-/// Handles a peer request to stop replicating; `None` if its opcode belongs to another module.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    (request == [STOP_REPLICATING]).then(|| Bytes::copy_from_slice(&[u8::from(node.follow(None, b"").is_ok())]))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Bus messages and their encoding: the one-way traffic between nodes for pub/sub, MONITOR and client-side caching.
 //!
-//! A *batch* is a peer request with any number of bus messages ([`BusMessage`]). A name or payload is `length: u32, bytes`.
+//! A *batch* is a peer request with any number of bus messages ([`BusMessage`]). A name or payload is
+//! `length: u32, bytes`.
 //!
 //! ```text
-//! batch          12, bus message ...                    -> 1
 //! message         0, topic, channel, payload
 //! subscribers     1, topic, name, number: u32
 //! monitors        2, number: u32
@@ -17,12 +17,9 @@
 //! notifications  10, events as `key_events` encodes them
 //! ```
 
-use super::exchange::KEY_EVENTS;
+use super::request::{BATCH, KEY_EVENTS};
 use crate::pubsub::subscriptions::Topic;
 use bytes::{Buf, BufMut, BytesMut};
-
-/// The first byte of a batch.
-pub const BATCH: u8 = 12;
 
 /// A bus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,8 +51,8 @@ pub enum BusMessage<'a> {
 }
 
 impl<'a> BusMessage<'a> {
-    /// The first byte of the request that carries it.
-    pub fn request(self) -> u8 {
+    /// The opcode of the request that carries it.
+    pub(super) fn opcode(self) -> u8 {
         if matches!(self, Self::LegacyKeyEvents(_)) { KEY_EVENTS } else { BATCH }
     }
 

@@ -5,4 +5,5 @@ pub mod message;
 pub mod peers;
 pub mod receiver;
 pub mod remote_subscriptions;
+pub mod request;
 pub mod send_queue;

@@ -1,12 +1,12 @@
 //! The bus receiver: processes incoming bus messages, and resets a peer's state when its link is established or lost.
 
-use super::exchange::deliver;
-use super::message::{BATCH, BusMessage};
+use super::message::BusMessage;
 use super::peers::BusPeer;
 use super::remote_subscriptions::RemoteSubscriptions;
 use super::send_queue::Backpressure;
 use crate::client::session::Clients;
 use crate::node::NodePort;
+use crate::pubsub::delivery::deliver;
 use crate::pubsub::key_events;
 use crate::pubsub::subscriptions::Message;
 use bytes::Bytes;
@@ -52,15 +52,11 @@ fn refresh_summary(clients: &Clients) {
     clients.monitors.set_elsewhere(clients.other_nodes.refresh_summary());
 }
 
-/// Whether a peer request is a batch of bus messages.
-pub fn is_batch(request: &[u8]) -> bool {
-    request.first() == Some(&BATCH)
-}
-
-/// Processes a batch from `peer`, which is node `from`. On return, its messages are in the inboxes of all subscribers.
+/// Processes the messages of a batch from `peer`, which is node `from`. On return, they are in the inboxes of all
+/// subscribers.
 pub async fn receive(node: &dyn NodePort, (from, peer): (NodeNo, &BusPeer), batch: &Bytes) {
     let clients = node.clients();
-    let mut rest = batch.get(1..).unwrap_or_default();
+    let mut rest = &batch[..];
     let (mut receivers, mut has_changed) = (0, false);
     while let Some(bus_message) = BusMessage::read(&mut rest) {
         let mut change = |change: &dyn Fn(&mut RemoteSubscriptions)| {

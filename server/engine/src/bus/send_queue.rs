@@ -1,7 +1,7 @@
 //! The send queue of bus messages for one peer.
 //!
 //! One batch is in flight at a time while the next one fills. Messages therefore arrive in order regardless of their
-//! length, and a busy node sends few requests. `cluster::messages` transmits the batches.
+//! length, and a busy node sends few requests. `larder_cluster::rpc::bus` transmits the batches.
 
 use super::message::BusMessage;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -106,10 +106,10 @@ impl SendQueue {
         }
         let State { batches, bytes, event_bytes, is_silent, of_commits, begun, .. } = &mut *state;
         let batch = match batches.back_mut() {
-            Some(batch) if batch.bytes.len() < BATCH_BYTES && batch.bytes[0] == bus_message.request() => batch,
+            Some(batch) if batch.bytes.len() < BATCH_BYTES && batch.bytes[0] == bus_message.opcode() => batch,
             _ => {
                 let mut first = BytesMut::with_capacity(1024);
-                first.put_u8(bus_message.request());
+                first.put_u8(bus_message.opcode());
                 *begun += 1;
                 *bytes += first.len();
                 batches.push_back_mut(Batch { bytes: first, event_bytes: 0, awaited: None })

@@ -2,28 +2,22 @@
 //!
 //! A node with a busy script notifies the others. They treat that as a hint and query the node before they refuse a
 //! command, so no command is refused after the script has ended.
-//!
-//! ```text
-//! notify  61, 1   -> nothing
-//! query   61, 0   -> 1 if a script is busy, else 0
-//! ```
 
+use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
-use bytes::Bytes;
 use larder_base::feature_level::FeatureLevel;
 use larder_config::setting;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-const NOTIFY: &[u8] = &[61, 1];
-const ASK: &[u8] = &[61, 0];
 /// How often the time of running scripts is checked.
 const CHECK_PERIOD: Duration = Duration::from_millis(10);
 /// Interval at which the notification is repeated, for nodes that were unreachable.
 const NOTIFY_PERIOD: Duration = Duration::from_millis(500);
 
-fn is_busy_here(node: &dyn NodePort) -> bool {
+/// Whether a script is busy on this node.
+pub fn is_busy_here(node: &dyn NodePort) -> bool {
     let threshold = Duration::from_millis(node.settings().number(setting!("busy-reply-threshold")));
     !threshold.is_zero() && node.clients().scripts.running.any_exceeds(threshold)
 }
@@ -37,7 +31,7 @@ pub async fn is_busy(node: &dyn NodePort, anywhere: bool) -> bool {
     if !anywhere || !hint.load(Ordering::Relaxed) {
         return false;
     }
-    let is_busy = match node.ask_other_nodes(Bytes::from_static(ASK)) {
+    let is_busy = match node.ask_other_nodes(&PeerRequest::HasBusyScript) {
         Some(replies) => replies.await.iter().any(|reply| reply[..] == [1]),
         None => false,
     };
@@ -45,16 +39,9 @@ pub async fn is_busy(node: &dyn NodePort, anywhere: bool) -> bool {
     is_busy
 }
 
-/// Handles a peer request; `None` if its opcode belongs to another module.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    match request {
-        NOTIFY => {
-            node.clients().scripts.running.elsewhere.store(true, Ordering::Relaxed);
-            Some(Bytes::new())
-        }
-        ASK => Some(Bytes::copy_from_slice(&[u8::from(is_busy_here(node))])),
-        _ => None,
-    }
+/// Records the hint that another node has a busy script.
+pub fn note_announcement(node: &dyn NodePort) {
+    node.clients().scripts.running.elsewhere.store(true, Ordering::Relaxed);
 }
 
 /// Notifies the other nodes of busy scripts until this node shuts down.
@@ -73,7 +60,7 @@ pub async fn announce(node: Weak<dyn NodePort>) {
             && notified_at.is_none_or(|notified_at| notified_at.elapsed() > NOTIFY_PERIOD)
         {
             notified_at = Some(Instant::now());
-            scripts.outbox.push(Bytes::from_static(NOTIFY));
+            scripts.outbox.push(PeerRequest::AnnounceBusyScript);
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use super::session::Client;
 use crate::bus::exchange::{answer_with, ask};
+use crate::bus::request::PeerRequest;
 use crate::node::{ConnectionContext, Flow, NodePort};
 use crate::spec::lookup::CommandEntry;
 use crate::spec::secrets;
@@ -17,10 +18,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
-
-/// Opcodes of the peer requests that fetch and reset a log. The log's number follows; without one it is the slow log.
-pub const GET_REQUEST: u8 = 8;
-pub const RESET_REQUEST: u8 = 9;
 
 /// The kind of a command log, which determines what its entries measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +31,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
+    pub(crate) const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
 
     /// Parses a log type of COMMANDLOG.
     pub fn parse(word: &[u8]) -> Option<Self> {
@@ -86,16 +83,26 @@ impl CommandLogs {
     /// Reads the size thresholds from the settings.
     pub fn configure(&self, settings: &Settings) {
         let from = [setting!("commandlog-request-larger-than"), setting!("commandlog-reply-larger-than")];
-        for (place, name) in self.large_from.iter().zip(from) {
+        for (threshold, name) in self.large_from.iter().zip(from) {
             // As in Valkey, the threshold is exclusive.
             let bytes = settings.get(name).parse::<i64>().ok().and_then(|bytes| usize::try_from(bytes).ok());
-            place.store(bytes.map_or(usize::MAX, |bytes| bytes.saturating_add(1)), Relaxed);
+            threshold.store(bytes.map_or(usize::MAX, |bytes| bytes.saturating_add(1)), Relaxed);
         }
     }
 
     /// Size thresholds for large requests and large replies.
     pub fn large_from(&self) -> [usize; 2] {
         self.large_from.each_ref().map(|bytes| bytes.load(Relaxed))
+    }
+
+    /// The entries of a log, in the form that [`merge`] takes.
+    pub fn to_json(&self, reason: Reason) -> Bytes {
+        serde_json::to_vec(&self.logs[reason as usize].lock().1).unwrap_or_default().into()
+    }
+
+    /// Removes the entries of a log.
+    pub fn clear(&self, reason: Reason) {
+        self.logs[reason as usize].lock().1.clear();
     }
 
     /// Logs a command, and drops the oldest entries beyond the length limit.
@@ -113,11 +120,11 @@ impl CommandLogs {
         }
         let limits = [setting!("slowlog-entry-max-argc"), setting!("slowlog-entry-max-string-len")];
         let [args_max, bytes_max] = limits.map(|name| node.settings().number(name) as usize);
-        let kept = if args.len() > args_max { args_max - 1 } else { args.len() };
+        let args_shown = if args.len() > args_max { args_max - 1 } else { args.len() };
         let mut shown: Vec<Vec<u8>> =
-            secrets::shown(entry, args)[..kept].iter().map(|arg| shorten(arg, bytes_max)).collect();
-        if kept < args.len() {
-            shown.push(format!("... ({} more arguments)", args.len() - kept).into_bytes());
+            secrets::shown(entry, args)[..args_shown].iter().map(|arg| shorten(arg, bytes_max)).collect();
+        if args_shown < args.len() {
+            shown.push(format!("... ({} more arguments)", args.len() - args_shown).into_bytes());
         }
         let is_alone = node.topology().nodes.len() <= 1;
         let (client, name) = (client.address.to_string(), client.labels.lock().name.clone());
@@ -145,28 +152,6 @@ pub fn request_bytes(args: Args<'_>) -> usize {
     args.iter().fold(header(args.len()), |sum, arg| sum + header(arg.len()) + arg.len() + "\r\n".len())
 }
 
-/// Handles a peer request for the command logs; `None` if its opcode belongs to another module.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let (kind, log) = (request.first()?, usize::from(request.get(1).copied().unwrap_or(0)));
-    let log = node.clients().command_logs.logs.get(log);
-    Some(match *kind {
-        GET_REQUEST => serde_json::to_vec(&log?.lock().1).unwrap_or_default().into(),
-        RESET_REQUEST => {
-            log?.lock().1.clear();
-            Bytes::from_static(&[1])
-        }
-        _ => return None,
-    })
-}
-
-fn request(kind: u8, reason: Reason) -> Bytes {
-    match reason {
-        // Earlier versions know only this one.
-        Reason::Slow => Bytes::copy_from_slice(&[kind]),
-        _ => Bytes::copy_from_slice(&[kind, reason as u8]),
-    }
-}
-
 /// The latest `length_max` entries of several logs, the latest last.
 pub fn merge(replies: &[Bytes], length_max: usize) -> Vec<CommandLogEntry> {
     let entries = |reply: &Bytes| serde_json::from_slice::<Vec<CommandLogEntry>>(reply).unwrap_or_default();
@@ -188,9 +173,8 @@ fn length_max(node: &dyn NodePort, reason: Reason) -> usize {
 
 /// The slow commands of all nodes that answer, the latest last.
 pub async fn of_all_nodes(node: &dyn NodePort) -> Vec<CommandLogEntry> {
-    let request = request(GET_REQUEST, Reason::Slow);
-    let mut replies: Vec<Bytes> = answer(node, &request).into_iter().collect();
-    if let Some(others) = node.ask_other_nodes(request) {
+    let mut replies = vec![node.clients().command_logs.to_json(Reason::Slow)];
+    if let Some(others) = node.ask_other_nodes(&PeerRequest::GetCommandLog(Reason::Slow)) {
         replies.extend(others.await);
     }
     merge(&replies, length_max(node, Reason::Slow))
@@ -198,7 +182,8 @@ pub async fn of_all_nodes(node: &dyn NodePort) -> Vec<CommandLogEntry> {
 
 /// Replies with the latest entries of a log.
 pub fn get(context: &ConnectionContext<'_>, reason: Reason, count: usize, reply: &mut ReplyBuffer) -> Flow {
-    let (replies, length_max) = (ask(context, request(GET_REQUEST, reason)), length_max(&**context.node, reason));
+    let replies = ask(context, PeerRequest::GetCommandLog(reason));
+    let length_max = length_max(&**context.node, reason);
     answer_with(replies, reply, move |replies, out| {
         let commands = merge(&replies, length_max);
         let count = count.min(commands.len());
@@ -218,12 +203,13 @@ pub fn get(context: &ConnectionContext<'_>, reason: Reason, count: usize, reply:
 
 /// Replies with the number of entries of a log.
 pub fn len(context: &ConnectionContext<'_>, reason: Reason, reply: &mut ReplyBuffer) -> Flow {
-    let (replies, length_max) = (ask(context, request(GET_REQUEST, reason)), length_max(&**context.node, reason));
+    let replies = ask(context, PeerRequest::GetCommandLog(reason));
+    let length_max = length_max(&**context.node, reason);
     answer_with(replies, reply, move |replies, out| out.integer(merge(&replies, length_max).len() as i64))
 }
 
 /// Clears a log.
 pub fn reset(context: &ConnectionContext<'_>, reason: Reason, reply: &mut ReplyBuffer) -> Flow {
-    let replies = ask(context, request(RESET_REQUEST, reason));
+    let replies = ask(context, PeerRequest::ResetCommandLog(reason));
     answer_with(replies, reply, |_, out| out.ok())
 }

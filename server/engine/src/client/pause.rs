@@ -3,16 +3,11 @@
 //! Nodes send each other the state of the cluster's pause and merge what they receive. CLIENT UNPAUSE starts a new
 //! epoch. The state of the later epoch wins; within an epoch the later deadline does, so a pause never weakens another
 //! one. Deadlines are wall-clock times, as those of keys are.
-//!
-//! ```text
-//! request: 60, epoch: u64, three deadlines: u64
-//! reply:   epoch: u64, three deadlines: u64, writes in flight: u64
-//! ```
 
 use super::session::PortKind;
-use crate::bus::exchange::numbers;
+use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use larder_base::clock;
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
@@ -22,7 +17,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-const REQUEST: u8 = 60;
 /// How long CLIENT PAUSE waits for writes that were admitted before it, and how often it checks on them.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_PERIOD: Duration = Duration::from_millis(2);
@@ -49,6 +43,26 @@ struct Deadlines {
     /// End of the period in which leaders refuse forwarded writes. It is set once no write is in flight, so it only
     /// affects nodes that missed the pause.
     forwarded: UnixMs,
+}
+
+/// The cluster's pause as nodes exchange it: its epoch and its end times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClusterPause {
+    pub(crate) epoch: u64,
+    pub(crate) all: UnixMs,
+    pub(crate) writes: UnixMs,
+    pub(crate) forwarded: UnixMs,
+}
+
+impl ClusterPause {
+    pub(crate) fn write(self, out: &mut Vec<u8>) {
+        [self.epoch, self.all, self.writes, self.forwarded].into_iter().for_each(|number| out.put_u64_le(number));
+    }
+
+    pub(crate) fn read(from: &mut Bytes) -> Option<Self> {
+        let mut next = || from.try_get_u64_le().ok();
+        Some(Self { epoch: next()?, all: next()?, writes: next()?, forwarded: next()? })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -160,14 +174,13 @@ impl Pause {
         self.change(|state| *state = State { epoch: state.epoch.saturating_add(1), ..State::default() });
     }
 
-    fn encode(&self, out: &mut BytesMut) {
-        let State { cluster, epoch, .. } = *self.state.lock();
-        [epoch, cluster.all, cluster.writes, cluster.forwarded].into_iter().for_each(|number| out.put_u64_le(number));
+    fn cluster_state(&self) -> ClusterPause {
+        let State { cluster: Deadlines { all, writes, forwarded }, epoch, .. } = *self.state.lock();
+        ClusterPause { epoch, all, writes, forwarded }
     }
 
-    /// Merges the state of another node, which is taken from `numbers`.
-    fn merge(&self, numbers: &mut impl Iterator<Item = u64>) -> Option<()> {
-        let (epoch, all, writes, forwarded) = (numbers.next()?, numbers.next()?, numbers.next()?, numbers.next()?);
+    /// Merges the state of another node.
+    fn merge(&self, ClusterPause { epoch, all, writes, forwarded }: ClusterPause) {
         self.change(|state| {
             if epoch > state.epoch {
                 (state.epoch, state.cluster) = (epoch, Deadlines::default());
@@ -178,7 +191,6 @@ impl Pause {
                 state.cluster = Deadlines { all, writes, forwarded: known.forwarded.max(forwarded) };
             }
         });
-        Some(())
     }
 }
 
@@ -192,26 +204,22 @@ pub async fn synchronize(node: &dyn NodePort) -> u64 {
     if node.level() < FeatureLevel::CLUSTER_PAUSE {
         return 0;
     }
-    let (pause, mut request) = (&node.clients().pause, BytesMut::from(&[REQUEST][..]));
-    pause.encode(&mut request);
-    let Some(replies) = node.ask_other_nodes(request.freeze()) else { return 0 };
-    let in_flight = |reply| {
-        let mut numbers = numbers(reply);
-        pause.merge(&mut numbers).and_then(|()| numbers.next())
+    let pause = &node.clients().pause;
+    let Some(replies) = node.ask_other_nodes(&PeerRequest::Pause(pause.cluster_state())) else { return 0 };
+    let in_flight = |mut reply: Bytes| {
+        pause.merge(ClusterPause::read(&mut reply)?);
+        reply.try_get_u64_le().ok()
     };
     replies.await.into_iter().filter_map(in_flight).fold(0, u64::saturating_add)
 }
 
-/// Handles a peer request; `None` if its opcode belongs to another module.
-pub fn answer(node: &dyn NodePort, request: &Bytes) -> Option<Bytes> {
-    if request.first() != Some(&REQUEST) {
-        return None;
-    }
-    let (pause, mut reply) = (&node.clients().pause, BytesMut::new());
-    pause.merge(&mut numbers(request.slice(1..)))?;
-    pause.encode(&mut reply);
+/// Merges the state that a peer has sent, and returns the reply for its [`synchronize`].
+pub fn merge_and_report(node: &dyn NodePort, theirs: ClusterPause) -> Bytes {
+    let (pause, mut reply) = (&node.clients().pause, Vec::new());
+    pause.merge(theirs);
+    pause.cluster_state().write(&mut reply);
     reply.put_u64_le(pause.in_flight.load(Ordering::SeqCst));
-    Some(reply.freeze())
+    reply.into()
 }
 
 /// CLIENT PAUSE, first part: no more commands of this kind are admitted.
@@ -280,9 +288,7 @@ mod tests {
     use super::*;
 
     fn merge_into(from: &Pause, to: &Pause) {
-        let mut state = BytesMut::new();
-        from.encode(&mut state);
-        to.merge(&mut numbers(state.freeze())).unwrap();
+        to.merge(from.cluster_state());
     }
 
     #[tokio::test]

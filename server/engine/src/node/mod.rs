@@ -6,6 +6,7 @@ pub mod cpu_time;
 pub mod metadata_update;
 pub mod plan;
 
+use crate::bus::request::PeerRequest;
 use crate::client::session::{Client, Clients, PortKind, Session};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -550,9 +551,9 @@ pub trait NodePort: Send + Sync + 'static {
     /// run an older version.
     fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Broadcasts a cluster bus request (`pubsub::exchange`) to all other nodes and returns their replies. `None` if
+    /// Broadcasts a cluster bus request to all other nodes and returns their replies. `None` if
     /// there is no other node.
-    fn ask_other_nodes(&self, _request: Bytes) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+    fn ask_other_nodes(&self, _request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         None
     }
 

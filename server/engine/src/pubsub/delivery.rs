@@ -1,11 +1,12 @@
 //! Delivery of a published message to the subscribers of this node and of the others.
 
 use super::subscriptions::{Message, Topic};
-use crate::bus::exchange;
 use crate::bus::peers::PendingAcks;
 use crate::bus::send_queue::Backpressure;
 use crate::client::session::PortKind;
 use crate::node::NodePort;
+use larder_telemetry::WarningLimiter;
+use std::sync::atomic::Ordering;
 
 /// Whether the reply counts the receivers of all nodes. For PUBLISH, clients of Redis Cluster expect those of one node.
 /// The subscribers of a shard channel count at its master, wherever they have subscribed.
@@ -20,5 +21,20 @@ pub fn send(
     sender: Backpressure,
 ) -> (u64, PendingAcks) {
     let message = Message { topic, channel, payload, remote_partition: None, buffer: None };
-    (exchange::deliver(node, message), node.clients().other_nodes.publish(message, sender))
+    (deliver(node, message), node.clients().other_nodes.publish(message, sender))
+}
+
+/// Delivers a message to this node's subscribers and returns their number.
+pub fn deliver(node: &dyn NodePort, message: Message<'_>) -> u64 {
+    let limit = node.settings().live().output_limit(true).hard_bytes;
+    let delivered = node.clients().subscriptions.deliver(message, limit);
+    for client in delivered.too_slow {
+        static OVER: WarningLimiter = WarningLimiter::new();
+        if let Some(silent) = OVER.may_repeat() {
+            tracing::warn!(client = client.id, address = %client.address, limit, silent,
+                "closing a subscriber that is too slow: client-output-buffer-limit");
+        }
+        node.stats().output_limit_disconnections.fetch_add(1, Ordering::Relaxed);
+    }
+    delivered.receivers
 }

@@ -8,10 +8,10 @@
 //! their send queues, in order with published messages. An event is encoded as `database: u16, by: u64, length: u8,
 //! name, length: u32, key`. The name is empty if the event is not to be published.
 //!
-//! The same events drive the invalidations of client-side caching (`commands::tracking`).
+//! The same events drive the invalidations of client-side caching ([`crate::tracking`]).
 
+use super::delivery;
 use super::subscriptions::{Message, Topic};
-use crate::bus::exchange;
 use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
@@ -116,7 +116,7 @@ fn deliver(
         channel.extend_from_slice(b"__:");
         channel.extend_from_slice(name);
         let (topic, channel) = (Topic::Channel, &channel);
-        exchange::deliver(node, Message { topic, channel, payload, remote_partition, buffer: None });
+        delivery::deliver(node, Message { topic, channel, payload, remote_partition, buffer: None });
     };
     if classes.has(Classes::BY_KEY) {
         publish(b"__keyspace@", key, name);
@@ -159,14 +159,14 @@ pub fn is_shared(name: &str) -> bool {
 }
 
 /// Encodes those of the cluster-wide settings that were set explicitly on this node; empty if there are none.
-pub fn shared(settings: &Settings) -> Bytes {
+pub fn encode_settings(settings: &Settings) -> Bytes {
     let given = SHARED.into_iter().filter(|setting| settings.is_given(*setting));
     let pairs: Vec<(String, String)> = given.map(|setting| (setting.to_string(), settings.get(setting))).collect();
     if pairs.is_empty() { Bytes::new() } else { serde_json::to_vec(&pairs).unwrap_or_default().into() }
 }
 
 /// Adopts the settings that another node has sent.
-pub fn choose(node: &dyn NodePort, pairs: &[u8]) {
+pub fn adopt_settings(node: &dyn NodePort, pairs: &[u8]) {
     let pairs: Vec<(String, String)> = serde_json::from_slice(pairs).unwrap_or_default();
     let pairs: Vec<_> = pairs.into_iter().filter(|(name, _)| is_shared(name)).collect();
     if !pairs.is_empty() && node.settings().set(&pairs).is_ok() {

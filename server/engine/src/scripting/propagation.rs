@@ -1,19 +1,8 @@
 //! Propagation of the script cache: a node broadcasts each new script, and asks its peers for unknown digests.
-//!
-//! A request is an opcode byte followed by its arguments. A node that does not know the opcode sends an empty reply.
-//!
-//! ```text
-//! text   16, 1 if it was loaded, text       -> nothing
-//! find   17, digest                         -> 1 if it was loaded, text; or nothing
-//! flush  18                                 -> 1
-//! kill   19, 1 if functions are meant       -> a number of `Kill`
-//! all    20, the libraries of functions      -> 1
-//! texts  21                                  -> for each script: 1 if it was loaded, length: u32, text
-//! ```
 
 use super::limits::Kill;
 use super::scripts::{Script, Scripts};
-use crate::bus::exchange;
+use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
 use crate::pubsub::key_events;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -26,24 +15,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-const TEXT: u8 = 16;
-const FIND: u8 = 17;
-const FLUSH: u8 = 18;
-const KILL: u8 = 19;
-const LIBRARIES: u8 = 20;
-const TEXTS: u8 = 21;
 /// Interval at which a node checks for newly connected peers.
 const PEER_CHECK_PERIOD: Duration = Duration::from_millis(250);
 
 /// Queues the peer requests of running scripts, which cannot wait for replies.
 #[derive(Default)]
 pub struct Outbox {
-    requests: SegQueue<Bytes>,
+    requests: SegQueue<PeerRequest>,
     wake: Notify,
 }
 
 impl Outbox {
-    pub fn push(&self, request: Bytes) {
+    pub fn push(&self, request: PeerRequest) {
         self.requests.push(request);
         self.wake.notify_one();
     }
@@ -57,7 +40,7 @@ pub async fn relay(node: Weak<dyn NodePort>) {
     loop {
         while let Some(request) = scripts.outbox.requests.pop() {
             let Some(node) = node.upgrade() else { return };
-            let Some(mut replies) = node.ask_other_nodes(request) else { continue };
+            let Some(mut replies) = node.ask_other_nodes(&request) else { continue };
             // The first poll sends it.
             if (&mut replies).now_or_never().is_none() {
                 (env.spawn)(Box::pin(async move { drop(replies.await) }));
@@ -77,14 +60,14 @@ pub async fn learn(node: Weak<dyn NodePort>) {
         let topology = node.topology();
         let now = topology.nodes.iter().filter(|other| other.no != topology.me && other.connected).count();
         if now > connected
-            && let Some(replies) = node.ask_other_nodes(Bytes::from_static(&[TEXTS]))
+            && let Some(replies) = node.ask_other_nodes(&PeerRequest::GetScripts)
         {
             let scripts = &node.clients().scripts;
             let flushes = scripts.flushes.load(Relaxed);
             let replies = replies.await;
             // What others sent before SCRIPT FLUSH must not come back after it.
             if scripts.flushes.load(Relaxed) == flushes {
-                replies.into_iter().for_each(|reply| keep_all(scripts, reply));
+                replies.into_iter().for_each(|reply| add_all(scripts, reply));
             }
             learn_key_events(&node).await;
         }
@@ -101,17 +84,29 @@ pub async fn learn(node: Weak<dyn NodePort>) {
 /// During an upgrade from 0.2: adopts the other nodes' settings for keyspace notifications, unless this node has its
 /// own.
 async fn learn_key_events(node: &Arc<dyn NodePort>) {
-    if node.level() >= FeatureLevel::CLUSTER_SETTINGS || !key_events::shared(node.settings()).is_empty() {
+    if node.level() >= FeatureLevel::CLUSTER_SETTINGS || !key_events::encode_settings(node.settings()).is_empty() {
         return;
     }
-    if let Some(replies) = node.ask_other_nodes(Bytes::from_static(exchange::ASK_NOTIFICATION_SETTINGS))
+    if let Some(replies) = node.ask_other_nodes(&PeerRequest::GetNotificationSettings)
         && let Some(settings) = replies.await.into_iter().find(|settings| !settings.is_empty())
     {
-        key_events::choose(&**node, &settings);
+        key_events::adopt_settings(&**node, &settings);
     }
 }
 
-fn keep_all(scripts: &Scripts, mut texts: Bytes) {
+/// The reply to [`PeerRequest::GetScripts`].
+pub fn encode_all(scripts: &Scripts) -> Bytes {
+    let mut out = BytesMut::new();
+    for (text, loaded) in scripts.all() {
+        out.put_u8(u8::from(loaded));
+        out.put_u32_le(text.len() as u32);
+        out.put_slice(&text);
+    }
+    out.freeze()
+}
+
+/// Adds the scripts of such a reply to the cache.
+fn add_all(scripts: &Scripts, mut texts: Bytes) {
     while let (Ok(loaded), Ok(length)) = (texts.try_get_u8(), texts.try_get_u32_le()) {
         if length as usize > texts.len() {
             return;
@@ -126,22 +121,20 @@ fn keep_all(scripts: &Scripts, mut texts: Bytes) {
 }
 
 /// Builds the request that adds a script to a peer's cache.
-pub fn add_request(script: &Script) -> Bytes {
-    text(TEXT, script.text(), script.is_loaded())
+pub fn add_request(script: &Script) -> PeerRequest {
+    PeerRequest::AddScript { text: Bytes::from_owner(Arc::clone(script.text())), is_loaded: script.is_loaded() }
 }
 
-fn text(kind: u8, text: &[u8], loaded: bool) -> Bytes {
-    let mut out = BytesMut::with_capacity(2 + text.len());
-    out.put_u8(kind);
-    out.put_u8(u8::from(loaded));
-    out.put_slice(text);
-    out.freeze()
-}
-
-fn keep(scripts: &Scripts, bytes: &[u8]) -> Option<Arc<Script>> {
-    let (loaded, text) = bytes.split_first()?;
+/// Adds a peer's script to the cache; `None` if its shebang is invalid.
+pub fn add(scripts: &Scripts, text: &[u8], is_loaded: bool) -> Option<Arc<Script>> {
     let script = scripts.read(text).ok()?;
-    Some(scripts.keep(script, *loaded == 1).0)
+    Some(scripts.keep(script, is_loaded).0)
+}
+
+/// The reply to [`PeerRequest::FindScript`].
+pub fn encode_one(scripts: &Scripts, digest: &[u8]) -> Bytes {
+    let Some(script) = scripts.by_digest(digest) else { return Bytes::new() };
+    [&[u8::from(script.is_loaded())], &script.text()[..]].concat().into()
 }
 
 /// Looks a script up in the local cache, then on the peers.
@@ -153,14 +146,15 @@ pub async fn find(node: &Arc<dyn NodePort>, digest: &[u8]) -> Option<Arc<Script>
     if digest.len() != 40 {
         return None;
     }
-    let request = [&[FIND], digest].concat().into();
-    let replies = node.ask_other_nodes(request)?.await;
-    replies.iter().find_map(|reply| keep(scripts, reply)).filter(|script| script.digest.eq_ignore_ascii_case(digest))
+    let replies = node.ask_other_nodes(&PeerRequest::FindScript { digest: Bytes::copy_from_slice(digest) })?.await;
+    let mut found = replies.iter().filter_map(|reply| reply.split_first());
+    let script = found.find_map(|(loaded, text)| add(scripts, text, *loaded == 1))?;
+    script.digest.eq_ignore_ascii_case(digest).then_some(script)
 }
 
 /// Flushes the script caches of all other nodes.
 pub async fn flush(node: &Arc<dyn NodePort>) {
-    if let Some(replies) = node.ask_other_nodes(Bytes::from_static(&[FLUSH])) {
+    if let Some(replies) = node.ask_other_nodes(&PeerRequest::FlushScripts) {
         replies.await;
     }
 }
@@ -168,10 +162,7 @@ pub async fn flush(node: &Arc<dyn NodePort>) {
 /// Pushes the committed libraries to all other nodes, which would otherwise get them from the metadata group slightly
 /// later.
 pub async fn send_libraries(node: &Arc<dyn NodePort>, libraries: &Libraries) {
-    let mut request = vec![LIBRARIES];
-    if serde_json::to_writer(&mut request, libraries).is_ok()
-        && let Some(replies) = node.ask_other_nodes(request.into())
-    {
+    if let Some(replies) = node.ask_other_nodes(&PeerRequest::SetLibraries(libraries.clone())) {
         replies.await;
     }
 }
@@ -179,40 +170,7 @@ pub async fn send_libraries(node: &Arc<dyn NodePort>, libraries: &Libraries) {
 /// Stops functions, or other scripts, on this node and the others.
 pub async fn kill(node: &Arc<dyn NodePort>, functions: bool) -> Kill {
     let here = node.clients().scripts.running.kill(functions);
-    let request = Bytes::copy_from_slice(&[KILL, u8::from(functions)]);
-    let Some(replies) = node.ask_other_nodes(request) else { return here };
+    let Some(replies) = node.ask_other_nodes(&PeerRequest::KillScript { functions }) else { return here };
     let there = replies.await.into_iter().filter_map(|reply| Kill::from_number(*reply.first()?));
     there.fold(here, Kill::max)
-}
-
-/// Handles a peer request; `None` if its opcode belongs to another module.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let scripts = &node.clients().scripts;
-    let (kind, rest) = request.split_first()?;
-    Some(match *kind {
-        TEXT => {
-            keep(scripts, rest);
-            Bytes::new()
-        }
-        FIND => scripts.by_digest(rest).map_or_else(Bytes::new, |script| add_request(&script).slice(1..)),
-        FLUSH => {
-            scripts.flush();
-            Bytes::from_static(&[1])
-        }
-        KILL => Bytes::copy_from_slice(&[scripts.running.kill(rest == [1]) as u8]),
-        TEXTS => {
-            let mut out = BytesMut::new();
-            for (text, loaded) in scripts.all() {
-                out.put_u8(u8::from(loaded));
-                out.put_u32_le(text.len() as u32);
-                out.put_slice(&text);
-            }
-            out.freeze()
-        }
-        LIBRARIES => {
-            scripts.install(&serde_json::from_slice(rest).ok()?);
-            Bytes::from_static(&[1])
-        }
-        _ => return None,
-    })
 }

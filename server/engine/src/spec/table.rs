@@ -4,6 +4,7 @@
 //! below that crate finds commands here, by id or by name.
 
 use super::{CommandSpec, Handler};
+use crate::bus::request::PeerRequest;
 use crate::internal;
 use crate::node::NodePort;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ pub struct CommandSet {
     /// The internal commands, indexed by `id - FIRST_ID`.
     pub internal: &'static [&'static CommandSpec],
     /// Executes a request from the cluster bus.
-    pub answer_peer: fn(&dyn NodePort, Bytes) -> Bytes,
+    pub answer_peer: fn(&dyn NodePort, PeerRequest) -> Bytes,
 }
 
 static INSTALLED: OnceLock<CommandSet> = OnceLock::new();

@@ -1,24 +1,17 @@
 //! REDIRECT to a client of another node, which happens when a load balancer separates an application's two connections.
 //!
 //! The reader's node tracks the keys and sends invalidations to the target's node, whose invalidation watchdog
-//! (`vigil`) covers the target like a local reader. While the reader's node does not respond, the watchdog flushes the
+//! covers the target like a local reader. While the reader's node does not respond, the watchdog flushes the
 //! target's cache repeatedly, because the reader may still be reading.
-//!
-//! ```text
-//! request: 35, number of the target: u64, the reader's node: u32     reply: 1 if the target is there
-//! ```
 
 use super::{Invalidation, Tracking, push, push_redirected};
+use crate::bus::request::PeerRequest;
 use crate::client::session::{Client, Clients};
 use crate::node::NodePort;
-use bytes::{Buf, Bytes};
 use larder_base::ids::NodeNo;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// Opcode of the request that registers a redirect target.
-pub const ASK: u8 = 35;
 
 /// A local client that clients of other nodes redirect to.
 #[derive(Debug)]
@@ -30,28 +23,23 @@ pub(super) struct Target {
 
 /// Registers the client with this number as a redirect target on its node. False if there is no such client.
 pub async fn ask(node: &Arc<dyn NodePort>, number: u64) -> bool {
-    let request = [&[ASK][..], &number.to_le_bytes(), &node.topology().me.0.to_le_bytes()].concat();
-    let Some(replies) = node.ask_other_nodes(request.into()) else { return false };
+    let request = PeerRequest::RegisterRedirect { client: number, from: node.topology().me };
+    let Some(replies) = node.ask_other_nodes(&request) else { return false };
     replies.await.iter().any(|reply| !reply.is_empty())
 }
 
-/// Handles a request to register a redirect target.
-pub fn answer(node: &dyn NodePort, mut request: &[u8]) -> Bytes {
-    let (clients, tracking) = (node.clients(), &node.clients().tracking);
-    let (Ok(number), Ok(from)) = (request.try_get_u64_le(), request.try_get_u32_le()) else { return Bytes::new() };
+/// Registers the local client with this number as the target of a reader on node `from`. False if there is no such
+/// client.
+pub fn register_target(clients: &Clients, number: u64, from: NodeNo) -> bool {
+    let tracking = &clients.tracking;
     // Looked up under the lock, so that the cleanup of a disconnecting client comes after the insertion.
     let mut table = tracking.table.lock();
-    let Some(target) = clients.numbered(number) else { return Bytes::new() };
+    let Some(target) = clients.numbered(number) else { return false };
     target.open_inbox_and_wake();
-    table
-        .targets
-        .entry(target.id)
-        .or_insert(Target { client: target, from: BTreeSet::new() })
-        .from
-        .insert(NodeNo(from));
+    table.targets.entry(target.id).or_insert(Target { client: target, from: BTreeSet::new() }).from.insert(from);
     tracking.any.store(true, Ordering::SeqCst);
     tracking.wake.notify_one();
-    Bytes::from_static(&[1])
+    true
 }
 
 impl Tracking {

@@ -6,6 +6,7 @@
 //! new leader. An unresponsive peer is ignored after a second, provided that it leads no partition.
 
 use crate::bus::peers::BusPeer;
+use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::env::Env;
@@ -17,8 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Opcode of the poll.
-pub const ASK: u8 = 10;
 /// Interval between polls.
 const PERIOD: Duration = Duration::from_millis(100);
 /// If a round takes longer, changes may have been missed.
@@ -64,7 +63,7 @@ pub fn answer(node: &dyn NodePort, peer: &BusPeer) -> Bytes {
 
 /// Polls the other nodes for their tokens; `None` on timeout.
 async fn ask(node: &Arc<dyn NodePort>) -> Option<BTreeSet<Bytes>> {
-    let Some(mut replies) = node.ask_other_nodes(Bytes::from_static(&[ASK])) else { return Some(BTreeSet::new()) };
+    let Some(mut replies) = node.ask_other_nodes(&PeerRequest::WatchdogPoll) else { return Some(BTreeSet::new()) };
     let tokens = node.env().timeout(LEASE, &mut replies).await;
     if tokens.is_none() {
         // The request has to time out for the node to count as unresponsive, or every later round would wait for it,
@@ -167,6 +166,6 @@ mod tests {
         assert!(lacks(seen(&["a"], 1, 1)), "a node is missing");
         assert!(lacks(seen(&["a", "b", "c"], 1, 1)), "a node could be read from that did not tell yet");
         assert!(lacks(seen(&["a", "b"], 3, 1)), "a link was lost and made again");
-        assert!(lacks(seen(&["a", "b"], 1, 2)), "another copy leads");
+        assert!(lacks(seen(&["a", "b"], 1, 2)), "another replica leads");
     }
 }

@@ -4,19 +4,10 @@ use super::SeveralSlots;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use larder_base::clock;
 use larder_engine::bus::exchange::ask;
-use larder_engine::node::{ConnectionContext, NodePort};
+use larder_engine::bus::request::PeerRequest;
+use larder_engine::node::ConnectionContext;
 use larder_telemetry::{KeyName, SeveralSlotsReport};
-
-/// The request to other nodes for their count.
-const REQUEST: &[u8] = &[33];
-
-/// Answers the request for this node's count; `None` if it is about something else.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let report = || node.stats().several_slots.report(clock::boot_ns());
-    (request == REQUEST).then(|| serde_json::to_vec(&report()).unwrap_or_default().into())
-}
 
 /// The count of all nodes that answer, with an example whose keys are shown as far as the client's user may read them.
 pub(super) fn of_all_nodes(context: &ConnectionContext<'_>) -> BoxFuture<'static, SeveralSlots> {
@@ -28,5 +19,5 @@ pub(super) fn of_all_nodes(context: &ConnectionContext<'_>) -> BoxFuture<'static
         replies.iter().filter_map(|reply| serde_json::from_slice(reply).ok()).for_each(|report| sum.add(report));
         SeveralSlots::new(sum, may_see)
     };
-    ask(context, Bytes::from_static(REQUEST)).map(sum).boxed()
+    ask(context, PeerRequest::GetCrossSlotStats).map(sum).boxed()
 }

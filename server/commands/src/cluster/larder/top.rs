@@ -6,9 +6,9 @@ use crate::server::slow_commands;
 use crate::server::slow_commands::SlowCommand;
 use crate::tips;
 use bytes::Bytes;
-use larder_base::clock;
 use larder_config::setting;
-use larder_engine::bus::exchange::{answer_with, ask};
+use larder_engine::bus::exchange::{answer, answer_with, ask};
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -29,25 +29,16 @@ pub(super) static TOP: CommandSpec = CommandSpec {
     ..LARDER_ROW
 };
 
-/// The request to other nodes for their report.
-const REQUEST: &[u8] = &[32];
-
 /// Most keys of each kind, and most prefixes, that are shown.
 const KEYS_SHOWN: usize = 10;
 const PREFIXES_SHOWN: usize = 20;
 /// Most slow commands on the dashboard.
 const SLOW_SHOWN: usize = 10;
 
-/// Answers the request for this node's report; `None` if it is about something else.
-pub fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let report = || node.stats().key_use.report(clock::boot_ns());
-    (request == REQUEST).then(|| serde_json::to_vec(&report()).unwrap_or_default().into())
-}
-
 /// The report of all nodes that answer, as the dashboard has it. Without `names_keys` it has only the slots.
 pub async fn of_all_nodes(node: &dyn NodePort, names_keys: bool) -> String {
-    let others = node.ask_other_nodes(Bytes::from_static(REQUEST));
-    let mut replies: Vec<Bytes> = answer(node, REQUEST).into_iter().collect();
+    let others = node.ask_other_nodes(&PeerRequest::GetTopKeys);
+    let mut replies = vec![answer(node, PeerRequest::GetTopKeys)];
     if let Some(others) = others {
         replies.extend(others.await);
     }
@@ -86,7 +77,7 @@ fn show(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     };
     let sees = permission_filter(context.session, context.node.settings().get(setting!("key-prefix-delimiter")));
     let partitions = (context.session.port == PortKind::Client).then(|| context.node.topology().partitions());
-    let replies = ask(context, Bytes::from_static(REQUEST));
+    let replies = ask(context, PeerRequest::GetTopKeys);
     Ok(answer_with(replies, reply, move |replies, out| {
         let mut report = sum(&replies);
         sees(&mut report);
@@ -273,6 +264,7 @@ pub fn text(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::stub_node::StubNode;
+    use larder_base::clock;
     use larder_base::ids::UserNo;
     use larder_engine::acl;
     use larder_telemetry::ScannedItem;

@@ -14,7 +14,7 @@ use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 pub(super) use labels::check_name;
-pub(crate) use remote::answer;
+pub(crate) use remote::run_for_peer;
 
 const COMMON: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
 const ADMIN: Flags = COMMON.union(Flags::ADMIN);

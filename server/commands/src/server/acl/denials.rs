@@ -2,12 +2,12 @@
 
 use super::ADMIN;
 use crate::connection::arguments::is;
-use bytes::Bytes;
 use larder_base::clock;
 use larder_engine::acl::denials::AclLogEntry;
 use larder_engine::bus::exchange::{answer_with, ask};
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -22,35 +22,19 @@ pub(super) static LOG: CommandSpec = CommandSpec {
     ..ADMIN
 };
 
-/// Opcodes of the peer requests that fetch and reset the entries.
-const GET_REQUEST: u8 = 14;
-const RESET_REQUEST: u8 = 15;
 /// Entries that are shown where no number is given.
 const SHOWN: usize = 10;
-
-/// Handles a peer request for ACL LOG; `None` if its opcode belongs to another module.
-pub(super) fn answer(node: &dyn NodePort, request: &[u8]) -> Option<Bytes> {
-    let denials = &node.clients().access.denials;
-    match request {
-        [GET_REQUEST] => Some(serde_json::to_vec(&denials.entries()).unwrap_or_default().into()),
-        [RESET_REQUEST] => {
-            denials.clear();
-            Some(Bytes::from_static(&[1]))
-        }
-        _ => None,
-    }
-}
 
 fn log(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let count = match args.get(2) {
         _ if args.len() > 3 => return Err(CommandError::Arity("acl|log".into())),
         None => SHOWN,
         Some(word) if is(word, "RESET") => {
-            return Ok(answer_with(ask(context, Bytes::from_static(&[RESET_REQUEST])), reply, |_, out| out.ok()));
+            return Ok(answer_with(ask(context, PeerRequest::ResetAclLog), reply, |_, out| out.ok()));
         }
         Some(count) => usize::try_from(number::integer(count)?).unwrap_or(0),
     };
-    let replies = ask(context, Bytes::from_static(&[GET_REQUEST]));
+    let replies = ask(context, PeerRequest::GetAclLog);
     Ok(answer_with(replies, reply, move |replies, out| {
         let mut entries: Vec<AclLogEntry> = replies
             .iter()

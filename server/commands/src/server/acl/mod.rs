@@ -8,14 +8,12 @@ mod dryrun;
 pub mod file;
 pub mod genpass;
 pub mod password;
-mod propagation;
+pub(crate) mod propagation;
 mod show;
 
 use super::SERVER;
 use larder_engine::{CommandSpec, Family, Handler};
 use larder_protocol::{Arity, Flags};
-
-pub use propagation::answer;
 
 const KNOWN: Flags = Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE);
 

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use larder_base::feature_level::FeatureLevel;
 use larder_config::{SetError, Setting, ValidatedSettings, was_cluster_wide_in_0_2};
 use larder_engine::CommandError;
-use larder_engine::bus::exchange;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::node::metadata_update::unchanged;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::pubsub::key_events;
@@ -71,8 +71,9 @@ async fn change(node: Arc<dyn NodePort>, mut local: ValidatedSettings, mut reply
     let is_relayed = local.has(|setting| key_events::is_shared(setting.name));
     node.settings().store(local);
     node.settings_changed();
-    let relayed = is_relayed.then(|| node.ask_other_nodes(exchange::choose(&key_events::shared(node.settings()))));
-    if let Some(relayed) = relayed.flatten() {
+    let request =
+        is_relayed.then(|| PeerRequest::SetNotificationSettings(key_events::encode_settings(node.settings())));
+    if let Some(relayed) = request.and_then(|request| node.ask_other_nodes(&request)) {
         relayed.await;
     }
     if let Some(changed) = is_password.then(|| acl::password::password_changed(&node, &reply)).flatten() {

@@ -1,0 +1,329 @@
+//! The requests that nodes send each other over the cluster bus, and their encoding.
+//!
+//! A request is an opcode byte followed by its arguments; numbers are little-endian. A request that is unknown or
+//! malformed gets an empty reply, so a node may send a new kind to older versions. An opcode is never reused.
+
+use crate::client::logged_commands::Reason;
+use crate::client::pause::ClusterPause;
+use crate::exec::key_costs::HotKeysOptions;
+use bytes::{Buf, BufMut, Bytes};
+use larder_base::ids::NodeNo;
+use larder_base::libraries::Libraries;
+use larder_base::users::{Users, UsersChange};
+use serde::{Deserialize, Serialize};
+
+pub(super) const KEY_EVENTS: u8 = 5;
+const GET_NOTIFICATION_SETTINGS: u8 = 6;
+const SET_NOTIFICATION_SETTINGS: u8 = 7;
+const GET_COMMAND_LOG: u8 = 8;
+const RESET_COMMAND_LOG: u8 = 9;
+const WATCHDOG_POLL: u8 = 10;
+const HOT_KEYS: u8 = 11;
+pub(super) const BATCH: u8 = 12;
+const USERS: u8 = 13;
+const GET_ACL_LOG: u8 = 14;
+const RESET_ACL_LOG: u8 = 15;
+const ADD_SCRIPT: u8 = 16;
+const FIND_SCRIPT: u8 = 17;
+const FLUSH_SCRIPTS: u8 = 18;
+const KILL_SCRIPT: u8 = 19;
+const SET_LIBRARIES: u8 = 20;
+const GET_SCRIPTS: u8 = 21;
+const GET_TOP_KEYS: u8 = 32;
+const GET_CROSS_SLOT_STATS: u8 = 33;
+const CLIENT: u8 = 34;
+const REGISTER_REDIRECT: u8 = 35;
+const PAUSE: u8 = 60;
+const BUSY_SCRIPT: u8 = 61;
+const STOP_REPLICATING: u8 = 100;
+
+/// A request to another node. Where a variant names no reply, the reply is empty.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PeerRequest {
+    /// Encoded [bus messages](super::message). The send queue builds this request in place. Reply: 1.
+    Batch(Bytes),
+    /// Encoded keyspace notifications, in a cluster whose feature level does not allow them in a batch.
+    KeyEvents(Bytes),
+    /// During an upgrade from 0.2. Reply: the settings for keyspace notifications that were set explicitly.
+    GetNotificationSettings,
+    /// Makes the peer adopt such settings.
+    SetNotificationSettings(Bytes),
+    /// Reply: the entries of a log of SLOWLOG or COMMANDLOG, as JSON.
+    GetCommandLog(Reason),
+    /// Reply: 1.
+    ResetCommandLog(Reason),
+    /// A poll of the [invalidation watchdog](crate::tracking::watchdog). Reply: the peer's token.
+    WatchdogPoll,
+    /// Registers `client` as the target of CLIENT TRACKING REDIRECT for a reader on node `from`. Reply: 1 if the client
+    /// is connected to the peer.
+    RegisterRedirect { client: u64, from: NodeNo },
+    /// HOTKEYS START.
+    StartHotKeys(HotKeysOptions),
+    /// HOTKEYS STOP. Reply: 1 if a collection was active, else 0.
+    StopHotKeys,
+    /// HOTKEYS RESET.
+    ResetHotKeys,
+    /// HOTKEYS GET. Reply: the report as JSON, if there is one.
+    GetHotKeys,
+    /// Puts a committed change of the ACL users in force. Reply: a confirmation as JSON.
+    UpdateUsers(Box<UsersUpdate>),
+    /// The same below the feature level `ACCESS_CHANGES`. Reply: 1, or 2 while blocked commands are being denied.
+    LegacySetUsers(Box<Users>),
+    /// Reply: the entries of ACL LOG as JSON.
+    GetAclLog,
+    /// Reply: 1.
+    ResetAclLog,
+    /// Adds a script to the cache. `is_loaded` tells SCRIPT LOAD from EVAL.
+    AddScript { text: Bytes, is_loaded: bool },
+    /// Reply, if the script is cached: `is_loaded: u8, text`.
+    FindScript { digest: Bytes },
+    /// Reply: `is_loaded: u8, length: u32, text` for each cached script.
+    GetScripts,
+    /// Reply: 1.
+    FlushScripts,
+    /// FUNCTION KILL or SCRIPT KILL. Reply: a [`Kill`](crate::scripting::limits::Kill) as one byte.
+    KillScript { functions: bool },
+    /// Installs committed function libraries. Reply: 1.
+    SetLibraries(Libraries),
+    /// Announces that the sender has a busy script.
+    AnnounceBusyScript,
+    /// Reply: 1 if the peer has a busy script, else 0.
+    HasBusyScript,
+    /// Reply: the report for LARDER TOP as JSON.
+    GetTopKeys,
+    /// Reply: the count of cross-slot commands as JSON.
+    GetCrossSlotStats,
+    /// The words after CLIENT. Reply: the lines of LIST, or the number of clients as `u64` for KILL and UNBLOCK.
+    Client(Vec<Bytes>),
+    /// Merges the sender's state of CLIENT PAUSE. Reply: the merged state, and the number of writes in flight as `u64`.
+    Pause(ClusterPause),
+    /// Ends replication from an external server (REPLICAOF). Reply: 1 on success, else 0.
+    StopReplicating,
+}
+
+/// New ACL users for a peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UsersUpdate {
+    Change(UsersChange),
+    /// For a node that has missed earlier changes.
+    All(Users),
+}
+
+impl PeerRequest {
+    pub fn encode(&self) -> Bytes {
+        let encoded = match self {
+            Self::Batch(messages) => [&[BATCH], &messages[..]].concat(),
+            Self::KeyEvents(events) => [&[KEY_EVENTS], &events[..]].concat(),
+            Self::GetNotificationSettings => vec![GET_NOTIFICATION_SETTINGS],
+            Self::SetNotificationSettings(settings) => [&[SET_NOTIFICATION_SETTINGS], &settings[..]].concat(),
+            // Earlier versions have only the slow log, which therefore goes without a number.
+            Self::GetCommandLog(Reason::Slow) => vec![GET_COMMAND_LOG],
+            Self::GetCommandLog(log) => vec![GET_COMMAND_LOG, *log as u8],
+            Self::ResetCommandLog(Reason::Slow) => vec![RESET_COMMAND_LOG],
+            Self::ResetCommandLog(log) => vec![RESET_COMMAND_LOG, *log as u8],
+            Self::WatchdogPoll => vec![WATCHDOG_POLL],
+            Self::RegisterRedirect { client, from } => {
+                [&[REGISTER_REDIRECT][..], &client.to_le_bytes(), &from.0.to_le_bytes()].concat()
+            }
+            Self::StartHotKeys(options) => with_json(&[HOT_KEYS, 0], options),
+            Self::StopHotKeys => vec![HOT_KEYS, 1],
+            Self::ResetHotKeys => vec![HOT_KEYS, 2],
+            Self::GetHotKeys => vec![HOT_KEYS, 3],
+            Self::UpdateUsers(update) => with_json(&[USERS], update),
+            Self::LegacySetUsers(users) => with_json(&[USERS], users),
+            Self::GetAclLog => vec![GET_ACL_LOG],
+            Self::ResetAclLog => vec![RESET_ACL_LOG],
+            Self::AddScript { text, is_loaded } => [&[ADD_SCRIPT, u8::from(*is_loaded)], &text[..]].concat(),
+            Self::FindScript { digest } => [&[FIND_SCRIPT], &digest[..]].concat(),
+            Self::GetScripts => vec![GET_SCRIPTS],
+            Self::FlushScripts => vec![FLUSH_SCRIPTS],
+            Self::KillScript { functions } => vec![KILL_SCRIPT, u8::from(*functions)],
+            Self::SetLibraries(libraries) => with_json(&[SET_LIBRARIES], libraries),
+            Self::AnnounceBusyScript => vec![BUSY_SCRIPT, 1],
+            Self::HasBusyScript => vec![BUSY_SCRIPT, 0],
+            Self::GetTopKeys => vec![GET_TOP_KEYS],
+            Self::GetCrossSlotStats => vec![GET_CROSS_SLOT_STATS],
+            Self::Client(words) => {
+                let mut out = vec![CLIENT];
+                for word in words {
+                    out.put_u32_le(word.len() as u32);
+                    out.put_slice(word);
+                }
+                out
+            }
+            Self::Pause(state) => {
+                let mut out = vec![PAUSE];
+                state.write(&mut out);
+                out
+            }
+            Self::StopReplicating => vec![STOP_REPLICATING],
+        };
+        encoded.into()
+    }
+
+    /// `None` if the request is unknown or malformed.
+    pub fn decode(mut body: Bytes) -> Option<Self> {
+        Some(match body.try_get_u8().ok()? {
+            BATCH => Self::Batch(body),
+            KEY_EVENTS => Self::KeyEvents(body),
+            GET_NOTIFICATION_SETTINGS => Self::GetNotificationSettings,
+            SET_NOTIFICATION_SETTINGS => Self::SetNotificationSettings(body),
+            GET_COMMAND_LOG => Self::GetCommandLog(command_log(&body)?),
+            RESET_COMMAND_LOG => Self::ResetCommandLog(command_log(&body)?),
+            WATCHDOG_POLL => Self::WatchdogPoll,
+            REGISTER_REDIRECT => Self::RegisterRedirect {
+                client: body.try_get_u64_le().ok()?,
+                from: NodeNo(body.try_get_u32_le().ok()?),
+            },
+            HOT_KEYS => match body.try_get_u8().ok()? {
+                0 => Self::StartHotKeys(serde_json::from_slice(&body).ok()?),
+                1 => Self::StopHotKeys,
+                2 => Self::ResetHotKeys,
+                3 => Self::GetHotKeys,
+                _ => return None,
+            },
+            USERS => match serde_json::from_slice(&body) {
+                Ok(update) => Self::UpdateUsers(update),
+                Err(_) => Self::LegacySetUsers(serde_json::from_slice(&body).ok()?),
+            },
+            GET_ACL_LOG if body.is_empty() => Self::GetAclLog,
+            RESET_ACL_LOG if body.is_empty() => Self::ResetAclLog,
+            ADD_SCRIPT => Self::AddScript { is_loaded: body.try_get_u8().ok()? == 1, text: body },
+            FIND_SCRIPT => Self::FindScript { digest: body },
+            GET_SCRIPTS => Self::GetScripts,
+            FLUSH_SCRIPTS => Self::FlushScripts,
+            KILL_SCRIPT => Self::KillScript { functions: body[..] == [1] },
+            SET_LIBRARIES => Self::SetLibraries(serde_json::from_slice(&body).ok()?),
+            BUSY_SCRIPT if body[..] == [1] => Self::AnnounceBusyScript,
+            BUSY_SCRIPT if body[..] == [0] => Self::HasBusyScript,
+            GET_TOP_KEYS if body.is_empty() => Self::GetTopKeys,
+            GET_CROSS_SLOT_STATS if body.is_empty() => Self::GetCrossSlotStats,
+            CLIENT => Self::Client(std::iter::from_fn(|| take_word(&mut body)).collect()),
+            PAUSE => Self::Pause(ClusterPause::read(&mut body)?),
+            STOP_REPLICATING if body.is_empty() => Self::StopReplicating,
+            _ => return None,
+        })
+    }
+}
+
+fn with_json(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
+    let mut out = prefix.to_vec();
+    // The values have only strings and numbers as keys, so this does not fail.
+    let _ = serde_json::to_writer(&mut out, value);
+    out
+}
+
+fn command_log(body: &[u8]) -> Option<Reason> {
+    body.first().map_or(Some(Reason::Slow), |number| Reason::ALL.get(usize::from(*number)).copied())
+}
+
+fn take_word(from: &mut Bytes) -> Option<Bytes> {
+    let length = from.try_get_u32_le().ok()? as usize;
+    (length <= from.len()).then(|| from.split_to(length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PeerRequest::*;
+    use super::*;
+    use larder_base::text::Text;
+
+    fn bytes(text: &'static str) -> Bytes {
+        Bytes::from_static(text.as_bytes())
+    }
+
+    #[track_caller]
+    fn assert_encoding(request: &PeerRequest, encoded: &'static [u8]) {
+        assert_eq!(request.encode(), Bytes::from_static(encoded), "{request:?}");
+        assert_eq!(PeerRequest::decode(Bytes::from_static(encoded)).as_ref(), Some(request));
+    }
+
+    /// Nodes of different versions exchange these bytes during an upgrade.
+    #[test]
+    fn requests_keep_their_bytes() {
+        let pause = b"\x3c\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0";
+        let pinned: &[(PeerRequest, &'static [u8])] = &[
+            (KeyEvents(bytes("events")), b"\x05events"),
+            (GetNotificationSettings, &[6]),
+            (SetNotificationSettings(bytes("[]")), b"\x07[]"),
+            (GetCommandLog(Reason::Slow), &[8]),
+            (GetCommandLog(Reason::LargeRequest), &[8, 1]),
+            (ResetCommandLog(Reason::Slow), &[9]),
+            (ResetCommandLog(Reason::LargeReply), &[9, 2]),
+            (WatchdogPoll, &[10]),
+            (StopHotKeys, &[11, 1]),
+            (ResetHotKeys, &[11, 2]),
+            (GetHotKeys, &[11, 3]),
+            (Batch(bytes("\x03\x04")), &[12, 3, 4]),
+            (GetAclLog, &[14]),
+            (ResetAclLog, &[15]),
+            (AddScript { text: bytes("return 1"), is_loaded: true }, b"\x10\x01return 1"),
+            (AddScript { text: bytes(""), is_loaded: false }, &[16, 0]),
+            (FindScript { digest: bytes("ab12") }, b"\x11ab12"),
+            (FlushScripts, &[18]),
+            (KillScript { functions: false }, &[19, 0]),
+            (KillScript { functions: true }, &[19, 1]),
+            (GetScripts, &[21]),
+            (GetTopKeys, &[32]),
+            (GetCrossSlotStats, &[33]),
+            (Client(vec![bytes("kill"), bytes("")]), b"\x22\x04\0\0\0kill\0\0\0\0"),
+            (RegisterRedirect { client: (1 << 40) + 7, from: NodeNo(3) }, &[35, 7, 0, 0, 0, 0, 1, 0, 0, 3, 0, 0, 0]),
+            (Pause(ClusterPause { epoch: 1, all: 2, writes: 3, forwarded: 4 }), pause),
+            (HasBusyScript, &[61, 0]),
+            (AnnounceBusyScript, &[61, 1]),
+            (StopReplicating, &[100]),
+        ];
+        for (request, encoded) in pinned {
+            assert_encoding(request, encoded);
+        }
+    }
+
+    #[test]
+    fn requests_with_json_keep_their_bytes() {
+        let options = HotKeysOptions { time: true, traffic: false, count: 10, ratio: 1, slots: vec![5], seconds: None };
+        assert_encoding(
+            &StartHotKeys(options),
+            b"\x0b\x00{\"time\":true,\"traffic\":false,\"count\":10,\"ratio\":1,\"slots\":[5],\"seconds\":null}",
+        );
+        let users = Users { version: 2, ..Users::default() };
+        assert_encoding(&LegacySetUsers(Box::new(users.clone())), b"\x0d{\"version\":2,\"last\":0,\"all\":{}}");
+        assert_encoding(
+            &UpdateUsers(Box::new(UsersUpdate::Change(users.change_from(&Users::default())))),
+            b"\x0d{\"Change\":{\"version\":2,\"last\":0,\"records\":[]}}",
+        );
+        assert_encoding(
+            &UpdateUsers(Box::new(UsersUpdate::All(users))),
+            b"\x0d{\"All\":{\"version\":2,\"last\":0,\"all\":{}}}",
+        );
+        let mut libraries = Libraries { version: 3, ..Libraries::default() };
+        libraries.texts.insert(Text(b"shop".to_vec()), Text(b"code".to_vec()));
+        assert_encoding(&SetLibraries(libraries), b"\x14{\"version\":3,\"texts\":{\"shop\":\"code\"}}");
+    }
+
+    #[test]
+    fn unknown_and_malformed_requests_are_not_decoded() {
+        let truncated: &[&[u8]] = &[&[], &[11], &[11, 0], &[13], &[16], &[20, b'{'], &[35; 12], &[60; 32], &[61]];
+        let unknown: &[&[u8]] = &[&[0], &[77, 1, 2], &[8, 3], &[9, 3], &[11, 4], &[61, 2]];
+        let too_long: &[&[u8]] = &[&[14, 0], &[15, 0], &[32, 0], &[33, 0], &[61, 1, 0], &[100, 0]];
+        for encoded in [truncated, unknown, too_long].concat() {
+            assert_eq!(PeerRequest::decode(Bytes::copy_from_slice(encoded)), None, "{encoded:?}");
+        }
+    }
+
+    #[test]
+    fn some_requests_tolerate_surplus_bytes() {
+        let tolerated: &[(&[u8], PeerRequest)] = &[
+            (&[6, 9], GetNotificationSettings),
+            (&[8, 0, 9], GetCommandLog(Reason::Slow)),
+            (&[10, 9], WatchdogPoll),
+            (&[11, 1, 9], StopHotKeys),
+            (&[18, 9], FlushScripts),
+            (&[19, 1, 9], KillScript { functions: false }),
+            (&[21, 9], GetScripts),
+            (b"\x22\x04\0\0\0list\x09\0\0\0x", Client(vec![bytes("list")])),
+        ];
+        for (encoded, request) in tolerated {
+            assert_eq!(PeerRequest::decode(Bytes::copy_from_slice(encoded)).as_ref(), Some(request));
+        }
+    }
+}
