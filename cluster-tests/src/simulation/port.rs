@@ -2,22 +2,28 @@
 
 use super::runtime::{Sim, env};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
 use larder_base::env::Env;
-use larder_base::ids::DatabaseNo;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_base::libraries::Libraries;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, Topology};
+use larder_base::users::Users;
 use larder_cluster::member::Member;
 use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError};
 use larder_config::Settings;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::Clients;
+use larder_engine::client::session::{Client, Clients};
 use larder_engine::exec::observers::Observers;
+use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
-    CheckpointRequest, ClusterStatus, KeyspaceStats, Link, MemoryStats, MergeError, NodeFacts, NodePort,
-    PersistenceStats, ShutdownMode, SlotKeys,
+    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link, MemoryStats,
+    MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
+    ShutdownMode, SlotKeys, UpdateError,
 };
 use larder_telemetry::Stats;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub struct Port {
@@ -49,9 +55,11 @@ impl Port {
     }
 }
 
-/// The reply to requests that no simulated client makes.
+/// The error for requests that no simulated client makes.
+const UNSUPPORTED: &str = "ERR not in a simulation";
+
 fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, String>> {
-    Box::pin(async { Err("ERR not in a simulation".into()) })
+    Box::pin(async { Err(UNSUPPORTED.into()) })
 }
 
 impl NodePort for Port {
@@ -72,20 +80,86 @@ impl NodePort for Port {
         self.member.routes.partitions().iter().for_each(|partition| partition.observe(observers.clone()));
     }
 
+    fn reload_certificates(&self) -> Result<(), String> {
+        Err(UNSUPPORTED.into())
+    }
+
+    fn stats(&self) -> &Stats {
+        &self.stats
+    }
+
+    fn facts(&self) -> &NodeFacts {
+        &self.facts
+    }
+
     fn env(&self) -> Env {
         env()
     }
 
+    fn is_waiting(&self) -> bool {
+        false
+    }
+
+    fn is_loading(&self) -> bool {
+        false
+    }
+
+    fn readiness(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn shutdown(&self, _mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
+        unsupported()
+    }
+
+    fn abort_shutdown(&self) -> bool {
+        false
+    }
+}
+
+impl NodeStats for Port {
+    fn keyspace(&self) -> KeyspaceStats {
+        KeyspaceStats::default()
+    }
+
+    fn memory(&self) -> MemoryStats {
+        MemoryStats::default()
+    }
+
+    fn slot_keys(&self, _database: DatabaseNo, _slot: u16, _limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
+        Box::pin(async { SlotKeys::default() })
+    }
+}
+
+impl Bus for Port {
     fn ask_other_nodes(&self, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
         self.member.messages.ask_others(request)
+    }
+
+    fn serving_peers(&self) -> Vec<NodeNo> {
+        Vec::new()
+    }
+
+    fn links(&self) -> Vec<Link> {
+        Vec::new()
+    }
+
+    fn link_changes(&self) -> u64 {
+        self.member.messages.link_changes()
     }
 
     fn leader_fingerprint(&self) -> u64 {
         self.member.routes.leader_fingerprint()
     }
 
-    fn link_changes(&self) -> u64 {
-        self.member.messages.link_changes()
+    fn peer_messages(&self) -> (u64, u64) {
+        (0, 0)
+    }
+}
+
+impl Metadata for Port {
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::NEWEST
     }
 
     fn key_plan(&self) -> KeyPlan {
@@ -106,56 +180,72 @@ impl NodePort for Port {
         })
     }
 
-    fn stats(&self) -> &Stats {
-        &self.stats
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
+        let reason = "this node cannot co-locate partitions".to_owned();
+        Box::pin(ready(Err(MergeError { refused: true, reason })))
     }
 
-    fn facts(&self) -> &NodeFacts {
-        &self.facts
+    fn libraries(&self) -> Libraries {
+        Libraries::default()
     }
 
-    fn keyspace(&self) -> KeyspaceStats {
-        KeyspaceStats::default()
+    fn set_libraries(&self, _: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
+        Box::pin(ready(Err(UpdateError::Refused(UNSUPPORTED.into()))))
     }
 
-    fn memory(&self) -> MemoryStats {
-        MemoryStats::default()
+    fn users(&self) -> Users {
+        Users::default()
     }
 
-    fn readiness(&self) -> Result<(), String> {
-        Ok(())
+    fn set_users(&self, _: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
+        Box::pin(ready(Err(UpdateError::Refused(UNSUPPORTED.into()))))
     }
 
-    fn shutdown(&self, _mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
-        unsupported()
+    fn set_cluster_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        Box::pin(ready(Err(UpdateError::Refused(UNSUPPORTED.into()))))
     }
 
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        Box::pin(ready(()))
+    }
+}
+
+impl Persistence for Port {
     fn save(&self, _order: CheckpointRequest, _everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
         unsupported()
+    }
+
+    /// Simulated nodes have no save points, so FLUSHALL writes no checkpoint.
+    fn persist_flush(&self, _: bool) -> BoxFuture<'static, ()> {
+        Box::pin(ready(()))
     }
 
     fn saves(&self) -> PersistenceStats {
         PersistenceStats::default()
     }
+}
 
-    fn abort_shutdown(&self) -> bool {
-        false
+impl ExternalReplication for Port {
+    fn follow(&self, _: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
+        Err(UNSUPPORTED.into())
     }
 
-    fn slot_keys(&self, _database: DatabaseNo, _slot: u16, _limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
-        Box::pin(async { SlotKeys::default() })
+    fn followed(&self) -> Option<ReplicationSource> {
+        None
     }
 
-    fn links(&self) -> Vec<Link> {
-        Vec::new()
+    fn send_items(&self, _: &Arc<Client>, _: &[u8], _: SentKeys) -> Result<(), String> {
+        Err(UNSUPPORTED.into())
     }
+}
 
+impl ClusterAdmin for Port {
     fn status(&self) -> BoxFuture<'static, ClusterStatus> {
         Box::pin(async { ClusterStatus::default() })
     }
 
-    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
-        unreachable!("clients of the simulation operate no cluster")
+    fn plan(&self, _: Change) -> Result<Plan, String> {
+        Err(UNSUPPORTED.into())
     }
 
     fn drain(&self, _node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {
@@ -164,6 +254,10 @@ impl NodePort for Port {
 
     fn remove(&self, _node: String, _force_quorum: bool) -> BoxFuture<'static, Result<(), String>> {
         unsupported()
+    }
+
+    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
+        unreachable!("clients of the simulation operate no cluster")
     }
 
     fn meet(&self, _other: HostPort, _peer_port: Option<u16>) -> BoxFuture<'static, Result<(), String>> {

@@ -82,6 +82,36 @@ fn an_unadmitted_node_answers_commands_without_data() {
     cluster.wait_ready();
 }
 
+/// The node could not store such a change, and would lose it when it joins.
+#[test]
+fn an_unadmitted_node_refuses_what_needs_the_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start("alone", directory.path(), NodeOptions { join: vec![NOBODY], ..Default::default() });
+    let mut client = connect(node.address());
+    let library = b"#!lua name=shop\nredis.register_function('one', function() return 1 end)";
+    let loaded = client.command(&[b"FUNCTION", b"LOAD", library]).unwrap();
+    assert!(
+        matches!(&loaded, Value::Error(why) if why.starts_with("ERR the functions were not changed")),
+        "{loaded:?}"
+    );
+    for (line, error) in [
+        ("FUNCTION FLUSH", "ERR the functions were not changed"),
+        ("ACL SETUSER alice on nopass", "ERR the users were not changed"),
+        ("CONFIG SET notify-keyspace-events KEA", "ERR the settings were not changed"),
+        ("SAVE", "ERR this node cannot do that"),
+        ("LARDER PLAN JOIN", "ERR this node cannot do that"),
+        ("LARDER DRAIN 1", "ERR this node cannot do that"),
+        ("REPLICAOF 127.0.0.1 1", "ERR this node is not a member of a cluster yet"),
+    ] {
+        let reply = say(&mut client, line);
+        assert!(reply.starts_with(error), "{line}: {reply}");
+    }
+    assert!(client.words("FUNCTION LIST").unwrap().elements().is_empty());
+    assert_eq!(client.words("ACL USERS").unwrap().elements().len(), 1);
+    assert_eq!(client.words("CONFIG GET notify-keyspace-events").unwrap().elements()[1].text(), "");
+    assert_eq!(say(&mut client, "REPLICAOF NO ONE"), "OK");
+}
+
 #[test]
 fn a_node_that_joins_late_serves_waiting_clients() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,18 +1,30 @@
 //! A node for the tests of connection commands: a single member with twelve partitions and working settings.
 
+use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo};
+use larder_base::libraries::Libraries;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_config::Settings;
-use larder_engine::client::session::{Clients, PortKind, Session};
-use larder_engine::node::*;
+use larder_engine::bus::request::PeerRequest;
+use larder_engine::client::session::{Client, Clients, PortKind, Session};
+use larder_engine::node::plan::{Change, Plan};
+use larder_engine::node::{
+    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ConnectionContext, ExternalReplication, Flow, KeyspaceStats,
+    Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats,
+    ReplicationSource, SentKeys, ShutdownMode, SlotKeys, SlotSize, UpdateError, resolve_node,
+};
 use larder_engine::{CommandSpec, Handler};
 use larder_keyspace::DatabaseStats;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub struct StubNode {
@@ -21,6 +33,7 @@ pub struct StubNode {
     pub topology: Mutex<Arc<Topology>>,
     pub stats: Stats,
     pub users: Mutex<Users>,
+    libraries: Mutex<Libraries>,
     facts: NodeFacts,
 }
 
@@ -62,6 +75,7 @@ impl StubNode {
             topology: Mutex::new(Arc::new(topology(1, &[1; 12]))),
             stats: Stats::new(larder_engine::spec::table::named().len()),
             users: Mutex::default(),
+            libraries: Mutex::default(),
             facts,
         })
     }
@@ -126,28 +140,63 @@ impl NodePort for StubNode {
     fn clients(&self) -> &Clients {
         &self.clients
     }
+
     fn topology(&self) -> Arc<Topology> {
         Arc::clone(&self.topology.lock())
     }
+
     fn settings(&self) -> &Settings {
         &self.settings
     }
+
     fn settings_changed(&self) {}
+
+    /// The stub has no certificates to reload.
+    fn reload_certificates(&self) -> Result<(), String> {
+        Ok(())
+    }
+
     fn stats(&self) -> &Stats {
         &self.stats
     }
+
     fn facts(&self) -> &NodeFacts {
         &self.facts
     }
+
+    fn env(&self) -> Env {
+        Env::default()
+    }
+
+    fn is_waiting(&self) -> bool {
+        false
+    }
+
+    fn is_loading(&self) -> bool {
+        false
+    }
+
+    fn readiness(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn shutdown(&self, mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
+        ready(Err(format!("ERR {mode:?}"))).boxed()
+    }
+
+    fn abort_shutdown(&self) -> bool {
+        false
+    }
+}
+
+impl NodeStats for StubNode {
     fn keyspace(&self) -> KeyspaceStats {
         let first = DatabaseStats { keys: 3, expires: 1, subexpiry: 0, ttl_sum_ms: 500 };
         let fifth = DatabaseStats { keys: 1, ..DatabaseStats::default() };
         let databases = [(DatabaseNo(0), first), (DatabaseNo(5), fifth)].into();
         KeyspaceStats { databases, bytes: 300 }
     }
-    fn peer_messages(&self) -> (u64, u64) {
-        (7, 5)
-    }
+
     fn memory(&self) -> MemoryStats {
         MemoryStats {
             used: 2048,
@@ -158,52 +207,141 @@ impl NodePort for StubNode {
             ..MemoryStats::default()
         }
     }
-    fn readiness(&self) -> Result<(), String> {
-        Ok(())
-    }
-    fn shutdown(&self, mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
-        futures::future::ready(Err(format!("ERR {mode:?}"))).boxed()
-    }
-    fn save(&self, order: CheckpointRequest, everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
-        futures::future::ready(Err(format!("ERR saves: {order:?}, everywhere {everywhere}"))).boxed()
-    }
-    fn saves(&self) -> PersistenceStats {
-        PersistenceStats { last_ms: 7000, changes: 3, ..PersistenceStats::default() }
-    }
-    fn abort_shutdown(&self) -> bool {
-        false
-    }
+
     fn slot_keys(&self, _: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
         let keys = vec![format!("key{slot}").into_bytes(); limit.unwrap_or(0).min(2)];
-        futures::future::ready(SlotKeys { count: 2, keys, is_uncommitted: false }).boxed()
+        ready(SlotKeys { count: 2, keys, is_uncommitted: false }).boxed()
     }
+
     fn slot_sizes(&self, _: DatabaseNo, slots: Vec<u16>) -> BoxFuture<'static, Vec<(u16, SlotSize)>> {
         let size = |slot: u16| SlotSize { keys: u64::from(slot) % 10, bytes: slot.into() };
-        futures::future::ready(slots.into_iter().map(|slot| (slot, size(slot))).collect()).boxed()
+        ready(slots.into_iter().map(|slot| (slot, size(slot))).collect()).boxed()
     }
+}
+
+impl Bus for StubNode {
+    fn ask_other_nodes(&self, _: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+        None
+    }
+
+    fn serving_peers(&self) -> Vec<NodeNo> {
+        Vec::new()
+    }
+
     fn links(&self) -> Vec<Link> {
         Vec::new()
     }
-    fn status(&self) -> BoxFuture<'static, ClusterStatus> {
-        futures::future::ready(ClusterStatus::default()).boxed()
+
+    fn link_changes(&self) -> u64 {
+        0
     }
-    fn drain(&self, node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {
-        futures::future::ready(resolve_node(&self.topology(), &node).map(drop)).boxed()
+
+    fn leader_fingerprint(&self) -> u64 {
+        0
     }
-    fn remove(&self, node: String, _force_quorum: bool) -> BoxFuture<'static, Result<(), String>> {
-        self.drain(node, false)
+
+    fn peer_messages(&self) -> (u64, u64) {
+        (7, 5)
     }
-    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
-        futures::future::ready(Ok(())).boxed()
+}
+
+impl Metadata for StubNode {
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::NEWEST
     }
+
+    fn key_plan(&self) -> KeyPlan {
+        KeyPlan::default()
+    }
+
+    /// Accepts every order without recording it: the partitions of a single node merge and split without one.
+    fn request_key_plan(&self, _: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
+        ready(Ok(self.key_plan().layout)).boxed()
+    }
+
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
+        let reason = "this node cannot co-locate partitions".to_owned();
+        ready(Err(MergeError { refused: true, reason })).boxed()
+    }
+
+    fn libraries(&self) -> Libraries {
+        self.libraries.lock().clone()
+    }
+
+    fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
+        *self.libraries.lock() = libraries;
+        ready(Ok(())).boxed()
+    }
+
     fn users(&self) -> Users {
         self.users.lock().clone()
     }
+
     fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
         *self.users.lock() = users;
-        futures::future::ready(Ok(())).boxed()
+        ready(Ok(())).boxed()
     }
+
+    fn set_cluster_settings(&self, values: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        let set = self.settings.set(&values.into_iter().collect::<Vec<_>>());
+        ready(set.map_err(|error| UpdateError::Refused(error.to_string()))).boxed()
+    }
+
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+}
+
+impl Persistence for StubNode {
+    fn save(&self, order: CheckpointRequest, everywhere: bool) -> BoxFuture<'static, Result<bool, String>> {
+        ready(Err(format!("ERR saves: {order:?}, everywhere {everywhere}"))).boxed()
+    }
+
+    fn persist_flush(&self, _: bool) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+
+    fn saves(&self) -> PersistenceStats {
+        PersistenceStats { last_ms: 7000, changes: 3, ..PersistenceStats::default() }
+    }
+}
+
+impl ExternalReplication for StubNode {
+    fn follow(&self, source: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
+        source.map_or(Ok(()), |_| Err("ERR the stub does not replicate".into()))
+    }
+
+    fn followed(&self) -> Option<ReplicationSource> {
+        None
+    }
+
+    fn send_items(&self, _: &Arc<Client>, _: &[u8], _: SentKeys) -> Result<(), String> {
+        Err("ERR this node has no items yet".into())
+    }
+}
+
+impl ClusterAdmin for StubNode {
+    fn status(&self) -> BoxFuture<'static, ClusterStatus> {
+        ready(ClusterStatus::default()).boxed()
+    }
+
+    fn plan(&self, _: Change) -> Result<Plan, String> {
+        Ok(Plan::default())
+    }
+
+    fn drain(&self, node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {
+        ready(resolve_node(&self.topology(), &node).map(drop)).boxed()
+    }
+
+    fn remove(&self, node: String, _force_quorum: bool) -> BoxFuture<'static, Result<(), String>> {
+        self.drain(node, false)
+    }
+
+    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
+        ready(Ok(())).boxed()
+    }
+
     fn meet(&self, _other: HostPort, _peer_port: Option<u16>) -> BoxFuture<'static, Result<(), String>> {
-        futures::future::ready(Ok(())).boxed()
+        ready(Ok(())).boxed()
     }
 }

@@ -6,7 +6,7 @@ use larder_base::clock::UnixMs;
 use larder_cluster::recovery::checkpoint::Pace;
 use larder_commands::generic::flush::{flushes, until_flushed};
 use larder_config::{SavePoints, setting};
-use larder_engine::node::{NodePort, PersistenceStats, WalStats};
+use larder_engine::node::{NodeStats, PersistenceStats, WalStats};
 use larder_persist::checkpoint::{CheckpointError, CheckpointFile, FILE_NAME};
 use larder_persist::wal::{SyncMode, segments};
 use parking_lot::Mutex;

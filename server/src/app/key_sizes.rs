@@ -7,7 +7,7 @@ use larder_base::clock;
 use larder_commands::server::save::writes;
 use larder_config::setting;
 use larder_engine::exec::context::type_name;
-use larder_engine::node::NodePort;
+use larder_engine::node::{Bus, NodeStats};
 use larder_keyspace::ValueRef;
 use larder_replication::partition::{Partition, PartitionState, Role};
 use larder_telemetry::{KeyUse, ScannedItem, SizeScan};

@@ -7,7 +7,9 @@ use larder_base::clock;
 use larder_cluster::admin::rebalancing::moves;
 use larder_cluster::admin::scaling::advise;
 use larder_commands::cluster::larder::top;
-use larder_engine::node::{DatabaseMemory, FollowState, NodePort, ReplicationSource};
+use larder_engine::node::{
+    DatabaseMemory, ExternalReplication, FollowState, NodePort, NodeStats, Persistence, ReplicationSource,
+};
 use larder_engine::spec::table;
 use larder_engine::{Family, Handler};
 use larder_replication::partition::{Contention, Role};

@@ -10,7 +10,7 @@ use crate::net::{Cores, Server};
 use larder_base::topology::HostPort;
 use larder_cluster::recovery::checkpoint::Pace;
 use larder_config::setting;
-use larder_engine::node::{NodePort, ShutdownMode};
+use larder_engine::node::{ExternalReplication, NodeStats, ShutdownMode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

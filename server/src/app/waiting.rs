@@ -9,23 +9,30 @@ use super::certificates::CertificateFiles;
 use super::liveness::ensure_not_serving;
 use super::node_client::Access;
 use super::shutdown::CONNECTIONS_GRACE;
-use super::stop::{self, StopSwitch};
-use super::system;
+use super::stop::StopSwitch;
+use super::{stop, system};
 use crate::dispatch::{Dispatcher, Unlimited};
 use crate::net::{Cores, Listener, Server};
+use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
 use larder_base::libraries::Libraries;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_cluster::Waiting;
 use larder_cluster::routing::routes::Routes;
 use larder_commands::server::acl;
 use larder_config::{Settings, setting};
-use larder_engine::client::session::Clients;
+use larder_engine::bus::request::PeerRequest;
+use larder_engine::client::session::{Client, Clients};
+use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
-    CheckpointRequest, ClusterStatus, KeyspaceStats, Link, MemoryStats, NodeFacts, NodePort, PersistenceStats,
+    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link, MemoryStats,
+    MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
     ShutdownMode, SlotKeys, UpdateError, resolve_node,
 };
 use larder_keyspace::HashSeed;
@@ -181,13 +188,8 @@ impl NodePort for WaitingNode {
         &self.facts
     }
 
-    fn keyspace(&self) -> KeyspaceStats {
-        KeyspaceStats::default()
-    }
-
-    fn memory(&self) -> MemoryStats {
-        let (resident, machine) = (system::resident_bytes(), system::machine_bytes());
-        MemoryStats { resident, machine, ..MemoryStats::default() }
+    fn env(&self) -> Env {
+        Env::default()
     }
 
     fn is_waiting(&self) -> bool {
@@ -209,21 +211,34 @@ impl NodePort for WaitingNode {
         stop::outcome(stage).boxed()
     }
 
-    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
-        self.refuse()
-    }
-
-    fn saves(&self) -> PersistenceStats {
-        let (last_ms, loading) = (self.facts.started_ms, self.waiting.loading.now());
-        PersistenceStats { last_ms, loading, ..PersistenceStats::default() }
-    }
-
     fn abort_shutdown(&self) -> bool {
         self.stop.cancel()
     }
+}
+
+impl NodeStats for WaitingNode {
+    fn keyspace(&self) -> KeyspaceStats {
+        KeyspaceStats::default()
+    }
+
+    fn memory(&self) -> MemoryStats {
+        let (resident, machine) = (system::resident_bytes(), system::machine_bytes());
+        MemoryStats { resident, machine, ..MemoryStats::default() }
+    }
 
     fn slot_keys(&self, _: DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
-        futures::future::ready(SlotKeys::default()).boxed()
+        ready(SlotKeys::default()).boxed()
+    }
+}
+
+impl Bus for WaitingNode {
+    /// The node is not on the cluster bus yet, even if it has links.
+    fn ask_other_nodes(&self, _: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+        None
+    }
+
+    fn serving_peers(&self) -> Vec<NodeNo> {
+        Vec::new()
     }
 
     fn links(&self) -> Vec<Link> {
@@ -233,22 +248,103 @@ impl NodePort for WaitingNode {
         self.waiting.connected().into_iter().filter_map(link).collect()
     }
 
-    fn status(&self) -> BoxFuture<'static, ClusterStatus> {
-        let reason = [Some(self.waiting.reason()), self.unreachable.reason()];
-        let unready = Some(reason.into_iter().flatten().collect::<Vec<_>>().join("; "));
-        futures::future::ready(ClusterStatus { unready, ..ClusterStatus::default() }).boxed()
+    fn link_changes(&self) -> u64 {
+        0
     }
 
-    fn set_users(&self, _: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
-        futures::future::ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
+    fn leader_fingerprint(&self) -> u64 {
+        0
     }
 
-    fn set_cluster_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
-        futures::future::ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
+    fn peer_messages(&self) -> (u64, u64) {
+        (0, 0)
+    }
+}
+
+impl Metadata for WaitingNode {
+    /// The level of the cluster is not known yet. With the newest, no command is refused as unknown.
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::NEWEST
+    }
+
+    fn key_plan(&self) -> KeyPlan {
+        KeyPlan::default()
+    }
+
+    fn request_key_plan(&self, _: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
+        self.refuse_merge()
+    }
+
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
+        self.refuse_merge()
+    }
+
+    fn libraries(&self) -> Libraries {
+        Libraries::default()
     }
 
     fn set_libraries(&self, _: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
-        futures::future::ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
+        self.refuse_update()
+    }
+
+    fn users(&self) -> Users {
+        Users::default()
+    }
+
+    fn set_users(&self, _: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
+        self.refuse_update()
+    }
+
+    fn set_cluster_settings(&self, _: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        self.refuse_update()
+    }
+
+    /// The complete node declares its settings when it starts.
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+}
+
+impl Persistence for WaitingNode {
+    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
+        self.refuse()
+    }
+
+    /// FLUSHALL is refused, so there is nothing to persist.
+    fn persist_flush(&self, _: bool) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+
+    fn saves(&self) -> PersistenceStats {
+        let (last_ms, loading) = (self.facts.started_ms, self.waiting.loading.now());
+        PersistenceStats { last_ms, loading, ..PersistenceStats::default() }
+    }
+}
+
+impl ExternalReplication for WaitingNode {
+    /// REPLICAOF NO ONE succeeds, since the node follows no server.
+    fn follow(&self, source: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
+        source.map_or(Ok(()), |_| Err("ERR this node is not a member of a cluster yet".into()))
+    }
+
+    fn followed(&self) -> Option<ReplicationSource> {
+        None
+    }
+
+    fn send_items(&self, _: &Arc<Client>, _: &[u8], _: SentKeys) -> Result<(), String> {
+        Err("ERR this node has no items yet".into())
+    }
+}
+
+impl ClusterAdmin for WaitingNode {
+    fn status(&self) -> BoxFuture<'static, ClusterStatus> {
+        let reason = [Some(self.waiting.reason()), self.unreachable.reason()];
+        let unready = Some(reason.into_iter().flatten().collect::<Vec<_>>().join("; "));
+        ready(ClusterStatus { unready, ..ClusterStatus::default() }).boxed()
+    }
+
+    fn plan(&self, _: Change) -> Result<Plan, String> {
+        Err(self.refusal())
     }
 
     fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {
@@ -281,7 +377,20 @@ impl NodePort for WaitingNode {
 }
 
 impl WaitingNode {
+    /// The error for a command that needs a cluster.
+    fn refusal(&self) -> String {
+        format!("ERR this node cannot do that: {}", self.waiting.reason())
+    }
+
     fn refuse<T: Send + 'static>(&self) -> BoxFuture<'static, Result<T, String>> {
-        futures::future::ready(Err(format!("ERR this node cannot do that: {}", self.waiting.reason()))).boxed()
+        ready(Err(self.refusal())).boxed()
+    }
+
+    fn refuse_update(&self) -> BoxFuture<'static, Result<(), UpdateError>> {
+        ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
+    }
+
+    fn refuse_merge<T: Send + 'static>(&self) -> BoxFuture<'static, Result<T, MergeError>> {
+        ready(Err(MergeError { refused: true, reason: self.waiting.reason() })).boxed()
     }
 }

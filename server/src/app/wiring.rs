@@ -21,7 +21,7 @@ use larder_commands::server::acl;
 use larder_config::setting;
 use larder_engine::client::session::Clients;
 use larder_engine::client::{busy, pause};
-use larder_engine::node::{CheckpointRequest, NodePort};
+use larder_engine::node::{CheckpointRequest, Metadata, NodePort, Persistence};
 use larder_engine::scripting::propagation;
 use larder_engine::tracking::watchdog;
 use larder_keyspace::{HashSeed, Keyspace};

@@ -1,19 +1,26 @@
 //! A solo node in this process, and a client that sends and compares bytes.
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 use larder::dispatch::{Dispatcher, MemoryGate};
 use larder::net::{Certificates, Cores, Listener, Server, bind};
+use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
+use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
+use larder_base::libraries::Libraries;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_cluster::routing::routes::Routes;
 use larder_config::{Settings, setting};
-use larder_engine::client::session::{Clients, PortKind};
+use larder_engine::bus::request::PeerRequest;
+use larder_engine::client::session::{Client, Clients, PortKind};
 use larder_engine::exec::observers::Observers;
+use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
-    CheckpointRequest, ClusterStatus, KeyspaceStats, Link, MemoryStats, NodeFacts, NodePort, PersistenceStats,
+    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link, MemoryStats,
+    MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
     ShutdownMode, SlotKeys, UpdateError,
 };
 use larder_engine::spec::table;
@@ -21,6 +28,7 @@ use larder_keyspace::HashSeed;
 use larder_replication::partition::{Partition, Role};
 use larder_telemetry::Stats;
 use parking_lot::RwLock;
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -40,6 +48,7 @@ pub struct StubNode {
     facts: NodeFacts,
     topology: RwLock<Arc<Topology>>,
     users: RwLock<Users>,
+    libraries: RwLock<Libraries>,
     pub waiting: AtomicBool,
 }
 
@@ -47,71 +56,191 @@ impl NodePort for StubNode {
     fn clients(&self) -> &Clients {
         &self.clients
     }
+
     fn topology(&self) -> Arc<Topology> {
         Arc::clone(&self.topology.read())
     }
+
     fn settings(&self) -> &Settings {
         &self.settings
     }
+
     fn settings_changed(&self) {}
+
+    /// The stub has no certificates to reload.
+    fn reload_certificates(&self) -> Result<(), String> {
+        Ok(())
+    }
+
     fn stats(&self) -> &Stats {
         &self.stats
     }
+
     fn facts(&self) -> &NodeFacts {
         &self.facts
     }
-    fn keyspace(&self) -> KeyspaceStats {
-        KeyspaceStats::default()
+
+    fn env(&self) -> Env {
+        Env::default()
     }
-    fn memory(&self) -> MemoryStats {
-        MemoryStats::default()
-    }
+
     fn is_waiting(&self) -> bool {
         self.waiting.load(Ordering::Relaxed)
     }
+
+    fn is_loading(&self) -> bool {
+        false
+    }
+
     fn readiness(&self) -> Result<(), String> {
         Ok(())
     }
+
     fn shutdown(&self, _: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Err(String::from("ERR not here")) })
-    }
-    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
-        Box::pin(async { Ok(true) })
-    }
-
-    fn saves(&self) -> PersistenceStats {
-        PersistenceStats::default()
     }
 
     fn abort_shutdown(&self) -> bool {
         false
     }
-    fn slot_keys(&self, _: larder_base::ids::DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
+}
+
+impl NodeStats for StubNode {
+    fn keyspace(&self) -> KeyspaceStats {
+        KeyspaceStats::default()
+    }
+
+    fn memory(&self) -> MemoryStats {
+        MemoryStats::default()
+    }
+
+    fn slot_keys(&self, _: DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
         Box::pin(async { SlotKeys::default() })
     }
+}
+
+impl Bus for StubNode {
+    fn ask_other_nodes(&self, _: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+        None
+    }
+
+    fn serving_peers(&self) -> Vec<NodeNo> {
+        Vec::new()
+    }
+
     fn links(&self) -> Vec<Link> {
         Vec::new()
     }
+
+    fn link_changes(&self) -> u64 {
+        0
+    }
+
+    fn leader_fingerprint(&self) -> u64 {
+        0
+    }
+
+    fn peer_messages(&self) -> (u64, u64) {
+        (0, 0)
+    }
+}
+
+impl Metadata for StubNode {
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::NEWEST
+    }
+
+    fn key_plan(&self) -> KeyPlan {
+        KeyPlan::default()
+    }
+
+    /// Accepts every order without recording it: the partitions of a single node merge and split without one.
+    fn request_key_plan(&self, _: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
+        ready(Ok(self.key_plan().layout)).boxed()
+    }
+
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
+        let reason = "this node cannot co-locate partitions".to_owned();
+        ready(Err(MergeError { refused: true, reason })).boxed()
+    }
+
+    fn libraries(&self) -> Libraries {
+        self.libraries.read().clone()
+    }
+
+    fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
+        *self.libraries.write() = libraries;
+        ready(Ok(())).boxed()
+    }
+
+    fn users(&self) -> Users {
+        self.users.read().clone()
+    }
+
+    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
+        *self.users.write() = users;
+        Box::pin(async { Ok(()) })
+    }
+
+    fn set_cluster_settings(&self, values: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        let set = self.settings.set(&values.into_iter().collect::<Vec<_>>());
+        ready(set.map_err(|error| UpdateError::Refused(error.to_string()))).boxed()
+    }
+
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+}
+
+impl Persistence for StubNode {
+    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
+        Box::pin(async { Ok(true) })
+    }
+
+    fn persist_flush(&self, _: bool) -> BoxFuture<'static, ()> {
+        ready(()).boxed()
+    }
+
+    fn saves(&self) -> PersistenceStats {
+        PersistenceStats::default()
+    }
+}
+
+impl ExternalReplication for StubNode {
+    fn follow(&self, source: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
+        source.map_or(Ok(()), |_| Err("ERR the stub does not replicate".into()))
+    }
+
+    fn followed(&self) -> Option<ReplicationSource> {
+        None
+    }
+
+    fn send_items(&self, _: &Arc<Client>, _: &[u8], _: SentKeys) -> Result<(), String> {
+        Err("ERR this node has no items yet".into())
+    }
+}
+
+impl ClusterAdmin for StubNode {
     fn status(&self) -> BoxFuture<'static, ClusterStatus> {
         Box::pin(async { ClusterStatus::default() })
     }
-    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async { Ok(()) })
+
+    fn plan(&self, _: Change) -> Result<Plan, String> {
+        Ok(Plan::default())
     }
 
     fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
+
     fn remove(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
-    fn users(&self) -> Users {
-        self.users.read().clone()
-    }
-    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
-        *self.users.write() = users;
+
+    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
+
     fn meet(&self, _: HostPort, _: Option<u16>) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
@@ -203,6 +332,7 @@ impl Node {
             facts,
             topology: RwLock::new(Arc::new(topology)),
             users: RwLock::default(),
+            libraries: RwLock::default(),
             waiting: AtomicBool::new(false),
         });
         let observers = Observers::wanted(&*node);

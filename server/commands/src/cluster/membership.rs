@@ -71,7 +71,7 @@ fn forget(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
     if name == my_name(&topology) {
         return Err(CommandError::text("ERR I tried hard but I can't forget myself..."));
     }
-    Ok(ok_or_error(reply.version(), context.node.forget(name.to_string())))
+    Ok(ok_or_error(reply.version(), context.node.remove(name.to_string(), false)))
 }
 
 #[cfg(test)]

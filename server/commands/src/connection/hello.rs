@@ -93,7 +93,7 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
     reply.bulk(b"id");
     reply.integer(context.node.clients().number_of(context.session.client.id) as i64);
     reply.bulk(b"mode");
-    reply.bulk(context.node.mode(context.session.port).as_bytes());
+    reply.bulk(context.session.port.redis_mode().as_bytes());
     reply.bulk(b"role");
     reply.bulk(b"master");
     reply.bulk(b"modules");

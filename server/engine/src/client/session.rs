@@ -22,6 +22,16 @@ pub enum PortKind {
     Cluster,
 }
 
+impl PortKind {
+    /// The `redis_mode` that clients of this port see.
+    pub fn redis_mode(self) -> &'static str {
+        match self {
+            Self::Client => "standalone",
+            Self::Cluster => "cluster",
+        }
+    }
+}
+
 /// State of a connection that only its own task uses.
 #[derive(Debug)]
 pub struct Session {

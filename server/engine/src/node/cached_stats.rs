@@ -3,9 +3,11 @@
 //! A script holds a partition's lock, so the commands that it calls cannot collect these stats. They get a cached set
 //! that is at most a second old.
 
-use super::{ConnectionContext, DatabaseMemory, KeyspaceStats, MemoryStats, NodePort, PersistenceStats};
+use super::{
+    ConnectionContext, DatabaseMemory, KeyspaceStats, MemoryStats, NodePort, NodeStats, Persistence, PersistenceStats,
+};
 
-/// A cached set of stats. Each field is the result of the [`NodePort`] method of the same name.
+/// A cached set of stats. Each field is the result of the node's method of the same name.
 #[derive(Debug, Clone, Default)]
 pub struct CachedStats {
     pub memory: MemoryStats,
@@ -34,19 +36,19 @@ impl CachedStats {
 
 impl ConnectionContext<'_> {
     /// Reads one stat from the node or, in a script, from the cached set.
-    pub fn stat<T: Clone>(&self, now: fn(&(dyn NodePort + 'static)) -> T, noted: fn(&CachedStats) -> &T) -> T {
-        self.session.in_script.as_ref().map_or_else(|| now(&**self.node), |stats| noted(stats).clone())
+    pub fn stat<T: Clone>(&self, now: fn(&(dyn NodePort + 'static)) -> T, cached: fn(&CachedStats) -> &T) -> T {
+        self.session.in_script.as_ref().map_or_else(|| now(&**self.node), |stats| cached(stats).clone())
     }
 
     pub fn memory(&self) -> MemoryStats {
-        self.stat(NodePort::memory, |noted| &noted.memory)
+        self.stat(NodeStats::memory, |cached| &cached.memory)
     }
 
     pub fn keyspace(&self) -> KeyspaceStats {
-        self.stat(NodePort::keyspace, |noted| &noted.keyspace)
+        self.stat(NodeStats::keyspace, |cached| &cached.keyspace)
     }
 
     pub fn saves(&self) -> PersistenceStats {
-        self.stat(NodePort::saves, |noted| &noted.saves)
+        self.stat(Persistence::saves, |cached| &cached.saves)
     }
 }

@@ -4,7 +4,7 @@ use larder_base::clock;
 use larder_engine::acl::denials::Reason;
 use larder_engine::client::session::PortKind;
 use larder_engine::node::cpu_time::cpu_times;
-use larder_engine::node::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceStats, NodePort, REDIS_VERSION};
+use larder_engine::node::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceStats, NodeStats, REDIS_VERSION};
 use larder_engine::spec::table;
 use larder_keyspace::{DatabaseStats, reclaim};
 use std::fmt::{Display, Write};
@@ -71,7 +71,7 @@ fn server(context: &ConnectionContext<'_>, out: &mut String) {
     let (node, facts) = (context.node, context.node.facts());
     field(out, "redis_version", REDIS_VERSION);
     field(out, "larder_version", env!("CARGO_PKG_VERSION"));
-    field(out, "redis_mode", node.mode(context.session.port));
+    field(out, "redis_mode", context.session.port.redis_mode());
     let kernel = (proc_text("/proc/sys/kernel/ostype"), proc_text("/proc/sys/kernel/osrelease"));
     if let (Some(system), Some(release)) = kernel {
         field(out, "os", format_args!("{system} {release} {}", std::env::consts::ARCH));
@@ -114,7 +114,7 @@ fn clients(context: &ConnectionContext<'_>, out: &mut String) {
     let watched: Vec<u64> = clients.iter().map(|client| client.watching.load(Relaxed)).filter(|n| *n > 0).collect();
     field(out, "watching_clients", watched.len());
     field(out, "total_watched_keys", watched.iter().sum::<u64>());
-    let (blocking, on_nokey) = context.stat(NodePort::blocking_keys, |noted| &noted.blocking_keys);
+    let (blocking, on_nokey) = context.stat(NodeStats::blocking_keys, |cached| &cached.blocking_keys);
     field(out, "total_blocking_keys", blocking);
     field(out, "total_blocking_keys_on_nokey", on_nokey);
 }
@@ -137,7 +137,7 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
         bytes(out, "total_system_memory", machine);
     }
     bytes(out, "maxmemory", live.maxmemory());
-    let databases = context.stat(NodePort::database_memory, |noted| &noted.database_memory);
+    let databases = context.stat(NodeStats::database_memory, |cached| &cached.database_memory);
     // Job queues read this field to see whether their keys can be evicted.
     let selected = databases.iter().find(|one| one.database == context.session.database.0);
     field(out, "maxmemory_policy", selected.map_or(live.policy(), |one| &one.policy));
@@ -223,7 +223,7 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "expired_subkeys", stats.expired_fields.load(Relaxed));
     field(out, "expired_keys", stats.expired_keys.load(Relaxed));
     let (overdue, expires) =
-        (context.stat(NodePort::overdue_items, |noted| &noted.overdue_items), context.keyspace().total().expires);
+        (context.stat(NodeStats::overdue_items, |cached| &cached.overdue_items), context.keyspace().total().expires);
     field(out, "expired_stale_perc", format_args!("{:.2}", overdue as f64 * 100.0 / (expires as f64).max(1.0)));
     field(out, "evicted_keys", stats.evicted_keys.load(Relaxed));
     field(out, "evicted_clients", stats.evicted_clients.load(Relaxed));
@@ -275,7 +275,7 @@ fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "connected_slaves", 0);
     field(out, "master_failover_state", "no-failover");
     field(out, "master_replid", &context.node.facts().run_id);
-    field(out, "master_repl_offset", context.stat(NodePort::log_position, |noted| &noted.log_position));
+    field(out, "master_repl_offset", context.stat(NodeStats::log_position, |cached| &cached.log_position));
     field(out, "second_repl_offset", -1);
 }
 

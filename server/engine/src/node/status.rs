@@ -1,0 +1,136 @@
+//! The state of the cluster as LARDER STATUS and the dashboard show it.
+
+use super::replication::ReplicationSource;
+use super::stats::DatabaseMemory;
+use larder_base::feature_level::FeatureLevel;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// What LARDER STATUS shows beside the topology.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterStatus {
+    /// Why this node is not ready; `None` where it is.
+    pub unready: Option<String>,
+    /// A problem that needs an operator's attention although the node is ready.
+    pub trouble: Option<String>,
+    /// Replicas that are being moved.
+    pub moves: Vec<Move>,
+    pub moving: Option<RebalanceProgress>,
+    /// Repair state of the replicas of each unreachable node, by node number.
+    pub repairs: BTreeMap<u32, Repair>,
+    /// Scaling advice; `None` while nodes are unreachable or replicas are being moved.
+    pub scaling: Option<Scaling>,
+    /// The feature level of the cluster, once this node knows it.
+    pub level: Option<FeatureLevel>,
+    /// Whether all partitions are merged.
+    pub together: bool,
+    /// Whether automatic merging is disabled until an operator enables it.
+    pub stay_spread: bool,
+    /// Whether all partitions are being co-located on the same nodes, so that they can be merged.
+    pub gathering: bool,
+    /// The databases with a limit or a policy of their own.
+    pub databases: Vec<DatabaseMemory>,
+    /// The latest load report of each responsive node, by node number.
+    pub loads: BTreeMap<u32, Load>,
+    /// The memory of each partition, as far as it is known.
+    pub partition_bytes: Vec<u64>,
+    /// Partitions with a majority of dead or unreachable replicas, and the nodes of their replicas.
+    pub stalled: BTreeMap<u16, Vec<u32>>,
+    pub settings: SettingsStatus,
+}
+
+/// A node's resource usage and status report.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Load {
+    pub used_bytes: u64,
+    /// Its memory limit or, without one, the memory of its machine. 0 if unknown.
+    pub room_bytes: u64,
+    /// Its CPU utilization over the last 30 seconds.
+    pub busy_percent: u64,
+    #[serde(flatten)]
+    pub news: NodeReport,
+}
+
+/// Status details that a node shares with its peers, for display to operators.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The external server that the cluster replicates from through this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<ReplicationSource>,
+    /// A problem with its disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trouble: Option<String>,
+    /// Data on its disk that is not loaded, each with instructions for loading it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unloaded: Vec<String>,
+    /// The highest database beyond its setting `databases` that has keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hidden_database: Option<u16>,
+    /// Its setting `maxmemory`. Version 0.2 does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maxmemory: Option<u64>,
+}
+
+/// The repair state of an unreachable node's replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "kebab-case")]
+pub enum Repair {
+    /// They wait for the node: `repair-after` is 0, or an upgrade is under way.
+    Never,
+    /// The same, since there are too few other nodes.
+    TooFewNodes,
+    /// The same, since the others would be out of memory and refuse writes.
+    NoRoom,
+    /// They are rebuilt on other nodes after this time.
+    Due { in_seconds: u64 },
+    /// They are being rebuilt, or have been.
+    Begun,
+}
+
+/// Advice on whether to add or remove nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scaling {
+    pub nodes: usize,
+    /// The recommended number of nodes.
+    pub wanted: usize,
+    /// The id of the node to remove, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remove: Option<String>,
+    pub reason: String,
+}
+
+/// A replica that is being moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    pub partition: u16,
+    /// The source node, if any.
+    pub from: Option<u32>,
+    /// The target node, if any.
+    pub to: Option<u32>,
+    /// Its size in memory, and the bytes transferred.
+    #[serde(default)]
+    pub bytes: u64,
+    #[serde(default)]
+    pub arrived: u64,
+}
+
+/// Overall progress of rebalancing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebalanceProgress {
+    /// Replicas that remain to be moved.
+    #[serde(rename = "copies")]
+    pub replicas: usize,
+    pub bytes_left: u64,
+    /// Estimated time left; `None` while a replica waits for an unreachable node.
+    pub seconds_left: Option<u64>,
+}
+
+/// The cluster-wide settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsStatus {
+    /// The values that were given, by name.
+    pub values: BTreeMap<String, String>,
+    /// By setting and node number, the values in files and flags that differ from those. For a setting without a value,
+    /// the one that each node uses; null is the default.
+    pub disagreements: BTreeMap<String, BTreeMap<u32, Option<String>>>,
+}

@@ -1,0 +1,61 @@
+//! The metadata group, for the commands of a running node.
+
+use super::Node;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::libraries::Libraries;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::users::Users;
+use larder_engine::node::{MergeError, Metadata, UpdateError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Metadata for Node {
+    fn level(&self) -> FeatureLevel {
+        self.cluster.state().level
+    }
+
+    fn key_plan(&self) -> KeyPlan {
+        self.cluster.state().keys
+    }
+
+    fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.request_key_plan(order).await })
+    }
+
+    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.colocate_partitions().await })
+    }
+
+    fn libraries(&self) -> Libraries {
+        self.cluster.state().libraries.clone()
+    }
+
+    fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.set_libraries(libraries).await })
+    }
+
+    fn users(&self) -> Users {
+        self.cluster.state().users.clone()
+    }
+
+    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.set_users(users).await })
+    }
+
+    fn set_cluster_settings(&self, settings: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.set_cluster_settings(settings).await })
+    }
+
+    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
+        let (cluster, settings) = (Arc::clone(&self.cluster), Arc::clone(&self.settings));
+        // `keep_settings_declared` retries after a failure.
+        self.cores[0].spawn(async move { cluster.declare_settings(&settings).await }).map(drop).boxed()
+    }
+}

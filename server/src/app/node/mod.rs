@@ -1,0 +1,158 @@
+//! The running node as commands and the HTTP port see it. Each submodule implements one role.
+
+mod admin;
+mod bus;
+mod metadata;
+mod persistence;
+mod probe;
+mod settings;
+mod stats;
+mod status;
+
+use super::addresses::{AdvertisedAddresses, Unreachable};
+use super::certificates::CertificateFiles;
+use super::checkpointer::Checkpointer;
+use super::loading::StartupLoad;
+use super::replicaof::ReplicaOf;
+use super::stop::StopSwitch;
+use super::sync_sender::SyncSender;
+use super::unloaded::UnloadedData;
+use super::{checkpointer, stop};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use larder_base::env::Env;
+use larder_base::topology::Topology;
+use larder_cluster::node::ClusterNode;
+use larder_config::{Settings, setting};
+use larder_engine::client::session::{Client, Clients};
+use larder_engine::node::{ExternalReplication, NodeFacts, NodePort, ReplicationSource, SentKeys, ShutdownMode};
+use larder_replication::partition::Partition;
+use larder_replication::partition::maintenance::Maintenance;
+use larder_telemetry::{Stats, set_level};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+use tokio::runtime::Handle;
+
+/// A running node.
+pub(super) struct Node {
+    /// A weak reference to this node, for spawned tasks.
+    pub me: Weak<Node>,
+    pub settings: Arc<Settings>,
+    pub clients: Clients,
+    pub stats: Arc<Stats>,
+    pub facts: NodeFacts,
+    pub cluster: Arc<ClusterNode>,
+    /// Expiry and eviction.
+    pub maintenance: Arc<Maintenance>,
+    pub advertised: AdvertisedAddresses,
+    pub stop: Arc<StopSwitch>,
+    /// Its cores; the cluster's tasks live on the first.
+    pub cores: Vec<Handle>,
+    pub startup_bytes: u64,
+    pub peak_bytes: AtomicU64,
+    pub saver: Checkpointer,
+    pub replica: ReplicaOf,
+    pub sending: SyncSender,
+    pub startup_load: StartupLoad,
+    pub unloaded: Arc<UnloadedData>,
+    /// The TLS certificates, if any.
+    pub certificates: CertificateFiles,
+    /// Advertised addresses at which the node cannot reach itself.
+    pub unreachable: Unreachable,
+}
+
+impl Node {
+    pub fn partitions(&self) -> &[Arc<Partition>] {
+        self.cluster.routes().partitions()
+    }
+
+    fn ensure_running(&self) -> Result<(), String> {
+        if self.stop.is_under_way() { Err("this node is stopping".into()) } else { Ok(()) }
+    }
+
+    /// Runs a cluster task on the first core, which owns the cluster's timers.
+    fn on_core<T: Send + 'static, E: From<String> + Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, E>> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T, E>> {
+        let running = self.cores[0].spawn(work);
+        async move { running.await.unwrap_or_else(|_| Err("ERR the node is stopping".to_owned().into())) }.boxed()
+    }
+}
+
+impl NodePort for Node {
+    fn clients(&self) -> &Clients {
+        &self.clients
+    }
+
+    fn topology(&self) -> Arc<Topology> {
+        self.cluster.routes().topology()
+    }
+
+    fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    fn settings_changed(&self) {
+        set_level(&self.settings.get(setting!("loglevel")));
+        self.apply_memory_settings();
+        self.apply_limits();
+        self.apply_observers();
+        self.apply_timing();
+        checkpointer::apply(self);
+        self.apply_key_use();
+    }
+
+    fn reload_certificates(&self) -> Result<(), String> {
+        self.certificates.reload()
+    }
+
+    fn stats(&self) -> &Stats {
+        &self.stats
+    }
+
+    fn facts(&self) -> &NodeFacts {
+        &self.facts
+    }
+
+    fn env(&self) -> Env {
+        Env::default()
+    }
+
+    fn is_waiting(&self) -> bool {
+        false
+    }
+
+    fn is_loading(&self) -> bool {
+        self.startup_load.is_under_way(&self.cluster)
+    }
+
+    fn readiness(&self) -> Result<(), String> {
+        self.cluster.readiness()
+    }
+
+    fn shutdown(&self, mode: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
+        let stage = self.stop.subscribe();
+        self.stop.ask(mode);
+        stop::outcome(stage).boxed()
+    }
+
+    fn abort_shutdown(&self) -> bool {
+        self.stop.cancel()
+    }
+}
+
+impl ExternalReplication for Node {
+    fn follow(&self, source: Option<(String, u16)>, user: &[u8]) -> Result<(), String> {
+        self.replica.follow(self, source, user)
+    }
+
+    fn followed(&self) -> Option<ReplicationSource> {
+        self.replica.followed()
+    }
+
+    fn send_items(&self, client: &Arc<Client>, user: &[u8], keys: SentKeys) -> Result<(), String> {
+        let node = self.me.upgrade().ok_or("ERR the node is stopping")?;
+        self.sending.begin(node, client, user, keys)
+    }
+}

@@ -1,0 +1,42 @@
+//! A running node as its HTTP port sees it.
+
+use super::Node;
+use crate::app::{metrics, overview};
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
+use larder_commands::cluster::larder::top;
+use larder_config::setting;
+use larder_telemetry::Probe;
+use rustls::ServerConfig;
+use std::sync::Arc;
+
+impl Probe for Node {
+    fn metrics(&self) -> String {
+        metrics::render(self)
+    }
+
+    fn overview(&self) -> BoxFuture<'static, String> {
+        match self.me.upgrade() {
+            Some(node) => Box::pin(overview::render(node)),
+            None => ready(String::new()).boxed(),
+        }
+    }
+
+    fn keys(&self) -> Option<BoxFuture<'static, String>> {
+        let (node, names_keys) = (self.me.upgrade()?, overview::names_keys(&self.settings));
+        Some(async move { top::of_all_nodes(&*node, names_keys).await }.boxed())
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        self.ensure_running()?;
+        self.cluster.wants_clients()
+    }
+
+    fn token(&self) -> String {
+        self.settings.get(setting!("http-token"))
+    }
+
+    fn https(&self) -> Option<Arc<ServerConfig>> {
+        self.certificates.loaded.as_ref().map(|certificates| certificates.http())
+    }
+}

@@ -1,0 +1,100 @@
+//! The status of a running node: what it reports to its peers, and what it knows of the cluster.
+
+use super::Node;
+use crate::app::replicaof;
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_cluster::admin::rebalancing::moves;
+use larder_cluster::admin::scaling::advise;
+use larder_cluster::health::stats::{PeerStats, partition_bytes};
+use larder_cluster::metadata::PartitionRecord;
+use larder_cluster::reconciler::repair_status;
+use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
+use larder_replication::partition::{Partition, Role};
+use std::sync::Arc;
+
+impl Node {
+    /// A disk problem to report to the operator, if any. Clients that only read do not notice it.
+    fn disk_trouble(&self) -> Option<String> {
+        if self.cluster.room().is_disk_full() {
+            return Some("its disk is full, and it refuses writes until there is room".to_owned());
+        }
+        let replicas = self.cluster.replicas();
+        if let Some(reason) = replicas.kept().and_then(|checkpoint| checkpoint.failure()) {
+            return Some(format!("partitions wait for its checkpoint, which cannot be loaded now: {reason}"));
+        }
+        if replicas.wal().is_some_and(|log| log.is_full()) {
+            return Some("its disk is full, so its replicas acknowledge no writes until there is room".to_owned());
+        }
+        let is_held_back = |partition: &Arc<Partition>| partition.is_rebuilding() && partition.role() == Role::Leader;
+        let routes = self.cluster.routes();
+        if routes.partitions().iter().any(is_held_back) && routes.topology().nodes.iter().any(|node| !node.connected) {
+            return Some(
+                "it leads partitions that started a new generation, and refuse writes until more nodes are back"
+                    .to_owned(),
+            );
+        }
+        let has_failed = self.saver.stats(self).has_failed;
+        has_failed.then(|| "its last checkpoint could not be saved; its log says why".to_owned())
+    }
+
+    /// Updates the status that this node reports to its peers.
+    pub fn publish_status(&self) {
+        let databases = self.settings.live().databases();
+        let highest = self.keyspace().databases.into_keys().next_back();
+        let hidden_database = highest.map(|database| database.0).filter(|database| *database >= databases);
+        self.unloaded.set_hidden_database(hidden_database, databases);
+        self.replica.resume_release(self);
+        let trouble = self.disk_trouble().or_else(|| replicaof::abandoned_ttls(self));
+        let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
+        let maxmemory = Some(self.settings.live().maxmemory());
+        self.cluster.member().set_news(NodeReport { follows, trouble, unloaded, hidden_database, maxmemory });
+        let is_limited = |(no, stats): (NodeNo, PeerStats)| no != self.cluster.no() && stats.news.maxmemory > Some(0);
+        self.settings.set_limited_elsewhere(self.cluster.all_stats().into_iter().any(is_limited));
+    }
+
+    /// The status of the cluster as this node knows it.
+    pub(super) fn cluster_status(&self) -> ClusterStatus {
+        let state = self.cluster.state();
+        let stats = self.cluster.all_stats();
+        let topology = self.topology();
+        let is_reached = |no| topology.node(no).is_some_and(|node| node.connected);
+        let ((moves, moving), scaling) = (moves(&state, &stats, is_reached), advise(&state, &stats));
+        let loads = stats.iter().map(|(no, stats)| (no.0, stats.load())).collect();
+        let ids = (0..state.partitions.len() as u16).map(PartitionId);
+        let partition_bytes = ids.map(|id| partition_bytes(&stats, id)).collect();
+        let lacks_majority = |record: &PartitionRecord| {
+            let works = |replica: &&ReplicaId| is_reached(replica.node) && !state.is_dead(record, **replica);
+            record.voters.iter().filter(works).count() <= record.voters.len() / 2
+        };
+        let stalled = (0..).zip(&state.partitions).filter(|(_, record)| lacks_majority(record));
+        let stalled =
+            stalled.map(|(id, record)| (id, record.replicas().map(|replica| replica.node.0).collect())).collect();
+        let members = state.nodes.keys();
+        let repairs =
+            members.filter_map(|no| Some((no.0, repair_status(self.cluster.member(), &state, *no)?))).collect();
+        let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
+        let trouble = self.unreachable.reason().or_else(|| self.disk_trouble());
+        let trouble = trouble.or_else(|| replicaof::abandoned_ttls(self));
+        let together = self.cluster.routes().is_merged();
+        let (stay_spread, gathering) = (state.keys.stay_spread, state.keys.gathering);
+        let (level, databases) = (Some(state.level), self.database_memory());
+        let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
+        ClusterStatus {
+            unready,
+            trouble,
+            moves,
+            moving,
+            repairs,
+            scaling,
+            level,
+            together,
+            stay_spread,
+            gathering,
+            databases,
+            loads,
+            partition_bytes,
+            stalled,
+            settings,
+        }
+    }
+}
