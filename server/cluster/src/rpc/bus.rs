@@ -45,7 +45,7 @@ pub struct Messages {
     /// Passes newly connected nodes to the task that drains their send queues. Locked while the queues are replaced.
     new_peers: Mutex<Option<mpsc::UnboundedSender<NewPeer>>>,
     /// Nodes that have timed out. They still get requests, but callers do not wait for them until they reply again.
-    silent: Mutex<BTreeSet<NodeNo>>,
+    unresponsive: Mutex<BTreeSet<NodeNo>>,
     /// Held while a batch is applied, so that the first batch of a new link does not overtake the last one of the old
     /// link.
     receiver_lock: tokio::sync::Mutex<()>,
@@ -59,7 +59,7 @@ impl Messages {
             env,
             node: OnceLock::new(),
             new_peers: Mutex::default(),
-            silent: Mutex::default(),
+            unresponsive: Mutex::default(),
             receiver_lock: tokio::sync::Mutex::default(),
             link_changes: AtomicU64::new(0),
         })
@@ -68,7 +68,7 @@ impl Messages {
     /// Starts serving the bus for the clients of `node`. Returns the task that spawns the senders, which must run on
     /// the core of the links.
     pub fn serve(self: &Arc<Self>, node: &Arc<dyn NodePort>) -> impl Future<Output = ()> + use<> {
-        let (sender, mut begun) = mpsc::unbounded_channel();
+        let (sender, mut connected) = mpsc::unbounded_channel();
         let mut new_peers = self.new_peers.lock();
         let _ = self.node.set(Arc::downgrade(node));
         for other in self.links.connected() {
@@ -80,7 +80,7 @@ impl Messages {
         *new_peers = Some(sender);
         let this = Arc::clone(self);
         async move {
-            while let Some((other, peer)) = begun.recv().await {
+            while let Some((other, peer)) = connected.recv().await {
                 (this.env.spawn)(Box::pin(Arc::clone(&this).send_queue(other, peer)));
             }
         }
@@ -113,9 +113,9 @@ impl Messages {
             // Let runnable connections add their messages to the batch.
             tokio::task::yield_now().await;
             let Some((batch, mut done)) = peer.send_queue.take() else { continue };
-            let patience = ANSWER_TIMEOUT + Duration::from_millis((batch.len() / BYTES_PER_MS) as u64);
+            let timeout = ANSWER_TIMEOUT + Duration::from_millis((batch.len() / BYTES_PER_MS) as u64);
             let mut call = self.links.call(to, service::MESSAGES, batch, BATCH_TIMEOUT);
-            let answer = match self.env.timeout(patience, &mut call).await {
+            let answer = match self.env.timeout(timeout, &mut call).await {
                 Some(answer) => answer,
                 None => {
                     done = None;
@@ -150,12 +150,12 @@ impl Messages {
     }
 
     async fn ask(self: &Arc<Self>, node: NodeNo, request: Bytes) -> Option<Bytes> {
-        if self.silent.lock().contains(&node) {
+        if self.unresponsive.lock().contains(&node) {
             if self.links.unsent_bytes(node) < UNSENT_BYTES_MAX {
                 let this = Arc::clone(self);
                 let mut call = Box::pin(async move {
                     let answer = this.links.call(node, service::MESSAGES, request, ANSWER_TIMEOUT).await;
-                    if answer != Err(CallError::Timeout) && this.silent.lock().remove(&node) {
+                    if answer != Err(CallError::Timeout) && this.unresponsive.lock().remove(&node) {
                         this.link_changes.fetch_add(1, Ordering::Relaxed);
                     }
                 });
@@ -169,7 +169,7 @@ impl Messages {
         match self.links.call(node, service::MESSAGES, request, ANSWER_TIMEOUT).await {
             Ok(reply) => Some(reply),
             Err(CallError::Timeout) => {
-                self.silent.lock().insert(node);
+                self.unresponsive.lock().insert(node);
                 None
             }
             Err(CallError::NotSent | CallError::Lost) => None,

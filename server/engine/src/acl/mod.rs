@@ -1,8 +1,8 @@
 //! Access control lists (ACL): users, their permissions, and denials.
 //!
 //! ```text
-//! ACL SETUSER --> metadata group (`larder_base::users`) --> every node's `Access` --> admission checks of its connections
-//!                                                                           --> the scripts that it runs
+//! ACL SETUSER --> metadata group --> every node's `Access` --> admission checks of its connections
+//!                                                          --> the scripts that it runs
 //! ```
 //! A command's permissions are checked on the client's node, before it is forwarded. A script carries its user's number
 //! and is checked where it runs, because only that node sees its calls.

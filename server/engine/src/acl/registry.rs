@@ -231,13 +231,13 @@ pub fn compare_password(node: &dyn NodePort) {
     let Some((password, default)) = own_password(node).zip(named(node, DEFAULT)) else { return };
     if default.needs_no_password {
         tracing::warn!(
-            "clients need no password, although requirepass is set here: the password of the user default was removed on all \
-             nodes. The next start of this node sets it again"
+            "clients need no password, although requirepass is set here: the password of the user default was \
+             removed on all nodes. The next start of this node sets it again"
         );
     } else if default.is_on && !default.passwords().contains(&password) {
         tracing::warn!(
-            "requirepass is not the password of this cluster's user default, which takes precedence. CONFIG SET requirepass changes it \
-             on all nodes"
+            "requirepass is not the password of this cluster's user default, which takes precedence. CONFIG SET \
+             requirepass changes it on all nodes"
         );
     }
 }

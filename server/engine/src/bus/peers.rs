@@ -158,7 +158,7 @@ impl BusPeers {
             let remote_subscriptions = peer.remote_subscriptions.read();
             let receivers = remote_subscriptions.receivers(topic, channel);
             if receivers > 0 || !remote_subscriptions.is_complete {
-                *sum.get_or_insert(0) += if peer.send_queue.is_silent() { 0 } else { receivers };
+                *sum.get_or_insert(0) += if peer.send_queue.is_unresponsive() { 0 } else { receivers };
             }
         }
         sum
@@ -181,7 +181,7 @@ impl BusPeers {
     /// The pending acknowledgements for the messages of committed transactions and scripts.
     pub fn committed_messages(&self) -> PendingAcks {
         PendingAcks {
-            acks: self.all.read().values().filter_map(|peer| Some((peer.send_queue.of_commits()?, 0))).collect(),
+            acks: self.all.read().values().filter_map(|peer| Some((peer.send_queue.commit_ack()?, 0))).collect(),
         }
     }
 
@@ -207,18 +207,18 @@ impl BusPeers {
         }
     }
 
-    /// Number of subscribers of a name at the nodes that answer.
+    /// Number of subscribers of a name on responsive peers.
     pub fn subscribers(&self, topic: Topic, name: &[u8]) -> u64 {
         let all = self.all.read();
-        let answering = all.values().filter(|peer| !peer.send_queue.is_silent());
-        answering.map(|peer| peer.remote_subscriptions.read().subscribers(topic, name)).sum()
+        let responsive = all.values().filter(|peer| !peer.send_queue.is_unresponsive());
+        responsive.map(|peer| peer.remote_subscriptions.read().subscribers(topic, name)).sum()
     }
 
-    /// Visits the names of a topic that have subscribers, once for each node that answers.
+    /// Visits the names of a topic that have subscribers, once for each responsive peer.
     pub fn each_name(&self, topic: Topic, mut visit: impl FnMut(&[u8])) {
         let all = self.all.read();
-        let answering = all.values().filter(|peer| !peer.send_queue.is_silent());
-        answering.for_each(|peer| peer.remote_subscriptions.read().names(topic).for_each(&mut visit));
+        let responsive = all.values().filter(|peer| !peer.send_queue.is_unresponsive());
+        responsive.for_each(|peer| peer.remote_subscriptions.read().names(topic).for_each(&mut visit));
     }
 
     /// Whether any peer may have subscribers for keyspace notifications.

@@ -49,7 +49,8 @@ pub enum Backpressure {
     Waits,
     /// Does not wait, but its volume is proportional to that of senders that do.
     NoWait,
-    /// A transaction or script that commits under a partition's lock. Its reply waits instead: [`SendQueue::of_commits`].
+    /// A transaction or script that commits under a partition's lock. Its reply waits instead, for
+    /// [`SendQueue::commit_ack`].
     Commit,
     /// Does not wait and may outpace the link indefinitely, so its messages may be dropped.
     Lossy,
@@ -62,14 +63,14 @@ struct State {
     /// The part of `bytes` that is keyspace notifications.
     event_bytes: usize,
     /// Whether the batch in flight has timed out. No sender waits for the peer until it responds again.
-    is_silent: bool,
+    is_unresponsive: bool,
     is_closed: bool,
     /// Whether subscription updates were dropped, so that the peer needs the full table.
     lacks_table: bool,
-    of_commits: Option<BatchAck>,
+    commit_ack: Option<BatchAck>,
     /// Number of batches created, and number acknowledged.
-    begun: u64,
-    answered: u64,
+    created: u64,
+    acknowledged: u64,
     /// The newest batch number at a recent boot time, and that time. Used to detect lag.
     lag_mark: (u64, u64),
     losses: u64,
@@ -91,8 +92,8 @@ impl SendQueue {
         }
         // Long messages and the lines of MONITOR must not crowd out keyspace notifications while the node answers.
         let is_event = matches!(bus_message, BusMessage::KeyEvents(_) | BusMessage::LegacyKeyEvents(_));
-        let backlog = if is_event && !state.is_silent { state.event_bytes } else { state.bytes };
-        if backlog > BACKLOG_BYTES_MAX && (state.is_silent || sender == Backpressure::Lossy) {
+        let backlog = if is_event && !state.is_unresponsive { state.event_bytes } else { state.bytes };
+        if backlog > BACKLOG_BYTES_MAX && (state.is_unresponsive || sender == Backpressure::Lossy) {
             state.lacks_table |= !is_event
                 && !matches!(
                     bus_message,
@@ -104,13 +105,13 @@ impl SendQueue {
         if state.batches.is_empty() {
             self.wake.notify_one();
         }
-        let State { batches, bytes, event_bytes, is_silent, of_commits, begun, .. } = &mut *state;
+        let State { batches, bytes, event_bytes, is_unresponsive, commit_ack, created, .. } = &mut *state;
         let batch = match batches.back_mut() {
             Some(batch) if batch.bytes.len() < BATCH_BYTES && batch.bytes[0] == bus_message.opcode() => batch,
             _ => {
                 let mut first = BytesMut::with_capacity(1024);
                 first.put_u8(bus_message.opcode());
-                *begun += 1;
+                *created += 1;
                 *bytes += first.len();
                 batches.push_back_mut(Batch { bytes: first, event_bytes: 0, awaited: None })
             }
@@ -123,7 +124,7 @@ impl SendQueue {
             batch.event_bytes += added;
             *event_bytes += added;
         }
-        if matches!(sender, Backpressure::NoWait | Backpressure::Lossy) || *is_silent {
+        if matches!(sender, Backpressure::NoWait | Backpressure::Lossy) || *is_unresponsive {
             return EnqueueResult::Queued;
         }
         let (_, ack) = batch.awaited.get_or_insert_with(|| {
@@ -131,17 +132,17 @@ impl SendQueue {
             (done, ack.shared())
         });
         if sender == Backpressure::Commit {
-            *of_commits = Some(ack.clone());
+            *commit_ack = Some(ack.clone());
             return EnqueueResult::Queued;
         }
         EnqueueResult::Awaited(ack.clone())
     }
 
     /// The pending acknowledgement that covers the messages of all committed transactions and scripts, if any.
-    pub fn of_commits(&self) -> Option<BatchAck> {
+    pub fn commit_ack(&self) -> Option<BatchAck> {
         let mut state = self.state.lock();
-        state.of_commits.take_if(|ack| ack.peek().is_some());
-        state.of_commits.clone()
+        state.commit_ack.take_if(|ack| ack.peek().is_some());
+        state.commit_ack.clone()
     }
 
     /// Waits until a batch is queued. False if the queue is closed.
@@ -169,13 +170,13 @@ impl SendQueue {
     /// Marks the peer as unresponsive and releases all waiting senders.
     pub fn mark_unresponsive(&self) {
         let mut state = self.state.lock();
-        state.is_silent = true;
+        state.is_unresponsive = true;
         state.batches.iter_mut().for_each(|batch| batch.awaited = None);
     }
 
     /// Whether the peer is unresponsive. Its subscribers are not counted meanwhile.
-    pub fn is_silent(&self) -> bool {
-        self.state.lock().is_silent
+    pub fn is_unresponsive(&self) -> bool {
+        self.state.lock().is_unresponsive
     }
 
     /// Records that a batch may have been lost.
@@ -188,8 +189,8 @@ impl SendQueue {
     pub fn losses(&self, now_ns: u64) -> u64 {
         let mut state = self.state.lock();
         let (batch, since_ns) = state.lag_mark;
-        if state.answered >= batch {
-            state.lag_mark = (state.begun, now_ns);
+        if state.acknowledged >= batch {
+            state.lag_mark = (state.created, now_ns);
         } else if now_ns.saturating_sub(since_ns) > LAG_NS_MAX {
             state.losses += 1;
         }
@@ -199,8 +200,8 @@ impl SendQueue {
     /// Records an acknowledgement. Returns whether the peer has missed subscription updates.
     pub fn acknowledge(&self) -> bool {
         let mut state = self.state.lock();
-        state.is_silent = false;
-        state.answered += 1;
+        state.is_unresponsive = false;
+        state.acknowledged += 1;
         std::mem::take(&mut state.lacks_table)
     }
 

@@ -239,7 +239,7 @@ impl Inbox {
     }
 
     /// Charges copied messages to `sum` until they are dequeued.
-    pub(super) fn count_replicas_in(&self, sum: &Arc<AtomicUsize>) {
+    pub(super) fn charge_copies_to(&self, sum: &Arc<AtomicUsize>) {
         self.copied.get_or_init(|| Arc::clone(sum));
     }
 
@@ -256,11 +256,11 @@ impl Inbox {
     }
 
     /// Records that the next message has a large fan-out on this node.
-    pub(super) fn note_many(&self) {
+    pub(super) fn note_large_fanout(&self) {
         self.is_among_many.store(true, Ordering::Relaxed);
     }
 
-    /// Returns and clears the flag that [`Inbox::note_many`] sets.
+    /// Returns and clears the flag that [`Inbox::note_large_fanout`] sets.
     pub fn was_among_many(&self) -> bool {
         self.is_among_many.swap(false, Ordering::Relaxed)
     }
@@ -362,7 +362,7 @@ mod tests {
             length in 1usize..400,
         ) {
             let (inbox, sum) = (Inbox::default(), Arc::default());
-            inbox.count_replicas_in(&sum);
+            inbox.charge_copies_to(&sum);
             let mut version = ProtocolVersion::Resp2;
             for (at, (payload, is_long, by_pattern)) in messages.iter().enumerate() {
                 let (message, pattern) = (message(payload), by_pattern.then(|| Bytes::from_static(b"*")));
@@ -397,7 +397,7 @@ mod tests {
     fn dropping_an_inbox_releases_its_bytes() {
         let sum = Arc::default();
         let inbox = Inbox::default();
-        inbox.count_replicas_in(&sum);
+        inbox.charge_copies_to(&sum);
         let frame = Frame::new(message(b"hello"), None);
         sum.fetch_add(frame.len(), Ordering::Relaxed);
         assert_eq!(inbox.copy(&frame), frame.len() as u64);

@@ -30,7 +30,7 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     }
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
     let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
-    let (keep_there, keep_here) = (clients.interest.holds(node.env()), clients.tracking.any());
+    let (is_tracked_elsewhere, is_tracked_here) = (clients.interest.holds(node.env()), clients.tracking.any());
     let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
     let (mut encoded, mut changes) = (Vec::new(), Changes::new());
     let mut last: Option<(&[u8], u64)> = None;
@@ -44,10 +44,10 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
         let is_repeated =
             last.is_some_and(|(key, client)| key == event.key && (client == by || planted(Bug::OwnChangeHidesTheNext)));
         let is_new = event.name == CLEARED || is_change && !is_repeated;
-        if is_new && keep_here {
+        if is_new && is_tracked_here {
             note_change(node, &mut changes, event.name.as_bytes(), (&event.key, by));
         }
-        if others && is_published(event) || is_new && keep_there {
+        if others && is_published(event) || is_new && is_tracked_elsewhere {
             let name = if is_published(event) || event.name == CLEARED { event.name } else { "" };
             encode(&mut encoded, (event.database.0, by), name, &event.key);
         }
@@ -57,7 +57,7 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     }
     clients.tracking.changed(clients, &changes);
     if !encoded.is_empty() {
-        clients.other_nodes.send_key_events(&encoded, keep_there, level);
+        clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere, level);
     }
     for event in events.iter().filter(|event| here && is_published(event)) {
         deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, None);

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Memory overhead per subscription.
 const SUBSCRIPTION_BYTES: usize = 256;
 /// Fan-out from which the system calls for sending dominate the cost of a message.
-const MANY: usize = 16;
+const LARGE_FANOUT: usize = 16;
 
 /// The kind of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +143,7 @@ impl Subscriptions {
     /// Starts delivering a name's messages to a client, and notifies the other nodes.
     pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &BusPeers) -> PendingAcks {
         let inbox = client.open_inbox();
-        inbox.count_replicas_in(&self.bytes);
+        inbox.charge_copies_to(&self.bytes);
         // Another client may have opened the inbox just when this one changed its protocol.
         inbox.set_version(client.version());
         let mut names = self.names.write();
@@ -263,15 +263,15 @@ impl Subscriptions {
             let mut copies = 0;
             for client in subscribers.values().filter(gets) {
                 let Some(inbox) = client.inbox() else { continue };
-                if subscribers.len() >= MANY {
-                    inbox.note_many();
+                if subscribers.len() >= LARGE_FANOUT {
+                    inbox.note_large_fanout();
                 }
-                let waits = match &shared {
+                let queued_bytes = match &shared {
                     None => inbox.copy(&frame),
                     Some(waiting) => inbox.share(waiting, pattern),
                 };
                 copies += 1;
-                if waits > bytes_max && bytes_max > 0 {
+                if queued_bytes > bytes_max && bytes_max > 0 {
                     client.kill();
                     delivered.too_slow.push(Arc::clone(client));
                 }

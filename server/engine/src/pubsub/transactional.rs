@@ -79,8 +79,8 @@ pub fn is_message(spec: &CommandSpec) -> bool {
 }
 
 /// Whether an encoded batch has one.
-pub fn has_message(block: &[u8]) -> bool {
-    let mut reader = BatchReader::new(block);
+pub fn has_message(batch: &[u8]) -> bool {
+    let mut reader = BatchReader::new(batch);
     std::iter::from_fn(|| Some(is_message(reader.next_command().ok()??.spec))).any(|is_message| is_message)
 }
 

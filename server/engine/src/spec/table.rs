@@ -1,7 +1,7 @@
 //! The command table.
 //!
-//! The handlers are in a crate above this one, so a program calls `larder_commands::install` before it starts a node. Everything
-//! below that crate finds commands here, by id or by name.
+//! The handlers are in a crate above this one, so a program calls `larder_commands::install` before it starts a node.
+//! Everything below that crate finds commands here, by id or by name.
 
 use super::{CommandSpec, Handler};
 use crate::bus::request::PeerRequest;

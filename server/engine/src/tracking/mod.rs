@@ -5,7 +5,7 @@
 //! change  --> pubsub::key_events on the leader's node --> changed(key) on every node --> "invalidate" to the readers
 //! ```
 //! A client must never cache a value for which no invalidation will come. So whenever a node may have missed a change,
-//! the invalidation watchdog (`vigil`) flushes the caches of its clients. An invalidation is sent after the client's
+//! the invalidation [`watchdog`] flushes the caches of its clients. An invalidation is sent after the client's
 //! pending replies, so it cannot overtake the value that it invalidates. A client's own writes are invalidated together
 //! with the reply (`own`).
 
@@ -252,7 +252,7 @@ impl Table {
 impl TrackingClient {
     fn notify(&mut self, clients: &Clients, what: Invalidation<'_>) {
         let Some(number) = self.options.redirect else { return push(&self.client, what, false) };
-        let is_there = match clients.node_of(number) {
+        let is_connected = match clients.node_of(number) {
             Some(node) => {
                 let notify = |key| clients.other_nodes.notify(node, BusMessage::Invalidate { client: number, key });
                 match what {
@@ -262,7 +262,7 @@ impl TrackingClient {
             }
             None => push_redirected(clients, number, what),
         };
-        if !is_there {
+        if !is_connected {
             self.break_redirect(number);
         }
     }

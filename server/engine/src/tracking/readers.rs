@@ -9,7 +9,7 @@ const KEY_BYTES: usize = 120;
 /// Average number of readers per key that a full table allows.
 const READERS_PER_KEY: usize = 8;
 /// Lower bound of the limit on the total number of readers.
-const READERS_LEAST: usize = 100_000;
+const READERS_LIMIT_MIN: usize = 100_000;
 
 /// Ids of clients, in ascending order.
 pub(super) type Ids = SmallVec<[u64; 2]>;
@@ -26,13 +26,13 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// Notes that a client has read a key. `is_there` says whether a client still tracks.
-    pub fn add(&mut self, key: &[u8], client: u64, is_there: impl Fn(u64) -> bool) {
+    /// Notes that a client has read a key. `is_tracking` says whether a client still tracks.
+    pub fn add(&mut self, key: &[u8], client: u64, is_tracking: impl Fn(u64) -> bool) {
         if let Some(ids) = self.by_key.get_mut(key) {
             if ids.binary_search(&client).is_err() {
                 let before = ids.len();
                 if before == ids.capacity() {
-                    ids.retain(|id| is_there(*id));
+                    ids.retain(|id| is_tracking(*id));
                     // Doubling the capacity amortizes the scan over the following insertions.
                     ids.reserve(ids.len());
                 }
@@ -74,7 +74,7 @@ impl Readers {
     /// The oldest key, while the table exceeds `keys_max` keys (0: no limit) or the reader limit derived from it. The
     /// caller must remove that key next.
     pub fn surplus(&mut self, keys_max: usize) -> Option<Arc<[u8]>> {
-        let entries_max = keys_max.saturating_mul(READERS_PER_KEY).max(READERS_LEAST);
+        let entries_max = keys_max.saturating_mul(READERS_PER_KEY).max(READERS_LIMIT_MIN);
         let is_full = keys_max > 0 && (self.by_key.len() > keys_max || self.entries > entries_max);
         is_full.then(|| std::iter::from_fn(|| self.order.pop_front()).find(is_remembered))?
     }
@@ -130,7 +130,7 @@ mod tests {
                 assert_eq!((*oldest == [key - 10], readers.remove(&oldest).len()), (true, 10_000));
             }
         }
-        assert_eq!(readers.counts(), [10, READERS_LEAST]);
+        assert_eq!(readers.counts(), [10, READERS_LIMIT_MIN]);
     }
 
     proptest! {

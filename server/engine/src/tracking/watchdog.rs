@@ -129,18 +129,18 @@ async fn watch_while_tracking(node: &Weak<dyn NodePort>) {
     let mut last: Option<(Option<RoundState>, Duration)> = None;
     while let Some(here) = node.upgrade().filter(|node| node.clients().tracking.any()) {
         let (env, clients) = (here.env(), here.clients());
-        let seen = poll_round(&here).await;
+        let round = poll_round(&here).await;
         let now = Duration::from_nanos((env.boot_ns)());
         let is_broken = last
-            .is_some_and(|(before, at)| may_have_missed(before.as_ref(), seen.as_ref()) || now - at > PERIOD + LEASE);
+            .is_some_and(|(before, at)| may_have_missed(before.as_ref(), round.as_ref()) || now - at > PERIOD + LEASE);
         if is_broken && !planted(Bug::MissedChangesAreIgnored) {
             clients.tracking.forget_all(clients);
         }
         clients.tracking.trim(clients, here.settings().live().tracked_keys_max());
-        let has_responded = |node: NodeNo| seen.as_ref().is_some_and(|seen| has_answered(&seen.tokens, node));
+        let has_responded = |node: NodeNo| round.as_ref().is_some_and(|round| has_answered(&round.tokens, node));
         let is_member = |node| here.topology().node(node).is_some_and(|node| node.state != NodeState::Left);
         clients.tracking.warn_targets(|node| is_broken || !has_responded(node) && is_member(node));
-        last = Some((seen, now));
+        last = Some((round, now));
         drop(here);
         (env.sleep)(PERIOD).await;
     }
@@ -152,20 +152,20 @@ mod tests {
 
     #[test]
     fn whatever_breaks_continuity_is_noticed() {
-        let seen = |tokens: &[&'static str], links, leaders| {
+        let round = |tokens: &[&'static str], links, leaders| {
             Some(RoundState {
                 tokens: tokens.iter().map(|token| Bytes::from_static(token.as_bytes())).collect(),
                 links,
                 leaders,
             })
         };
-        let before = seen(&["a", "b"], 1, 1);
+        let before = round(&["a", "b"], 1, 1);
         let lacks = |now: Option<RoundState>| may_have_missed(before.as_ref(), now.as_ref());
-        assert!(!lacks(seen(&["a", "b"], 1, 1)));
+        assert!(!lacks(round(&["a", "b"], 1, 1)));
         assert!(lacks(None) && may_have_missed(None, before.as_ref()), "a round took too long");
-        assert!(lacks(seen(&["a"], 1, 1)), "a node is missing");
-        assert!(lacks(seen(&["a", "b", "c"], 1, 1)), "a node could be read from that did not tell yet");
-        assert!(lacks(seen(&["a", "b"], 3, 1)), "a link was lost and made again");
-        assert!(lacks(seen(&["a", "b"], 1, 2)), "another replica leads");
+        assert!(lacks(round(&["a"], 1, 1)), "a node is missing");
+        assert!(lacks(round(&["a", "b", "c"], 1, 1)), "a node was readable before it reported changes");
+        assert!(lacks(round(&["a", "b"], 3, 1)), "a link was lost and made again");
+        assert!(lacks(round(&["a", "b"], 1, 2)), "another replica leads");
     }
 }
