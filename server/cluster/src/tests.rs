@@ -4,7 +4,7 @@ use super::node::{ClusterConfig, ClusterNode};
 use crate::membership::identity::DataDir;
 use crate::replicas::orders::{Order, OrderKind};
 use bytes::BytesMut;
-use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::topology::{HostPort, NodeState};
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -107,7 +107,7 @@ async fn write(node: &ClusterNode, id: PartitionId, value: &str) -> bool {
                 grows: true,
                 scripts: false,
                 watch: None,
-                by: 0,
+                client: ClientId::NONE,
                 term_max: ANY_TERM,
                 done,
             });

@@ -10,6 +10,7 @@
 use super::Dispatcher;
 use super::progress::LeaderPosition;
 use bytes::{Bytes, BytesMut};
+use larder_base::ids::ClientId;
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_keyspace::Scope;
@@ -102,7 +103,16 @@ pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) ->
     RequestId::UNTRACKED.encode(&mut block, Scope::Nothing, Answer::Follows);
     let (done, outcome) = oneshot::channel();
     let block = block.freeze();
-    partition.propose(SubBatch { block, count: 0, grows: false, scripts: false, watch: None, by: 0, term_max, done });
+    partition.propose(SubBatch {
+        block,
+        count: 0,
+        grows: false,
+        scripts: false,
+        watch: None,
+        client: ClientId::NONE,
+        term_max,
+        done,
+    });
     let outcome = outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
     let SubBatchOutcome::Applied(_) = outcome else { return outcome };
     let state = partition.locked().await;

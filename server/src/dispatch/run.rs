@@ -328,7 +328,7 @@ impl Dispatcher {
         let watch = watched.map(|watched| watched.token.clone()).or_else(|| block.arranges.map(|_| Arc::default()));
         let (client, term_max, grows, scripts) = (block.client, block.term_max, block.denyoom, block.scripts);
         let (block, count) = (block.bytes.clone(), block.count);
-        partition.propose(SubBatch { block, count, grows, scripts, watch, by: client.0, term_max, done });
+        partition.propose(SubBatch { block, count, grows, scripts, watch, client, term_max, done });
         Submission::Later(outcome)
     }
 

@@ -3,7 +3,7 @@
 use crate::stub_node::StubNode;
 use futures::FutureExt;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_config::key_events::Classes;
 use larder_engine::bus::receiver;
 use larder_engine::bus::request::PeerRequest;
@@ -16,7 +16,7 @@ use larder_protocol::{ReplyBuffer, slot_of};
 use std::sync::Arc;
 
 fn event(name: &'static str, class: Classes) -> KeyEvent {
-    KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), by: 0 }
+    KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), client: ClientId::NONE }
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn a_polling_node_is_notified_of_the_next_change() {
     notify(&*node, FeatureLevel::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
     let (request, _) = peer.send_queue.take().unwrap();
     let Some(PeerRequest::KeyEvents(events)) = PeerRequest::decode(request) else { panic!("not the legacy request") };
-    assert_eq!(decode(&events).collect::<Vec<_>>(), [(2, 0, &b""[..], &b"k"[..])]);
+    assert_eq!(decode(&events).collect::<Vec<_>>(), [(2, ClientId::NONE, &b""[..], &b"k"[..])]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::pubsub::subscriptions::Topic;
 use crate::spec::lookup::Lookup;
 use crate::tracking::Mode;
 use larder_base::clock;
-use larder_base::ids::{DatabaseNo, UserNo};
+use larder_base::ids::{ClientId, DatabaseNo, UserNo};
 use larder_base::users::Users;
 use larder_protocol::Args;
 use parking_lot::{Mutex, RwLock};
@@ -18,9 +18,6 @@ use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-/// Bits of the local id in a client's number.
-const CLIENT_BITS: u32 = 40;
 
 /// The parsed users of the cluster. If `default` is missing, it has its initial state.
 #[derive(Debug, Default)]
@@ -242,10 +239,9 @@ pub fn compare_password(node: &dyn NodePort) {
     }
 }
 
-/// The client whose number is `by` ([`Context::by`](crate::Context::by)), if it is connected to this node.
-pub fn client_of(node: &dyn NodePort, by: u64) -> Option<Arc<Client>> {
-    let (of, id) = (by >> CLIENT_BITS, by & ((1 << CLIENT_BITS) - 1));
-    (of == u64::from(node.topology().me.0)).then(|| node.clients().find(id)).flatten()
+/// The client with this id, if it is connected to this node.
+pub fn client_of(node: &dyn NodePort, client: ClientId) -> Option<Arc<Client>> {
+    node.clients().find(client.local_on(node.topology().me)?)
 }
 
 /// Adds a denial to ACL LOG.

@@ -12,7 +12,7 @@ use crate::pubsub::subscriptions::Subscriptions;
 use crate::scripting::scripts::Scripts;
 use crate::tracking::Tracking;
 use crate::tracking::watchdog::RemoteTracking;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -57,7 +57,7 @@ pub struct Clients {
 }
 
 /// Bits of the connection number. Up to 8,192 nodes, ids stay below 2^53, exact in JavaScript.
-const NUMBER_BITS: u32 = 40;
+const NUMBER_BITS: u32 = ClientId::LOCAL_BITS;
 
 impl Clients {
     /// Registers a connection.

@@ -9,7 +9,7 @@ use crate::scripting::effects::Effects;
 use crate::scripting::scripts::Scripts;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{DatabaseNo, UserNo};
+use larder_base::ids::{ClientId, DatabaseNo, UserNo};
 use larder_base::limits::DATABASES_DEFAULT;
 use larder_keyspace::changes::ChangeKind;
 use larder_keyspace::collections::hash::{HashMut, HashRef};
@@ -49,8 +49,8 @@ pub struct Context<'a> {
     pub hot_keys: Option<&'a HotKeys>,
     /// Set if the command was sampled for key statistics.
     pub sample: Option<Sample<'a>>,
-    /// The client that sent the command: its node's number in the upper 24 bits, its local id below. 0 if unknown.
-    pub by: u64,
+    /// The client that sent the command, if it is known.
+    pub client: ClientId,
     /// The user whose permissions apply to scripts. The default number means unrestricted.
     pub user: UserNo,
     /// Whether a slow command may be aborted and restarted on an offload thread.
@@ -83,7 +83,7 @@ impl<'a> Context<'a> {
             messages: None,
             hot_keys: None,
             sample: None,
-            by: 0,
+            client: ClientId::NONE,
             user: UserNo::default(),
             may_restart_offloaded: false,
             is_full: false,
@@ -106,7 +106,7 @@ impl Context<'_> {
             events: self.events.as_deref_mut(),
             hot_keys: self.hot_keys,
             sample: self.sample,
-            by: self.by,
+            client: self.client,
             ..Context::new(&mut *self.keyspace, self.now)
         }
     }

@@ -5,7 +5,7 @@
 //! acknowledged change, and for no other.
 
 use super::events::KeyEvent;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{ClientId, DatabaseNo};
 use larder_config::key_events::Classes;
 use larder_config::{Settings, setting};
 
@@ -34,7 +34,7 @@ impl EventStream {
 
     /// The event for a change of the stream itself. It has no name and only invalidates client-side caches.
     pub fn change(&self, database: DatabaseNo) -> KeyEvent {
-        KeyEvent { class: Classes::default(), name: "", database, key: self.key.clone(), by: 0 }
+        KeyEvent { class: Classes::default(), name: "", database, key: self.key.clone(), client: ClientId::NONE }
     }
 
     /// The arguments of the XADD that stores an event: their bytes, and where each of them is.
@@ -73,7 +73,13 @@ mod tests {
         assert_eq!(EventStream::of(&settings), None, "no event was chosen");
         set("notify-keyspace-events", "$m");
         let stream = EventStream::of(&settings).unwrap();
-        let event = |key: &str, class| KeyEvent { class, name: "set", database: DatabaseNo(0), key: key.into(), by: 0 };
+        let event = |key: &str, class| KeyEvent {
+            class,
+            name: "set",
+            database: DatabaseNo(0),
+            key: key.into(),
+            client: ClientId::NONE,
+        };
         assert!(stream.takes(&event("k", Classes::STRING)));
         for other in [event("log", Classes::STRING), event("k", Classes::LIST), event("k", Classes::MISSED)] {
             assert!(!stream.takes(&other), "{other:?}");

@@ -8,7 +8,7 @@
 
 use crate::{CommandSpec, Family};
 use larder_base::clock::UnixMs;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{ClientId, DatabaseNo};
 use larder_config::key_events::Classes;
 use larder_keyspace::changes::{Change, ChangeKind};
 use larder_keyspace::{Keyspace, changes};
@@ -22,8 +22,8 @@ pub struct KeyEvent {
     pub name: &'static str,
     pub database: DatabaseNo,
     pub key: Vec<u8>,
-    /// The client that caused it ([`Context::by`](crate::Context::by)).
-    pub by: u64,
+    /// The client that caused it.
+    pub client: ClientId,
 }
 
 /// The event of FLUSHALL and similar commands. It is not published and only invalidates client-side caches.
@@ -42,10 +42,10 @@ pub enum Event {
     Silent,
 }
 
-/// Appends the events for the changes that a command of client `by` made. `is_there` returns whether a key exists now.
+/// Appends the events for the changes that a command of `client` made. `is_there` returns whether a key exists now.
 pub fn name(
     spec: &CommandSpec,
-    (args, by): (Args<'_>, u64),
+    (args, client): (Args<'_>, ClientId),
     changes: &[Change],
     mut is_there: impl FnMut(DatabaseNo, &[u8]) -> bool,
     out: &mut Vec<KeyEvent>,
@@ -65,8 +65,8 @@ pub fn name(
             (ChangeKind::Named(name), _) => names.push(name),
             // It has no name, and only invalidates client-side caches.
             (_, Event::Silent) => names.push(""),
-            (_, Event::By(by)) => {
-                let named = by(args, change);
+            (_, Event::By(name_of)) => {
+                let named = name_of(args, change);
                 order = named.0;
                 names.extend(named.1.iter().copied());
             }
@@ -79,7 +79,7 @@ pub fn name(
         }
         ordered.extend(names.into_iter().map(|name| {
             let class = class_of(name, spec.family);
-            (order, KeyEvent { class, name, database: change.database, key: change.key.clone(), by })
+            (order, KeyEvent { class, name, database: change.database, key: change.key.clone(), client })
         }));
     }
     ordered.sort_by_key(|(order, _)| *order);
@@ -89,7 +89,7 @@ pub fn name(
 /// Runs `work` on `keyspace` at `now`, and passes its changes to [`name`].
 pub fn noting<R>(
     spec: &CommandSpec,
-    (args, by): (Args<'_>, u64),
+    (args, client): (Args<'_>, ClientId),
     (keyspace, now): (&mut Keyspace, UnixMs),
     out: &mut Vec<KeyEvent>,
     work: impl FnOnce(&mut Keyspace) -> R,
@@ -101,7 +101,7 @@ pub fn noting<R>(
         keyspace.select(database);
         keyspace.peek(key, now).is_some()
     };
-    name(spec, (args, by), &changes, is_there, out);
+    name(spec, (args, client), &changes, is_there, out);
     keyspace.select(selected);
     result
 }

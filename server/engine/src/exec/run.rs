@@ -128,12 +128,12 @@ pub fn run_one(
 #[cold]
 fn record_events(spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>, recording: Recording) {
     let changes = recording.end();
-    let (Some(events), now, by) = (context.events.as_deref_mut(), context.now, context.by) else { return };
+    let (Some(events), now, client) = (context.events.as_deref_mut(), context.now, context.client) else { return };
     let selected = context.keyspace.database();
     let keyspace = &mut *context.keyspace;
     events::name(
         spec,
-        (args, by),
+        (args, client),
         &changes,
         |database, key| {
             keyspace.select(database);

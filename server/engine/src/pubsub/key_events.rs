@@ -5,7 +5,7 @@
 //! __keyevent@0__:EVENT <- the key
 //! ```
 //! At the commit, the replica that answers a command notifies this node's subscribers, and the other nodes through
-//! their send queues, in order with published messages. An event is encoded as `database: u16, by: u64, length: u8,
+//! their send queues, in order with published messages. An event is encoded as `database: u16, client: u64, length: u8,
 //! name, length: u32, key`. The name is empty if the event is not to be published.
 //!
 //! The same events drive the invalidations of client-side caching ([`crate::tracking`]).
@@ -16,7 +16,7 @@ use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::PartitionId;
+use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_config::key_events::Classes;
 use larder_config::{SettingName, Settings, setting};
@@ -33,26 +33,26 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     let (is_tracked_elsewhere, is_tracked_here) = (clients.interest.holds(node.env()), clients.tracking.any());
     let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
     let (mut encoded, mut changes) = (Vec::new(), Changes::new());
-    let mut last: Option<(&[u8], u64)> = None;
+    let mut last: Option<(&[u8], ClientId)> = None;
     for event in events {
         // NOLOOP does not hide an expiry from the client whose command has found it.
-        let by = if event.class == Classes::EXPIRED { 0 } else { event.by };
+        let client = if event.class == Classes::EXPIRED { ClientId::NONE } else { event.client };
         let is_change = event.class != Classes::MISSED
             && !(planted(Bug::ExpiryInvalidatesNothing) && event.class == Classes::EXPIRED)
             && !(planted(Bug::EvictionInvalidatesNothing) && event.class == Classes::EVICTED);
         // One invalidation is enough for consecutive changes of a key by one client.
-        let is_repeated =
-            last.is_some_and(|(key, client)| key == event.key && (client == by || planted(Bug::OwnChangeHidesTheNext)));
+        let is_repeated = last
+            .is_some_and(|(key, before)| key == event.key && (before == client || planted(Bug::OwnChangeHidesTheNext)));
         let is_new = event.name == CLEARED || is_change && !is_repeated;
         if is_new && is_tracked_here {
-            note_change(node, &mut changes, event.name.as_bytes(), (&event.key, by));
+            note_change(node, &mut changes, event.name.as_bytes(), (&event.key, client));
         }
         if others && is_published(event) || is_new && is_tracked_elsewhere {
             let name = if is_published(event) || event.name == CLEARED { event.name } else { "" };
-            encode(&mut encoded, (event.database.0, by), name, &event.key);
+            encode(&mut encoded, (event.database.0, client), name, &event.key);
         }
         if is_change || planted(Bug::MissHidesWrite) {
-            last = Some((&event.key, by));
+            last = Some((&event.key, client));
         }
     }
     clients.tracking.changed(clients, &changes);
@@ -68,18 +68,18 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
 type Changes<'a> = SmallVec<[(&'a [u8], u64); 4]>;
 
 /// Adds an event to the changes that invalidate client-side caches.
-fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], (key, by): (&'a [u8], u64)) {
+fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], (key, client): (&'a [u8], ClientId)) {
     if name == CLEARED.as_bytes() {
         node.clients().tracking.forget_all(node.clients());
     } else {
-        changes.push((key, own(node, by)));
+        changes.push((key, client.local_on(node.topology().me).unwrap_or(0)));
     }
 }
 
-fn encode(out: &mut Vec<u8>, (database, by): (u16, u64), name: &str, key: &[u8]) {
+fn encode(out: &mut Vec<u8>, (database, client): (u16, ClientId), name: &str, key: &[u8]) {
     out.reserve(15 + name.len() + key.len());
     out.put_u16_le(database);
-    out.put_u64_le(by);
+    out.put_u64_le(client.0);
     out.put_u8(name.len() as u8);
     out.put_slice(name.as_bytes());
     out.put_u32_le(key.len() as u32);
@@ -87,19 +87,14 @@ fn encode(out: &mut Vec<u8>, (database, by): (u16, u64), name: &str, key: &[u8])
 }
 
 /// The database, client, name and key of each encoded event.
-pub fn decode(mut events: &[u8]) -> impl Iterator<Item = (u16, u64, &[u8], &[u8])> {
+pub fn decode(mut events: &[u8]) -> impl Iterator<Item = (u16, ClientId, &[u8], &[u8])> {
     std::iter::from_fn(move || {
-        let (database, by) = (events.try_get_u16_le().ok()?, events.try_get_u64_le().ok()?);
+        let (database, client) = (events.try_get_u16_le().ok()?, ClientId(events.try_get_u64_le().ok()?));
         let length = usize::from(events.try_get_u8().ok()?);
         let name = events.split_off(..length)?;
         let length = events.try_get_u32_le().ok()? as usize;
-        Some((database, by, name, events.split_off(..length)?))
+        Some((database, client, name, events.split_off(..length)?))
     })
-}
-
-/// The local id of client `by` if it is connected to this node, else 0.
-fn own(node: &dyn NodePort, by: u64) -> u64 {
-    if by >> 40 == u64::from(node.topology().me.0) { by & ((1 << 40) - 1) } else { 0 }
 }
 
 fn deliver(
@@ -131,8 +126,8 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
     if clients.tracking.any() {
         let mut changes = Changes::new();
-        for (_, by, name, key) in decode(events).filter(|(_, _, name, _)| *name != b"keymiss") {
-            note_change(node, &mut changes, name, (key, by));
+        for (_, client, name, key) in decode(events).filter(|(_, _, name, _)| *name != b"keymiss") {
+            note_change(node, &mut changes, name, (key, client));
         }
         clients.tracking.changed(clients, &changes);
     }

@@ -180,7 +180,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         let call = Call { entry, args, database: self.database };
         user.check(&call).map_err(|refused| {
             if let Some(node) = self.scripts.node() {
-                let client = acl::client_of(&*node, self.context.by);
+                let client = acl::client_of(&*node, self.context.client);
                 acl::note(&*node, refused.denial(&call, &user.name, Origin::Lua), client.as_deref());
             }
             [b"ERR ACL failure in script: ", &refused.text(&call, &user.name, false)[..]].concat()

@@ -3,9 +3,6 @@
 //!
 //! The result depends on the state and the entry alone, not on where it was interrupted.
 
-#[path = "execute.rs"]
-mod execute;
-
 use super::entry::{Applied, Entry, Ineffective, LogId, Mutations, Payload, StoredMembership};
 use super::prefetch::Prefetcher;
 use super::state::PartitionState;
@@ -230,7 +227,7 @@ impl EntryApplier {
                 pass.prefetcher = Prefetcher::default();
                 continue;
             }
-            let client = ClientId(senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or_default());
+            let client = senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or(ClientId::NONE);
             if !progress.apply_sub_batch(state, &mut pass, batch, client)? {
                 return Ok(false);
             }

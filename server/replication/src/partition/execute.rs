@@ -5,7 +5,7 @@
 //! [`PartitionState::execute`]; [`Caller`] lists how they differ. The commands that a script calls run inside the
 //! script's own context ([`Context::for_script_call`]).
 
-use crate::partition::PartitionState;
+use super::state::PartitionState;
 use larder_engine::Context;
 use larder_engine::exec::cost;
 use larder_engine::exec::invocation::{Caller, DataCommand, Execution, Invocation, ReplyLimit};
@@ -81,7 +81,7 @@ impl PartitionState {
             Caller::LogEntry { .. } => self.context_at(now, tick, options, seed),
             _ => self.context(now, tick, options, seed),
         };
-        context.by = client.0;
+        context.client = client;
         match caller {
             Caller::Connection { may_restart_offloaded } => context.may_restart_offloaded = may_restart_offloaded,
             Caller::Batch { is_full } => context.is_full |= is_full,

@@ -6,7 +6,7 @@
 
 use super::guarded::Partition;
 use super::sub_batch::SubBatch;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::request_id::RequestId;
@@ -60,7 +60,7 @@ impl Fences {
     /// blocked commands, each has its own.
     #[inline]
     pub fn fences_any_of(&self, sub_batch: &SubBatch) -> bool {
-        self.any.load(Ordering::Acquire) && self.fences_any_in(&sub_batch.block, sub_batch.by == 0)
+        self.any.load(Ordering::Acquire) && self.fences_any_in(&sub_batch.block, sub_batch.client == ClientId::NONE)
     }
 
     #[inline(never)]
@@ -94,7 +94,6 @@ mod tests {
     use crate::partition::ANY_TERM;
     use crate::partition::testing::encode;
     use bytes::BytesMut;
-    use larder_base::ids::ClientId;
     use larder_engine::internal::request_id::Answer;
     use larder_keyspace::Scope;
     use tokio::sync::oneshot;
@@ -103,7 +102,7 @@ mod tests {
         RequestId { client: ClientId::new(NodeNo(node), 17), number }
     }
 
-    fn sub_batch(by: u64, tracked_requests: &[RequestId]) -> SubBatch {
+    fn sub_batch(client: ClientId, tracked_requests: &[RequestId]) -> SubBatch {
         let mut block = BytesMut::new();
         for request_id in tracked_requests {
             request_id.encode(&mut block, Scope::Own, Answer::Follows);
@@ -111,7 +110,7 @@ mod tests {
         }
         let (count, block) = (tracked_requests.len() as u32, block.freeze());
         let done = oneshot::channel().0;
-        SubBatch { block, count, grows: true, scripts: false, watch: None, by, term_max: ANY_TERM, done }
+        SubBatch { block, count, grows: true, scripts: false, watch: None, client, term_max: ANY_TERM, done }
     }
 
     #[test]
@@ -130,11 +129,11 @@ mod tests {
     #[test]
     fn a_round_of_commands_that_wait_is_refused_if_one_of_them_is_given_up() {
         let fences = Fences::default();
-        let round = sub_batch(0, &[RequestId::UNTRACKED, request_id(2, 5), request_id(3, 7)]);
+        let round = sub_batch(ClientId::NONE, &[RequestId::UNTRACKED, request_id(2, 5), request_id(3, 7)]);
         assert!(!fences.fences_any_of(&round));
         fences.put(Fence { node: NodeNo(3), first: 1, last: 7 });
         assert!(fences.fences_any_of(&round));
-        assert!(!fences.fences_any_of(&sub_batch(0, &[request_id(2, 5), request_id(3, 8)])));
-        assert!(fences.fences_any_of(&sub_batch(3 << 40 | 17, &[request_id(3, 7)])));
+        assert!(!fences.fences_any_of(&sub_batch(ClientId::NONE, &[request_id(2, 5), request_id(3, 8)])));
+        assert!(fences.fences_any_of(&sub_batch(ClientId::new(NodeNo(3), 17), &[request_id(3, 7)])));
     }
 }

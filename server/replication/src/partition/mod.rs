@@ -9,6 +9,7 @@ mod apply;
 mod contention;
 pub mod entry;
 mod event_stream;
+mod execute;
 mod fences;
 pub(crate) mod guarded;
 mod lock_check;

@@ -9,7 +9,7 @@ use super::waiters::Waiters;
 use crate::persistence_hooks::solo_log::SoloLog;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{ClientId, DatabaseNo};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::events;
 use larder_engine::exec::events::KeyEvent;
@@ -66,7 +66,7 @@ pub struct PartitionState {
     /// The observers of commands.
     pub observers: Observers,
     /// The seeds of this leader's latest entries, each with the client id of every sub-batch.
-    pub(crate) senders: VecDeque<(u64, Vec<u64>)>,
+    pub(crate) senders: VecDeque<(u64, Vec<ClientId>)>,
     /// Keyspace notifications that were noted since the lock was taken. They are published when it is released.
     pub(crate) events: Vec<KeyEvent>,
     /// Messages of transactions and scripts, which are sent together with the keyspace notifications.
@@ -126,7 +126,7 @@ impl PartitionState {
             return work(&mut self.keyspace);
         }
         let now = self.clock;
-        events::noting(spec, (Args::new(&[], &[]), 0), (&mut self.keyspace, now), &mut self.events, work)
+        events::noting(spec, (Args::new(&[], &[]), ClientId::NONE), (&mut self.keyspace, now), &mut self.events, work)
     }
 
     /// Whether keyspace notifications are wanted.
@@ -193,7 +193,7 @@ impl PartitionState {
             messages: Some(&mut self.messages),
             hot_keys: self.observers.hot_keys.as_deref(),
             sample: Sample::of(sampled, self.stats.as_deref()),
-            by: 0,
+            client: ClientId::NONE,
             user: options.user,
             may_restart_offloaded: false,
             is_full: options.full,

@@ -2,7 +2,7 @@
 
 use super::entry::{Applied, Ineffective};
 use bytes::Bytes;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
 use larder_engine::CommandSpec;
 use larder_engine::client::monitors;
 use larder_engine::exec::run::RunOutcome;
@@ -26,8 +26,8 @@ pub struct SubBatch {
     /// Set for EXEC under WATCH: the token is set when a watched key changes. If that happens before the sub-batch
     /// would be applied, its outcome is [`SubBatchOutcome::Dirty`].
     pub watch: Option<larder_keyspace::WatchToken>,
-    /// The id of the client that sent it ([`Context::by`](larder_engine::Context::by)).
-    pub by: u64,
+    /// The client that sent it.
+    pub client: ClientId,
     /// The last term in which it may be appended to the log. A sub-batch that another node has forwarded must not be
     /// appended in a later one, since its connection may have gone on without it. [`ANY_TERM`] if the sender waits for
     /// as long as it takes.

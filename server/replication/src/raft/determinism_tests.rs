@@ -5,7 +5,7 @@ use super::*;
 use crate::partition::testing::{encode_in, partition};
 use crate::partition::{ANY_TERM, Role, SubBatch, SubBatchOutcome};
 use larder_base::clock;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{ClientId, DatabaseNo};
 use larder_keyspace::EvictionPolicy;
 use larder_keyspace::collections::limits::Limits;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ async fn replicas_hold_the_same_databases() {
             grows: true,
             scripts: false,
             watch: None,
-            by: 0,
+            client: ClientId::NONE,
             term_max: ANY_TERM,
             done,
         });

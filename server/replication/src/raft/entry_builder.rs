@@ -243,6 +243,7 @@ mod tests {
     use crate::partition::ANY_TERM;
     use crate::partition::proposals::Proposals;
     use bytes::Bytes;
+    use larder_base::ids::ClientId;
     use tokio::sync::oneshot;
 
     fn sub_batch(bytes: usize) -> SubBatch {
@@ -253,7 +254,7 @@ mod tests {
             grows: true,
             scripts: false,
             watch: None,
-            by: 0,
+            client: ClientId::NONE,
             term_max: ANY_TERM,
             done,
         }

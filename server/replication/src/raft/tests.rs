@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::env::Env;
-use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
+use larder_base::ids::{ClientId, Incarnation, NodeNo, ReplicaId};
 use larder_engine::spec::table;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
@@ -138,7 +138,7 @@ pub(super) async fn propose(partition: &Partition, command: &[&str]) -> SubBatch
         grows: true,
         scripts: false,
         watch: None,
-        by: 0,
+        client: ClientId::NONE,
         term_max: ANY_TERM,
         done,
     });

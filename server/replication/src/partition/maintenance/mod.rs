@@ -15,7 +15,7 @@ use crate::persistence_hooks::solo_log::each_database;
 use bytes::BytesMut;
 use eviction::{EvictionProgress, Shortage};
 use larder_base::env::Env;
-use larder_base::ids::DatabaseNo;
+use larder_base::ids::{ClientId, DatabaseNo};
 use larder_base::planted::{Bug, planted};
 use larder_engine::client::pause::Pause;
 use larder_engine::exec::encoded_batch;
@@ -313,7 +313,7 @@ impl Maintenance {
             grows: false,
             scripts: false,
             watch: None,
-            by: 0,
+            client: ClientId::NONE,
             term_max: ANY_TERM,
             done,
         });

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use futures::future::join_all;
 use larder_base::clock::UnixMs;
 use larder_base::env::Env;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::request_id::{Answer, RequestId};
@@ -177,7 +177,7 @@ impl PartitionState {
             grows,
             scripts: false,
             watch: None,
-            by: 0,
+            client: ClientId::NONE,
             // With this term, an origin node that has lost the response can decide whether its client may still be
             // served (`partition::tracked_requests`).
             term_max: if has_request_ids { self.term } else { ANY_TERM },

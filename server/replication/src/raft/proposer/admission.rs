@@ -202,7 +202,9 @@ impl Admission {
             let mut state = self.partition.locked().await;
             if state.observers.events {
                 state.senders.truncate(ENTRIES_MAX as usize - 1);
-                state.senders.push_front((seed, builder.sub_batches.iter().map(|sub_batch| sub_batch.by).collect()));
+                state
+                    .senders
+                    .push_front((seed, builder.sub_batches.iter().map(|sub_batch| sub_batch.client).collect()));
             }
             (state.clock, *state.keyspace.limits(), state.level, state.stores_events())
         };
