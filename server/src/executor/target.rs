@@ -1,6 +1,7 @@
 //! The connection to the server that MIGRATE sends to. No step on it may take longer than the timeout.
 
-use bytes::{Buf, BytesMut};
+use crate::resp::{self, Reply, ReplyDecoder};
+use bytes::BytesMut;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -8,8 +9,6 @@ use tokio::time::timeout;
 
 /// Bytes that the server must accept within one timeout (Redis: 64 KiB).
 const PIECE_BYTES: usize = 64 * 1024;
-/// Longest reply line that is accepted.
-const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// A failure of the connection, in Redis's words.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone, Copy)]
@@ -18,7 +17,7 @@ pub(super) enum TargetError {
     Connecting,
     #[error("IOERR error or timeout writing to target instance")]
     Writing,
-    /// No reply came, or a line that is too long.
+    /// No reply came, or one that is malformed or too long.
     #[error("IOERR error or timeout reading to target instance")]
     Reading,
 }
@@ -26,6 +25,7 @@ pub(super) enum TargetError {
 pub(super) struct MigrateTarget {
     stream: TcpStream,
     input: BytesMut,
+    decoder: ReplyDecoder,
     step_timeout: Duration,
 }
 
@@ -35,17 +35,20 @@ impl MigrateTarget {
         let connected = timeout(step_timeout, TcpStream::connect((host, port))).await;
         let stream = connected.ok().and_then(Result::ok).ok_or(TargetError::Connecting)?;
         stream.set_nodelay(true).map_err(|_| TargetError::Connecting)?;
-        Ok(Self { stream, input: BytesMut::new(), step_timeout })
+        Ok(Self { stream, input: BytesMut::new(), decoder: ReplyDecoder::default(), step_timeout })
     }
 
     /// Sends one command.
     pub async fn send<'a>(&mut self, words: impl IntoIterator<Item = &'a [u8]>) -> Result<(), TargetError> {
         let words: Vec<&[u8]> = words.into_iter().collect();
+        if words.iter().all(|word| word.len() <= PIECE_BYTES) {
+            return self.write(&resp::encode_command(&words)).await;
+        }
+        // The encoder would copy the long argument, which may have hundreds of megabytes.
         let mut output = format!("*{}\r\n", words.len()).into_bytes();
         for word in words {
             output.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
             if word.len() > PIECE_BYTES {
-                // Long arguments are not copied.
                 self.write(&output).await?;
                 output.clear();
                 self.write(word).await?;
@@ -69,17 +72,11 @@ impl MigrateTarget {
 
     /// Reads the next reply. The inner result is an error reply, without the `-`.
     pub async fn answer(&mut self) -> Result<Result<(), Vec<u8>>, TargetError> {
-        let mut searched = 0;
         loop {
-            if let Some(at) = memchr::memchr(b'\n', &self.input[searched..]) {
-                let line = self.input.split_to(searched + at);
-                self.input.advance(1);
-                let line = line.strip_suffix(b"\r").unwrap_or(&line);
-                return Ok(line.strip_prefix(b"-").map_or(Ok(()), |error| Err(error.to_vec())));
-            }
-            searched = self.input.len();
-            if searched > LINE_BYTES_MAX {
-                return Err(TargetError::Reading);
+            match self.decoder.decode(&mut self.input).map_err(|_| TargetError::Reading)? {
+                Some(Reply::Error(error)) => return Ok(Err(error.to_vec())),
+                Some(Reply::Status(_) | Reply::Other) => return Ok(Ok(())),
+                None => {}
             }
             match timeout(self.step_timeout, self.stream.read_buf(&mut self.input)).await {
                 Ok(Ok(1..)) => {}
