@@ -109,28 +109,7 @@ pub async fn start(
         version: env!("CARGO_PKG_VERSION").into(),
     };
     let pid = current().process();
-    let registering = async {
-        loop {
-            match metadata.propose(identity.no, MetadataCommand::RegisterNode(registration.clone())).await {
-                Ok(Applied::Registered { no }) => break Some(no),
-                Ok(_) | Err(MetadataError::Refused(_)) => break None,
-                Err(_) => sleep(ms(200)).await,
-            }
-        }
-    };
-    let introducing = async {
-        loop {
-            if let Some(no) = identity.no {
-                network.introduce(&MemberAddress { no, incarnation, peer: registration.peer.clone() }, &metadata);
-            }
-            sleep(ms(50 + super::network::below(200))).await;
-        }
-    };
-    let no = tokio::select! {
-        biased;
-        no = registering => no?,
-        () = introducing => unreachable!("it goes on until the node is registered"),
-    };
+    let no = register(&network, &metadata, &identity, &registration).await?;
     if !network.starts(no, pid, identity.port) {
         return None;
     }
@@ -165,6 +144,38 @@ pub async fn start(
     });
     spawn(link.poll_peers(MemberAddress { no, incarnation, peer: registration.peer }));
     Some(node)
+}
+
+/// Registers the node with the metadata group, and meanwhile tells its peers its address. `None` if it is refused.
+async fn register(
+    network: &Arc<Network>,
+    metadata: &Arc<MetadataGroup>,
+    identity: &Identity,
+    registration: &Registration,
+) -> Option<NodeNo> {
+    let incarnation = registration.incarnation;
+    let registering = async {
+        loop {
+            match metadata.propose(identity.no, MetadataCommand::RegisterNode(registration.clone())).await {
+                Ok(Applied::Registered { no }) => break Some(no),
+                Ok(_) | Err(MetadataError::Refused(_)) => break None,
+                Err(_) => sleep(ms(200)).await,
+            }
+        }
+    };
+    let introducing = async {
+        loop {
+            if let Some(no) = identity.no {
+                network.introduce(&MemberAddress { no, incarnation, peer: registration.peer.clone() }, metadata);
+            }
+            sleep(ms(50 + super::network::below(200))).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        no = registering => no,
+        () = introducing => unreachable!("it goes on until the node is registered"),
+    }
 }
 
 impl Node {

@@ -37,7 +37,7 @@ pub(super) async fn run(
     let stop = &node.stop;
     let mut stage = stop.subscribe();
     let mut releasing: Option<JoinHandle<()>> = None;
-    let (last, all_stop) = loop {
+    let (mode, all_stop) = loop {
         let mode = tokio::select! {
             mode = signals.stop(&node.settings) => {
                 stop.ask(mode);
@@ -78,6 +78,18 @@ pub(super) async fn run(
             stop.resume();
         }
     };
+    finish(node, server, cores, &mut signals, mode, all_stop).await
+}
+
+/// Closes the connections, stops the replicas and persists the data. The shutdown can no longer be cancelled.
+async fn finish(
+    node: &Arc<Node>,
+    server: &Server,
+    cores: &Cores,
+    signals: &mut StopSignals,
+    mode: ShutdownMode,
+    all_stop: bool,
+) -> Outcome {
     system::notify_stopping();
     // End REPLICAOF first: it would take the closed connections as a reason for a full resync.
     let _ = node.follow(None, b"");
@@ -85,7 +97,7 @@ pub(super) async fn run(
         () = signals.repeated_interrupt() => return at_once(),
         _ = server.stop(if all_stop { CONNECTIONS_GRACE_OF_ALL } else { CONNECTIONS_GRACE }) => {}
     }
-    if saves_at_end(node, last) {
+    if saves_at_end(node, mode) {
         end_cluster(cores, node).await;
         match Checkpointer::save_now(node, Pace::Last).await {
             Err(error) if has_complete_wal(node) => {
