@@ -3,6 +3,7 @@
 use super::Rejection;
 use bytes::Bytes;
 use larder_engine::Fanout;
+use larder_engine::spec::blocking::is_null;
 use larder_protocol::{ReplyBuffer, scan};
 
 /// The reply of one partition.
@@ -36,11 +37,6 @@ pub(super) fn merge(fanout: Fanout, parts: &[PartitionReply], out: &mut ReplyBuf
             Ok(())
         }
     }
-}
-
-/// Whether an encoded reply is null, in either protocol.
-pub(crate) fn is_null(reply: &[u8]) -> bool {
-    matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n")
 }
 
 fn per_key(parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection> {

@@ -4,7 +4,6 @@
 use super::ClientExecutor;
 use super::scan_cursor::ScanCursor;
 use crate::dispatch::arguments::Commands;
-use crate::dispatch::merge::is_null;
 use crate::dispatch::pieces::Piece;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
@@ -13,6 +12,7 @@ use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::DataFn;
+use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Fanout, Handler};
 use larder_keyspace::Keyspace;

@@ -1,9 +1,9 @@
 //! CLUSTER KEYSLOT, COUNTKEYSINSLOT and GETKEYSINSLOT.
 
 use super::{CLUSTER_ROW, QUERY};
-use crate::connection::arguments::integer;
 use crate::tips;
 use futures::FutureExt;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};

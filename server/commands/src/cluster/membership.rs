@@ -2,10 +2,11 @@
 
 use super::nodes::my_name;
 use super::{ADMIN, CLUSTER_ROW};
-use crate::connection::arguments::{integer, text};
+use crate::connection::arguments::text;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::topology::HostPort;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, resolve_node};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};

@@ -1,9 +1,10 @@
 //! CLUSTER SLOT-STATS: <https://redis.io/docs/latest/commands/cluster-slot-stats/>
 
 use super::{CLUSTER_ROW, QUERY, shape};
-use crate::connection::arguments::{integer, is};
+use crate::connection::arguments::is;
 use crate::tips;
 use futures::FutureExt;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, SlotSize};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, SLOTS};

@@ -1,7 +1,6 @@
 //! Helpers that read arguments.
 
 use larder_engine::CommandError;
-use larder_engine::exec::number;
 use std::borrow::Cow;
 
 /// Whether `argument` is `word`, in any case.
@@ -12,11 +11,6 @@ pub(crate) fn is(argument: &[u8], word: &str) -> bool {
 /// `argument` as text, for messages and for names that are text anyway.
 pub(crate) fn text(argument: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(argument)
-}
-
-/// A 64-bit decimal integer.
-pub(crate) fn integer(argument: &[u8]) -> Result<i64, CommandError> {
-    number::integer(argument)
 }
 
 /// ON or OFF.

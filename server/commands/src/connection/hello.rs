@@ -1,8 +1,9 @@
 //! HELLO: <https://redis.io/docs/latest/commands/hello/>
 
-use super::arguments::{integer, is};
+use super::arguments::is;
 use super::auth;
 use super::client::check_name;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, REDIS_VERSION};
 use larder_engine::spec::secrets;
 use larder_engine::{CommandError, CommandSpec, Handler};

@@ -18,7 +18,7 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The state for one peer, for the lifetime of one link.
 #[derive(Debug, Default)]
@@ -40,7 +40,6 @@ pub struct BusPeers {
     all: RwLock<BTreeMap<NodeNo, Arc<BusPeer>>>,
     any: AtomicBool,
     wants_key_events: AtomicBool,
-    dropped: AtomicU64,
 }
 
 /// Pending acknowledgements of bus messages, each with the number of receivers on its peer.
@@ -106,7 +105,7 @@ impl BusPeers {
         before.into_iter().for_each(|before| before.send_queue.close());
     }
 
-    /// Enqueues a bus message for one peer, and counts it if it is dropped.
+    /// Enqueues a bus message for one peer, and warns if it is dropped.
     fn add(
         &self,
         (node, peer): (NodeNo, &BusPeer),
@@ -115,7 +114,6 @@ impl BusPeers {
     ) -> EnqueueResult {
         let added = peer.send_queue.add(bus_message, sender);
         if matches!(added, EnqueueResult::Dropped) {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
             static DROPPED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = DROPPED.may_repeat() {
                 tracing::warn!(
@@ -126,11 +124,6 @@ impl BusPeers {
             }
         }
         added
-    }
-
-    /// Number of bus messages dropped because a send queue was full.
-    pub fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
     }
 
     /// Forwards a message to the peers that may have receivers for it.

@@ -1,12 +1,13 @@
 //! CLIENT KILL: <https://redis.io/docs/latest/commands/client-kill/>
 
-use super::super::arguments::{integer, is};
+use super::super::arguments::is;
 use super::line::{ClientType, client_type};
 use super::{ADMIN, CLIENT_ROW, remote};
 use larder_base::clock;
 use larder_engine::acl::user::DEFAULT;
 use larder_engine::bus::exchange::numbers;
 use larder_engine::client::session::{Client, Clients};
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};

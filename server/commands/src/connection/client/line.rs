@@ -1,11 +1,12 @@
 //! CLIENT INFO and CLIENT LIST: one line for each connection.
 
-use super::super::arguments::{integer, is};
+use super::super::arguments::is;
 use super::{ADMIN, CLIENT_ROW, COMMON, remote};
 use crate::tips;
 use bytes::Bytes;
 use larder_engine::client::client_line::write_line;
 use larder_engine::client::session::Client;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};

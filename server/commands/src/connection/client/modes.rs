@@ -1,10 +1,11 @@
 //! CLIENT REPLY, NO-EVICT, NO-TOUCH, PAUSE and UNPAUSE: how one connection, or all of them, are served.
 
-use super::super::arguments::{integer, is, on_or_off};
+use super::super::arguments::{is, on_or_off};
 use super::{ADMIN, CLIENT_ROW, COMMON};
 use bytes::Bytes;
 use larder_engine::client::pause;
 use larder_engine::client::pause::PauseKind;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};

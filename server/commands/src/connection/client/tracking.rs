@@ -1,7 +1,8 @@
 //! CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR: <https://redis.io/docs/latest/commands/client-tracking/>
 
-use super::super::arguments::{integer, is};
+use super::super::arguments::is;
 use super::{CLIENT_ROW, COMMON};
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::Prepares;
 use larder_engine::tracking::{Mode, Options, redirect, watchdog};

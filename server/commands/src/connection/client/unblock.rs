@@ -1,9 +1,10 @@
 //! CLIENT UNBLOCK.
 
-use super::super::arguments::{integer, is};
+use super::super::arguments::is;
 use super::{ADMIN, CLIENT_ROW, remote};
 use larder_engine::bus::exchange::numbers;
 use larder_engine::client::session::Unblock;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};

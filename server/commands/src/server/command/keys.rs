@@ -1,7 +1,7 @@
 //! COMMAND GETKEYS and GETKEYSANDFLAGS.
 
 use super::{BASE, find};
-use crate::connection::arguments::integer;
+use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::{key_runs, table};
 use larder_engine::{CommandError, CommandSpec, Handler, KeyAccess};
