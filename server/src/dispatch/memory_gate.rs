@@ -10,8 +10,8 @@ pub trait MemoryGate: Send + Sync + 'static {
     /// the partition's lock. True for a partition that is led elsewhere: its leader decides.
     fn admit(&self, partition: &Partition) -> bool;
 
-    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](larder_engine::client::client_memory::LARGE_BYTES) or
-    /// more: there must be room for these bytes, too.
+    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](larder_engine::client::client_memory::LARGE_BYTES)
+    /// or more: there must be room for these bytes, too.
     fn admit_long(&self, partition: &Partition, _bytes: usize) -> bool {
         self.admit(partition)
     }

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! Up to five nodes vote, the others are learners. So every node has the whole state, and is notified of changes
-//! through [`MetadataGroup::subscribe`]. The log and the vote are fsynced before they are acknowledged. So a member keeps
-//! its Raft id when it restarts, unlike a partition's replica.
+//! through [`MetadataGroup::subscribe`]. The log and the vote are fsynced before they are acknowledged. So a member
+//! keeps its Raft id when it restarts, unlike a partition's replica.
 
 mod absences;
 mod apply;

@@ -5,8 +5,8 @@
 //! group:                                               ask another replica       ^
 //! the other replica:                                   send a snapshot ----------+
 //! ```
-//! This happens when a script's entry was lost (`partition::speculation`), and when a sibling partition no longer has the
-//! keys of a merge or split (`partition::merge`). If the replica stopped instead, its vote would be missing, and an
+//! This happens when a script's entry was lost (`partition::speculation`), and when a sibling partition no longer has
+//! the keys of a merge or split (`partition::merge`). If the replica stopped instead, its vote would be missing, and an
 //! acknowledged write held only by it and one other replica would be lost with that other replica.
 //!
 //! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.

@@ -246,7 +246,8 @@ impl MemoryBudget {
         self.allowed_bytes().saturating_sub(taken) as u64
     }
 
-    /// Bytes that the largest waiting entry needs; 0 if none waits. Reported together with [`MemoryBudget::free_bytes`].
+    /// Bytes that the largest waiting entry needs; 0 if none waits. Reported together with
+    /// [`MemoryBudget::free_bytes`].
     pub(crate) fn demand_bytes(&self) -> usize {
         self.demands.most_bytes()
     }
