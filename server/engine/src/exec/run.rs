@@ -72,7 +72,8 @@ impl RunOutcome {
     }
 }
 
-/// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of the reply.
+/// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of
+/// the reply.
 #[inline]
 pub fn run_one(
     spec: &'static CommandSpec,

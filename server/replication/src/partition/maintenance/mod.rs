@@ -209,8 +209,8 @@ impl Maintenance {
         }
     }
 
-    /// Decides on a write of `bytes` to a database, as far as that has a limit of its own. Evicts as [`Maintenance::admit`]
-    /// does.
+    /// Decides on a write of `bytes` to a database, as far as that has a limit of its own. Evicts as
+    /// [`Maintenance::admit`] does.
     #[inline]
     pub fn admit_to(&self, database: DatabaseNo, bytes: usize) -> Admission {
         if self.room.database_quotas.has_limits() { self.admit_within(database, bytes) } else { Admission::Admitted }
