@@ -1,8 +1,8 @@
 //! Node startup: a node founds a cluster, joins one, or rejoins its own.
 //!
 //! ```text
-//! member:   open metadata -> discover peers (returning) -> answer peers -> register -> follow
-//! new node: join, or found (founding) -> open metadata -> answer peers -> follow
+//! member:   open metadata -> discover peers -> answer peers -> register -> follow
+//! new node: join, or found a cluster -> open metadata -> answer peers -> follow
 //! ```
 //! The node serves nothing before the last step.
 
@@ -25,7 +25,6 @@ use larder_base::hex;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::random::secure_bytes;
-use larder_base::topology::NodeState;
 use larder_base::users::Users;
 use larder_peer::{PeerIdentity, PeerService, Peers};
 use larder_persist::checkpoint::Metadata;
@@ -109,9 +108,9 @@ impl Startup {
         let states = metadata.subscribe();
         starting.peers.set_cluster_keys(Box::new(move |own| link_keys(&states.borrow(), membership.no, own)));
         starting.config.waiting.set_metadata(&metadata);
-        let (gate, returning) = starting.connect_and_register(origin, membership, &metadata).await?;
+        let (dispatcher, discovery) = starting.connect_and_register(origin, membership, &metadata).await?;
         starting.config.waiting.enter(Stage::Following);
-        starting.complete((origin, disk), membership, metadata, &gate, returning).await
+        starting.complete((origin, disk), membership, metadata, &dispatcher, discovery).await
     }
 
     /// The cluster that the node belongs to: its own, one that admits it, or a new one.
@@ -163,7 +162,7 @@ impl Startup {
         let addresses = Arc::new(MemberAddresses::new(peers, metadata));
         let incarnation = registration.incarnation;
         let place = MemberAddress { no: membership.no, incarnation, peer: config.peer.clone() };
-        let returning = Arc::new(Discovery::new(peers, metadata, &addresses, place, &config.join));
+        let discovery = Arc::new(Discovery::new(peers, metadata, &addresses, place, &config.join));
         match origin {
             // Must happen before any peer can reach this node, and after the metadata file was created, since a member
             // without that file is refused.
@@ -172,7 +171,7 @@ impl Startup {
             // Check for a rolled-back disk before this node answers any peer.
             StartKind::Member => {
                 let confirmed = confirmed(peers, metadata, registration, &config.join, membership.no);
-                let (confirmed, asked) = futures::join!(confirmed, returning.discover());
+                let (confirmed, asked) = futures::join!(confirmed, discovery.discover());
                 asked?;
                 let last = metadata.opened_at();
                 if last < confirmed {
@@ -183,8 +182,8 @@ impl Startup {
                 }
             }
         }
-        config.waiting.set_member(config.client.clone(), &returning);
-        let gate = Arc::new(PeerDispatcher {
+        config.waiting.set_member(config.client.clone(), &discovery);
+        let dispatcher = Arc::new(PeerDispatcher {
             metadata: metadata.clone(),
             peers: Arc::clone(peers),
             addresses: Arc::clone(&addresses),
@@ -197,17 +196,17 @@ impl Startup {
             // Before any other node can register, so that this one gets number 1.
             metadata.propose(MetadataCommand::RegisterNode(registration.clone())).await?;
         }
-        peers.set_service(Arc::clone(&gate) as Arc<dyn PeerService>);
+        peers.set_service(Arc::clone(&dispatcher) as Arc<dyn PeerService>);
         addresses.link();
         if origin == StartKind::Member {
             config.waiting.enter(Stage::Registering);
             tokio::select! {
                 registered = register(peers, metadata, registration, &config.join) => registered?,
                 // The others have to learn where this node is now, or there may be no majority that could register it.
-                error = returning.discover_until_refused() => return Err(error),
+                error = discovery.discover_until_refused() => return Err(error),
             }
         }
-        Ok((gate, returning))
+        Ok((dispatcher, discovery))
     }
 
     /// Builds the complete node as soon as the cluster's settings are known.
@@ -216,8 +215,8 @@ impl Startup {
         (origin, disk): (StartKind, Inspection),
         membership: ClusterMembership,
         metadata: MetadataGroup,
-        gate: &PeerDispatcher,
-        returning: Arc<Discovery>,
+        dispatcher: &PeerDispatcher,
+        discovery: Arc<Discovery>,
     ) -> Result<Arc<ClusterNode>, ClusterError> {
         let Self { config, registration, peers } = self;
         let me = ReplicaId { node: membership.no, incarnation: registration.incarnation };
@@ -227,10 +226,7 @@ impl Startup {
             state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
         };
         let state = until_state(&metadata, is_registered).await;
-        let is_alone = !state
-            .nodes
-            .values()
-            .any(|node| node.no != me.node && !matches!(node.state, NodeState::Down | NodeState::Left));
+        let is_alone = state.is_alone(me.node);
         let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
         let kept = tokio::task::spawn_blocking(move || {
             disk.open(OpenParams { state: &state, me, is_alone, log, env: Env::default(), progress })
@@ -246,7 +242,7 @@ impl Startup {
             MemberDependencies {
                 env: Env::default(),
                 metadata: Arc::new(metadata.clone()),
-                links: Arc::clone(&returning.addresses) as Arc<dyn PeerLinks>,
+                links: Arc::clone(&discovery.addresses) as Arc<dyn PeerLinks>,
                 forwarder: Arc::new(Arc::clone(&peers)),
                 rpc: Arc::new(GroupLink(Arc::clone(&peers))),
                 cores,
@@ -267,20 +263,20 @@ impl Startup {
             forward: OnceLock::new(),
             rejoin: OnceLock::new(),
             stopping: AtomicBool::new(false),
-            addresses: Arc::clone(&returning.addresses),
+            addresses: Arc::clone(&discovery.addresses),
             is_new: AtomicBool::new(origin == StartKind::Joined),
             was_ready: AtomicBool::new(false),
             in_force: Default::default(),
             data_dir: config.data_dir.path().to_owned(),
         });
-        let _ = gate.node.set(Arc::clone(&node));
+        let _ = dispatcher.node.set(Arc::clone(&node));
         // Leaked on purpose: the data directory stays locked as long as the process lives.
         let data_dir: &'static Mutex<DataDir> = Box::leak(Box::new(Mutex::new(config.data_dir)));
         member.run(|| data_dir.lock().take_number().map_err(|error| error.to_string()));
         tokio::spawn(stop_on_divergence(member));
         tokio::spawn(stats::run(Arc::clone(&node)));
         tokio::spawn(Arc::clone(&node).until_ready());
-        tokio::spawn(returning.poll_peers());
+        tokio::spawn(discovery.poll_peers());
         Ok(node)
     }
 }

@@ -5,7 +5,9 @@ use super::control::{ControlReply, ControlRequest};
 use super::service;
 use crate::health::clock_skew::ClockReading;
 use crate::membership::addresses::{MemberAddress, MemberAddresses};
-use crate::metadata::{Applied, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused};
+use crate::metadata::{
+    Applied, Cluster, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused, Registration,
+};
 use crate::node::ClusterNode;
 use crate::routing::forwarding;
 use bytes::Bytes;
@@ -179,18 +181,7 @@ impl ControlHandler {
             ControlRequest::Register(registration) if registration.cluster.is_none() && is_being_founded() => {
                 ControlReply::Later("this node is founding the cluster".into())
             }
-            ControlRequest::Register(registration) => {
-                match self.metadata.propose(MetadataCommand::RegisterNode(registration.clone())).await {
-                    Ok(Applied::Registered { no }) => {
-                        // Open the link to the new node now, without waiting for the next metadata state.
-                        self.addresses.link();
-                        ControlReply::Registered { cluster: cluster.id, no, settings: cluster.settings.clone() }
-                    }
-                    Ok(_) => ControlReply::Later("unexpected response from the metadata group".into()),
-                    Err(MetadataError::Refused(reason)) => ControlReply::Refused(reason.to_string()),
-                    Err(error) => ControlReply::Later(error.to_string()),
-                }
-            }
+            ControlRequest::Register(registration) => self.register(registration, &cluster).await,
             ControlRequest::Describe => ControlReply::Description {
                 cluster: cluster.id,
                 nodes: state.nodes.len(),
@@ -241,6 +232,19 @@ impl ControlHandler {
         }
     }
 
+    async fn register(&self, registration: Registration, cluster: &Cluster) -> ControlReply {
+        match self.metadata.propose(MetadataCommand::RegisterNode(registration)).await {
+            Ok(Applied::Registered { no }) => {
+                // Open the link to the new node now, without waiting for the next metadata state.
+                self.addresses.link();
+                ControlReply::Registered { cluster: cluster.id, no, settings: cluster.settings.clone() }
+            }
+            Ok(_) => ControlReply::Later("unexpected response from the metadata group".into()),
+            Err(MetadataError::Refused(reason)) => ControlReply::Refused(reason.to_string()),
+            Err(error) => ControlReply::Later(error.to_string()),
+        }
+    }
+
     fn hears(&self) -> BTreeSet<NodeNo> {
         let linked = self.peers.connected().into_iter();
         linked.filter(|no| self.node.as_ref().is_none_or(|node| node.is_responsive(*no))).collect()
@@ -250,9 +254,8 @@ impl ControlHandler {
     async fn answer_returned(&self, place: MemberAddress, state: &MetadataState) -> ControlReply {
         let record = state.nodes.get(&place.no);
         // A node with a higher number may have joined while this one was away.
-        let gone = record.map_or(place.no <= state.last_node, |record| {
-            record.name != self.from.name || matches!(record.state, NodeState::Down | NodeState::Left)
-        });
+        let gone = record
+            .map_or(place.no <= state.last_node, |record| record.name != self.from.name || record.state.is_gone());
         if gone {
             return ControlReply::Gone(Refused::NotMember.to_string());
         }
