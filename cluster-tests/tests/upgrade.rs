@@ -159,6 +159,8 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
         if node == 0 {
             let (done, text) = upgrade(&cluster, &["--finish"]);
             assert!(!done && text.contains("upgrade it first"), "{text}");
+            let refusal = format!("{:?}", cluster[0].connect().unwrap().words("LARDER UPGRADE FINISH"));
+            assert!(refusal.contains("ERR node"), "{refusal}");
         }
         let seen = contents(&mut cluster[node].connect().unwrap());
         assert_eq!(seen, before, "after node {node} was started anew");

@@ -86,7 +86,11 @@ impl ClusterNode {
     pub async fn finish_upgrade(&self) -> Result<(), String> {
         // The metadata group would refuse it, but older nodes cannot read the command in its log.
         if let Some(old) = self.state().too_old_for(FeatureLevel::NEWEST) {
-            return Err(format!("node {} runs Larder {}: upgrade it first", self.member.label(old.no), old.version));
+            return Err(format!(
+                "ERR node {} runs Larder {}: upgrade it first",
+                self.member.label(old.no),
+                old.version
+            ));
         }
         self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await
     }
