@@ -17,7 +17,7 @@ use larder_base::topology::HostPort;
 use larder_cluster::member::{Member, MemberDependencies};
 use larder_cluster::membership::addresses::MemberAddress;
 use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError, Registration};
-use larder_cluster::recovery::inspection::Inspection;
+use larder_cluster::persistence::inspection::Inspection;
 use larder_cluster::routing::forwarding;
 use larder_cluster::rpc::service;
 use larder_engine::bus::exchange;

@@ -1,4 +1,4 @@
-//! Cluster management: membership, metadata, replica placement, routing to leaders and recovery.
+//! Cluster management: membership, metadata, replica placement, routing to leaders and persistence.
 
 pub mod admin;
 pub mod health;
@@ -6,9 +6,9 @@ pub mod member;
 pub mod membership;
 pub mod metadata;
 pub mod node;
+pub mod persistence;
 pub mod placement;
 pub mod reconciler;
-pub mod recovery;
 #[cfg(test)]
 pub mod released;
 pub mod replicas;

@@ -17,30 +17,24 @@ use crate::membership::startup_status::Waiting;
 use crate::metadata::{
     ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc, PeerUnreachable as MetadataPeerUnreachable,
 };
-use crate::recovery::checkpoint::Pace;
 use crate::replicas::manager::ReplicaManager;
 use crate::routing::routes::{Forward, Routes};
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
-use larder_base::topology::{HostPort, NodeState};
+use larder_base::topology::HostPort;
 use larder_peer::{ClusterSecret, PeerCertificates, Peers};
-use larder_persist::checkpoint::{CheckpointError, CheckpointWriter, FILE_NAME};
+use larder_persist::checkpoint::CheckpointError;
 use larder_persist::wal::SyncMode;
 use larder_replication::partition::{MemoryBudget, SubBatchOutcome};
 use larder_replication::raft::{GroupRpc, Lane, PeerUnreachable};
-use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
-
-/// How long other nodes may take to complete a checkpoint, and to start one.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
-const SAVE_BEGINS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct ClusterConfig {
     /// The data directory, locked.
@@ -223,6 +217,11 @@ impl ClusterNode {
         &self.member.replicas
     }
 
+    /// The sum of the last applied log indexes of this node's replicas.
+    pub fn log_position(&self) -> u64 {
+        self.routes().partitions().iter().filter_map(|partition| partition.last_applied()).map(|id| id.index).sum()
+    }
+
     pub fn room(&self) -> &Arc<MemoryBudget> {
         &self.member.room
     }
@@ -260,45 +259,9 @@ impl ClusterNode {
         self.member.all_stats()
     }
 
-    /// Writes a checkpoint. Blocks, so it must not run on a core.
-    pub fn save(&self, pace: Pace) -> Result<u64, CheckpointError> {
-        self.member.replicas.save(&self.data_dir, &self.metadata.state(), pace)
-    }
-
-    /// The size of the checkpoint file.
-    pub fn saved_bytes(&self) -> u64 {
-        fs::metadata(self.data_dir.join(FILE_NAME)).map_or(0, |file| file.len())
-    }
-
-    /// Updates whether this node has the only WAL of the cluster. If so, it refuses writes while its disk is full.
-    pub fn update_sole_wal(&self) {
-        self.member.room.set_logs_alone(self.is_alone());
-    }
-
     /// Whether no other node belongs to the cluster.
     pub fn is_alone(&self) -> bool {
-        let is_member = |state| !matches!(state, NodeState::Down | NodeState::Left);
-        !self.state().nodes.values().any(|node| node.no != self.no() && is_member(node.state))
-    }
-
-    /// Checks in advance whether a checkpoint of `bytes` bytes of items could be written.
-    pub fn can_save(&self, bytes: u64) -> Result<(), CheckpointError> {
-        CheckpointWriter::create(&self.data_dir.join(FILE_NAME), self.cluster)?.check_space(bytes)
-    }
-
-    /// Asks all other nodes to write a checkpoint.
-    pub async fn checkpoint_peers(&self, wait: bool) -> Result<(), String> {
-        let asked = self.peers.connected().into_iter().map(|no| async move {
-            let timeout = if wait { SAVE_TIMEOUT } else { SAVE_BEGINS_TIMEOUT };
-            match self.ask(no, &ControlRequest::Save { wait }, timeout).await {
-                Some(ControlReply::Accepted) => Ok(()),
-                Some(ControlReply::Later(reason) | ControlReply::Refused(reason)) => {
-                    Err(format!("{}: {reason}", self.member.label(no)))
-                }
-                _ => Err(format!("{} did not answer", self.member.label(no))),
-            }
-        });
-        join_all(asked).await.into_iter().collect()
+        self.state().is_alone(self.no())
     }
 
     /// Sends a request to another member. `None` if it does not answer.

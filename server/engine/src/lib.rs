@@ -7,6 +7,7 @@ pub mod acl;
 pub mod bus;
 pub mod client;
 pub mod exec;
+pub mod flush_counter;
 pub mod internal;
 pub mod node;
 pub mod pubsub;

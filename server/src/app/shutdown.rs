@@ -1,6 +1,5 @@
 //! Node shutdown: waits for a stop request, transfers leaderships, closes connections and writes a checkpoint.
 
-use super::checkpointer::Checkpointer;
 use super::node::Node;
 use super::serve::{PORTS, REJOIN};
 use super::signals::StopSignals;
@@ -8,7 +7,7 @@ use super::stop::{self, Stage};
 use super::{Outcome, client_handoff, failed, system};
 use crate::net::{Cores, Server};
 use larder_base::topology::HostPort;
-use larder_cluster::recovery::checkpoint::Pace;
+use larder_cluster::persistence::checkpoint::Pace;
 use larder_config::setting;
 use larder_engine::node::{ExternalReplication, NodeStats, ShutdownMode};
 use std::sync::Arc;
@@ -99,7 +98,7 @@ async fn finish(
     }
     if saves_at_end(node, mode) {
         end_cluster(cores, node).await;
-        match Checkpointer::save_now(node, Pace::Last).await {
+        match node.checkpointer.save_now(Pace::Last).await {
             Err(error) if has_complete_wal(node) => {
                 tracing::warn!(error, "the final checkpoint failed; the data is in the write-ahead log")
             }
@@ -124,7 +123,7 @@ async fn may_end(node: &Node, mode: ShutdownMode, all_stop: bool) -> bool {
         return true;
     }
     // Items take less on the disk than in memory.
-    match Checkpointer::can_save(node, node.memory().dataset / 2).await {
+    match node.checkpointer.can_save(node.memory().dataset / 2).await {
         Ok(()) => true,
         Err(error) => {
             tracing::error!(%error, "shutdown aborted, since the items cannot be saved; SHUTDOWN NOSAVE exits without a checkpoint");
@@ -140,7 +139,7 @@ fn has_complete_wal(node: &Node) -> bool {
 
 /// Whether the node writes a checkpoint at shutdown.
 fn saves_at_end(node: &Node, mode: ShutdownMode) -> bool {
-    mode.save.unwrap_or_else(|| Checkpointer::is_on(node))
+    mode.save.unwrap_or_else(|| node.checkpointer.is_on())
 }
 
 fn at_once() -> Outcome {

@@ -1,21 +1,21 @@
 //! Builds the [`Node`] once it has joined a cluster, and starts its tasks. `serve` decides the order.
 
 use super::addresses::AdvertisedAddresses;
-use super::checkpointer::Checkpointer;
-use super::loading::StartupLoad;
 use super::node::Node;
 use super::replicaof::ReplicaOf;
 use super::sync_sender::SyncSender;
-use super::unloaded::UnloadedData;
 use super::waiting::WaitingNode;
-use super::{Outcome, checkpointer, failed, key_sizes, misconfigured, sampler, unlock};
+use super::{Outcome, failed, key_sizes, misconfigured, sampler, unlock};
 use crate::dispatch::Dispatcher;
 use crate::net::Cores;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_cluster::node::{ClusterNode, ForwardServer};
-use larder_cluster::recovery::checkpoint::Pace;
+use larder_cluster::persistence::checkpoint::Pace;
+use larder_cluster::persistence::checkpointer::Checkpointer;
+use larder_cluster::persistence::startup_load::StartupLoad;
+use larder_cluster::persistence::unloaded::UnloadedData;
 use larder_cluster::routing::routes::Forward;
 use larder_commands::server::acl;
 use larder_config::setting;
@@ -27,7 +27,6 @@ use larder_engine::tracking::watchdog;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::maintenance::Maintenance;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -49,7 +48,7 @@ pub(super) fn new_node(
     // Memory of the empty partitions' tables, before any item is stored.
     let startup_bytes =
         (cluster.routes().partitions().len() * Keyspace::new(HashSeed::default()).memory_bytes()) as u64;
-    let saver = Checkpointer::new(Path::new(&waiting.settings.get(setting!("data-dir"))));
+    let checkpointer = Checkpointer::new(&cluster, &waiting.settings, &waiting.stats);
     Arc::new_cyclic(|me| Node {
         me: Weak::clone(me),
         settings: Arc::clone(&waiting.settings),
@@ -63,7 +62,7 @@ pub(super) fn new_node(
         cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
         startup_bytes,
         peak_bytes: Default::default(),
-        saver,
+        checkpointer,
         replica: ReplicaOf::default(),
         sending: SyncSender::default(),
         startup_load: StartupLoad::new(waiting.has_data),
@@ -75,7 +74,7 @@ pub(super) fn new_node(
 
 /// Applies the settings, and starts expiry, eviction and the tasks that exchange state with other nodes.
 pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
-    checkpointer::warn_of_old_items(node);
+    node.checkpointer.warn_of_stale_files();
     // The start may have set files aside.
     node.unloaded.scan();
     core.spawn(Arc::clone(&node.unloaded).watch());
@@ -83,7 +82,7 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.apply_limits();
     node.apply_observers();
     node.apply_timing();
-    checkpointer::apply(node);
+    node.checkpointer.apply_settings();
     node.apply_key_use();
     node.maintenance.set_pause(&node.clients.pause);
     // This node may lead already, and must not expire keys while the cluster is paused.
@@ -153,7 +152,7 @@ pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
     core.spawn(sampler::watch_resident(Arc::clone(node)));
     // Connections gather on the first cores.
     cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(node)));
-    core.spawn(Checkpointer::run(Arc::clone(node)));
+    core.spawn(Arc::clone(&node.checkpointer).run());
     core.spawn(unlock::watch(Arc::clone(node)));
 }
 
@@ -182,7 +181,7 @@ impl ForwardServer for ForwardHandler {
         let node = Arc::clone(&self.1);
         Box::pin(async move {
             match wait {
-                true => Checkpointer::save_now(&node, Pace::Fast).await,
+                true => node.checkpointer.save_now(Pace::Fast).await,
                 false => node.save(CheckpointRequest::Queue, false).await.map(drop),
             }
         })

@@ -6,11 +6,12 @@
 
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use larder_base::random::secure_bytes;
+use larder_persist::replace_file;
 use larder_persist::wal::release_earlier;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -173,7 +174,7 @@ impl DataDir {
     fn write(&self, identity: &Identity) -> Result<(), DataDirError> {
         let stored = IdentityFile { format: FORMAT, identity: identity.clone() };
         let json = serde_json::to_vec_pretty(&stored).expect("an identity is numbers, which JSON can write");
-        replace(&self.path, "identity", &json).map_err(|error| DataDirError::from_io(&self.path, error))
+        replace_file(&self.path, "identity", &json).map_err(|error| DataDirError::from_io(&self.path, error))
     }
 }
 
@@ -216,15 +217,6 @@ fn read(path: &Path) -> Result<Option<Identity>, DataDirError> {
     }
     let stored: IdentityFile = serde_json::from_slice(&bytes).map_err(damaged)?;
     Ok(Some(stored.identity))
-}
-
-pub(crate) fn replace(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
-    let beside = dir.join(format!("{name}.new"));
-    let mut file = File::create(&beside)?;
-    file.write_all(contents)?;
-    file.sync_all()?;
-    fs::rename(&beside, dir.join(name))?;
-    File::open(dir)?.sync_all()
 }
 
 fn random_name(dir: &Path) -> Result<NodeName, DataDirError> {

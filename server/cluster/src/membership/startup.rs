@@ -17,7 +17,7 @@ use crate::health::stats;
 use crate::member::{Member, MemberDependencies};
 use crate::metadata::{MetadataCommand, MetadataGroup, MetadataState, MetadataTiming, Registration, Settings};
 use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataLink};
-use crate::recovery::inspection::{Inspection, OpenParams};
+use crate::persistence::inspection::{Inspection, OpenParams};
 use crate::replicas::manager::Spawn;
 use crate::rpc::dispatcher::PeerDispatcher;
 use larder_base::env::Env;

@@ -6,7 +6,7 @@
 //! until it has more voters is a group from the start.
 
 use super::assignment::Assignment;
-use crate::recovery::resume::ResumeState;
+use crate::persistence::resume::ResumeState;
 use crate::routing::routes::Routes;
 use bytes::Bytes;
 use futures::future::BoxFuture;

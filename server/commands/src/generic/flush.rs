@@ -1,26 +1,10 @@
 //! FLUSHALL and FLUSHDB: <https://redis.io/docs/latest/commands/flushall/>
 
+use larder_engine::flush_counter::note_flush;
 use larder_engine::spec::Databases;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Fanout, Handler};
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
-use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::Notify;
-
-/// Counts how often FLUSHALL has emptied a replica in this process, whether for a client, a transaction, a script or a
-/// leader.
-static FLUSHES: AtomicU64 = AtomicU64::new(0);
-static FLUSHED: Notify = Notify::const_new();
-
-/// The number of flushes so far. A checkpoint that starts after this call includes all of them.
-pub fn flushes() -> u64 {
-    FLUSHES.load(Ordering::Acquire)
-}
-
-/// Resolves when [`flushes`] has grown. Only the checkpoint task may wait on this.
-pub async fn until_flushed() {
-    FLUSHED.notified().await;
-}
 
 /// Whether this is the row of FLUSHALL.
 pub fn is_flushall(spec: &CommandSpec) -> bool {
@@ -70,8 +54,7 @@ fn flush_all(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer)
     let keys = context.keyspace.total_len();
     context.changes = Some(keys as u64);
     reclaim::values_later(context.keyspace.clear_all(), keys);
-    FLUSHES.fetch_add(1, Ordering::Release);
-    FLUSHED.notify_one();
+    note_flush();
     reply.ok();
     Ok(())
 }

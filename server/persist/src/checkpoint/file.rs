@@ -8,7 +8,7 @@
 //! is written last, so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1,
 //! which are still read.
 //!
-//! The frames of a replica's items are followed by those of its Raft state (`raft::stored`), which version 0.2 skips.
+//! The frames of a replica's items are followed by those of its Raft state (`RaftState`), which version 0.2 skips.
 
 use super::CheckpointError;
 use super::replayed::ReplayedReplicas;

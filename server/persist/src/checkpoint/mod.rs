@@ -1,10 +1,10 @@
 //! Checkpoints: a node's items on disk, so that they survive a shutdown of all nodes.
 //!
 //! ```text
-//! snapshots of all replicas --[SaveWriter]--> items.saved.new --renamed--> items.saved
+//! snapshots of all replicas --[`CheckpointWriter`]--> items.saved.new --renamed--> items.saved
 //! next start: items.saved --[`StartupCheckpoint`]--> the partitions that the metadata leader lets start from it
 //! ```
-//! After a crash, the write-ahead log is replayed on top of the checkpoint (`cluster::recovery`).
+//! After a crash, the write-ahead log is replayed on top of the checkpoint (`larder_cluster::persistence`).
 //!
 //! A checkpoint is a snapshot of all replicas on a node. It is complete or it does not exist: a new one replaces the
 //! old one atomically. The metadata leader decides from which node's checkpoint a partition starts, by their
@@ -22,10 +22,18 @@ pub use progress::{CheckpointLoadProgress, Loading};
 pub use startup::{StartupCheckpoint, put_aside};
 
 use crate::wal::WalError;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 
 /// The name of the file in a data directory.
 pub const FILE_NAME: &str = "items.saved";
+
+/// Whether a regular file begins as a checkpoint does, whatever its name is.
+pub fn is_checkpoint(path: &Path) -> bool {
+    let mut magic = [0; 6];
+    path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && &magic == b"LARDER"
+}
 
 impl From<WalError> for CheckpointError {
     fn from(error: WalError) -> Self {

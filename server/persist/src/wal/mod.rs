@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! replicas --append--> queue --[writer thread]--> changes.log.N --synced--> the replicas acknowledge
-//! next start: items.saved + changes.log.N, N+1, ... --(cluster::recovery)--> items.saved
+//! next start: items.saved + changes.log.N, N+1, ... --(replay)--> items.saved
 //! ```
 //! All replicas of a node use one WAL, so that one sync serves them all. It is a sequence of segments: each checkpoint
-//! starts a new one, and removes those that it covers. `raft` defines the content of records.
+//! starts a new one, and removes those that it covers.
+//! `larder_replication::persistence_hooks::recorder` defines the content of records.
 
 mod bounds;
 mod gaps;

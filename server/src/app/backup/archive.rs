@@ -4,11 +4,11 @@ use super::super::failed;
 use super::manifest::Manifest;
 use super::{BackupError, checkpoint};
 use larder_base::ids::PartitionId;
-use larder_persist::checkpoint::CheckpointFile;
+use larder_persist::checkpoint::{CheckpointFile, is_checkpoint};
 use larder_rdb::file::{FileItem, FileReader, FileValue, Record};
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{Read, Seek};
+use std::io::Seek;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -47,12 +47,6 @@ pub(in crate::app) struct Archive {
     pub(super) largest_payload_bytes: u64,
     /// The partitions of a checkpoint that does not have all of its cluster's.
     pub only_partitions: Option<Vec<u16>>,
-}
-
-/// Whether a regular file begins as a checkpoint does, whatever its name is.
-pub(in crate::app) fn is_checkpoint(path: &Path) -> bool {
-    let mut magic = [0; 6];
-    path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && &magic == b"LARDER"
 }
 
 impl Archive {

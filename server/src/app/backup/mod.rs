@@ -14,7 +14,7 @@ mod load;
 mod manifest;
 mod preflight;
 
-pub(super) use archive::{Archive, is_checkpoint};
+pub(super) use archive::Archive;
 pub(super) use client::ClusterClient;
 pub(super) use dump::{check_databases, dump_keys, dump_libraries};
 pub(super) use load::{count_missing, load};

@@ -11,18 +11,18 @@ mod status;
 
 use super::addresses::{AdvertisedAddresses, Unreachable};
 use super::certificates::CertificateFiles;
-use super::checkpointer::Checkpointer;
-use super::loading::StartupLoad;
 use super::replicaof::ReplicaOf;
+use super::stop;
 use super::stop::StopSwitch;
 use super::sync_sender::SyncSender;
-use super::unloaded::UnloadedData;
-use super::{checkpointer, stop};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::topology::Topology;
 use larder_cluster::node::ClusterNode;
+use larder_cluster::persistence::checkpointer::Checkpointer;
+use larder_cluster::persistence::startup_load::StartupLoad;
+use larder_cluster::persistence::unloaded::UnloadedData;
 use larder_config::{Settings, setting};
 use larder_engine::client::session::{Client, Clients};
 use larder_engine::node::{ExternalReplication, NodeFacts, NodePort, ReplicationSource, SentKeys, ShutdownMode};
@@ -50,7 +50,7 @@ pub(super) struct Node {
     pub cores: Vec<Handle>,
     pub startup_bytes: u64,
     pub peak_bytes: AtomicU64,
-    pub saver: Checkpointer,
+    pub checkpointer: Arc<Checkpointer>,
     pub replica: ReplicaOf,
     pub sending: SyncSender,
     pub startup_load: StartupLoad,
@@ -99,7 +99,7 @@ impl NodePort for Node {
         self.apply_limits();
         self.apply_observers();
         self.apply_timing();
-        checkpointer::apply(self);
+        self.checkpointer.apply_settings();
         self.apply_key_use();
     }
 

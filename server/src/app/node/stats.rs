@@ -40,7 +40,7 @@ impl NodeStats for Node {
     }
 
     fn log_position(&self) -> u64 {
-        self.partitions().iter().filter_map(|partition| partition.last_applied()).map(|id| id.index).sum()
+        self.cluster.log_position()
     }
 
     fn overdue_items(&self) -> usize {

@@ -33,7 +33,7 @@ impl Node {
                     .to_owned(),
             );
         }
-        let has_failed = self.saver.stats(self).has_failed;
+        let has_failed = self.checkpointer.stats().has_failed;
         has_failed.then(|| "its last checkpoint could not be saved; its log says why".to_owned())
     }
 

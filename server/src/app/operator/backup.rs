@@ -1,11 +1,12 @@
 //! `larder backup`: writes the keys, functions, users and settings of a cluster to one file.
 
-use super::super::backup::{ClusterClient, Manifest, check_databases, dump_keys, dump_libraries, is_checkpoint};
-use super::super::unloaded::shown;
+use super::super::backup::{ClusterClient, Manifest, check_databases, dump_keys, dump_libraries};
 use super::super::{Outcome, failed, say};
 use super::signals::Signals;
 use super::{Progress, Remote};
 use clap::ArgMatches;
+use larder_cluster::persistence::unloaded::shown;
+use larder_persist::checkpoint::is_checkpoint;
 use larder_rdb::file_writer::FileWriter;
 use serde_json::json;
 use std::path::Path;

@@ -1,11 +1,11 @@
 //! `larder restore`: loads a backup or a node's checkpoint into a running cluster.
 
 use super::super::backup::{Archive, ClusterClient, Existing, check_target, count_missing, load};
-use super::super::unloaded::shown;
 use super::super::{Failure, Outcome, failed, say};
 use super::signals::Signals;
 use super::{Progress, Remote};
 use clap::ArgMatches;
+use larder_cluster::persistence::unloaded::shown;
 use serde_json::json;
 use std::io::Write;
 use std::path::Path;

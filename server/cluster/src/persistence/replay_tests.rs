@@ -8,8 +8,7 @@ use larder_commands::testing::encode;
 use larder_keyspace::KeyspaceShape;
 use larder_persist::wal::Wal;
 use larder_replication::partition::entry::{Mutations, Payload};
-use larder_replication::persistence_hooks::recorder::first_log_id;
-use larder_replication::persistence_hooks::recorder::{Origin, Recorder};
+use larder_replication::persistence_hooks::recorder::{Origin, Recorder, first_log_id};
 use larder_replication::raft::codec::WriteMessage;
 use proptest::prelude::*;
 

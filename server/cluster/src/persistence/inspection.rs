@@ -1,7 +1,6 @@
 //! Startup inspection of the data directory: decides whether the replicas can resume, and where their items come from.
 
-use super::restart_marker::Marker;
-use super::wal_replay::Recovery;
+use super::recovery::Recovery;
 use crate::metadata::{ClusterId, MetadataState};
 use larder_base::env::Env;
 use larder_base::ids::{Incarnation, PartitionId, ReplicaId};
@@ -10,6 +9,7 @@ use larder_keyspace::HashSeed;
 use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, StartupCheckpoint, put_aside,
 };
+use larder_persist::restart_marker::Marker;
 use larder_persist::wal::{Segment, SyncMode, Wal, WalSurvey, remove_bounds, segments};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Whether a node that has started is still loading its data, so that PING answers LOADING.
 
-use larder_cluster::node::ClusterNode;
+use crate::node::ClusterNode;
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub(super) struct StartupLoad {
+pub struct StartupLoad {
     /// Set once every partition was served, here or by another node. From then on, asking costs one atomic read.
     is_over: AtomicBool,
 }

@@ -1,6 +1,5 @@
-//! Writes the checkpoint of this node's replicas (`saves`).
+//! Writes the checkpoint of this node's replicas.
 
-use super::restart_marker::Marker;
 use crate::metadata::MetadataState;
 use crate::replicas::manager::ReplicaManager;
 use bytes::BytesMut;
@@ -12,6 +11,7 @@ use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME, Metadata, Position, RaftPart, Section,
     StartupCheckpoint,
 };
+use larder_persist::restart_marker::Marker;
 use larder_persist::wal::{Wal, remove, segments};
 use larder_replication::partition::snapshot_reader::SnapshotReader;
 use larder_replication::persistence_hooks::checkpoint_reader::{CheckpointObstacle, ReaderPurpose};

@@ -1,11 +1,10 @@
 //! Finds data on a node's disk or in its memory that is not served. The node leaves it untouched, and reports it in the
 //! log and in `larder status`, with the command that loads it.
 
-use super::backup::is_checkpoint;
 use larder_base::clock;
 use larder_base::topology::HostPort;
 use larder_config::{Settings, setting};
-use larder_persist::checkpoint::FILE_NAME;
+use larder_persist::checkpoint::{FILE_NAME, is_checkpoint};
 use larder_persist::wal::segments;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -20,9 +19,9 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of files reported, since all nodes exchange the list.
 const NAMED_MAX: usize = 20;
 /// Followed by the client port, the name of the data directory if none is configured.
-pub(super) const DEFAULT_DIRECTORY: &str = "larder-data-";
+pub const DEFAULT_DIRECTORY: &str = "larder-data-";
 
-pub(super) struct UnloadedData {
+pub struct UnloadedData {
     data_dir: PathBuf,
     /// Where Redis would have its files with the same settings.
     redis_files: BTreeSet<PathBuf>,
@@ -141,12 +140,12 @@ impl UnloadedData {
 }
 
 /// Whether a data directory has a checkpoint or a write-ahead log.
-pub(super) fn has_data(data_dir: &Path) -> bool {
+pub fn has_data(data_dir: &Path) -> bool {
     data_dir.join(FILE_NAME).exists() || segments(data_dir).is_ok_and(|log| !log.is_empty())
 }
 
 /// A path as text without control characters, quoted for a shell where it needs that.
-pub(super) fn shown(path: &Path) -> String {
+pub fn shown(path: &Path) -> String {
     let bytes = path.as_os_str().as_encoded_bytes();
     match bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@,".contains(byte)) {
         true => bytes.escape_ascii().to_string(),

@@ -9,9 +9,9 @@
 //! here. So neither a backup of the data directory, nor one that version 0.2 has used since, is mistaken for the latest
 //! state.
 
-use crate::membership::identity::replace;
+use crate::checkpoint::CheckpointError;
+use crate::replace_file;
 use larder_base::ids::Incarnation;
-use larder_persist::checkpoint::CheckpointError;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::{fs, io};
@@ -21,7 +21,7 @@ const NAME: &str = "restart.json";
 const TOKENS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Marker {
+pub struct Marker {
     /// The last start whose replicas ran, and the starts since.
     pub tokens: Vec<u64>,
     /// Whether that start had a write-ahead log.
@@ -48,7 +48,7 @@ impl Marker {
     /// Replaces the file, and syncs it.
     pub fn write(&self, data_dir: &Path) -> Result<(), CheckpointError> {
         let written =
-            serde_json::to_vec(self).map_err(io::Error::other).and_then(|json| replace(data_dir, NAME, &json));
+            serde_json::to_vec(self).map_err(io::Error::other).and_then(|json| replace_file(data_dir, NAME, &json));
         written.map_err(|source| CheckpointError::Io { path: data_dir.join(NAME), source })
     }
 
