@@ -3,9 +3,9 @@
 //!
 //! ```text
 //! peers --frames--> dispatcher --GROUP, ORDER, CLOCK, LEADERS--> Member
-//!                     |----DIRECTORY---------------------> metadata group
+//!                     |----METADATA----------------------> metadata group
 //!                     |----FORWARD, READS, WAIT----------> dispatch (ForwardServer)
-//!                     |----MESSAGES----------------------> commands::pubsub (ForwardServer)
+//!                     |----MESSAGES----------------------> the cluster bus (rpc::bus)
 //!                     \----CONTROL-----------------------> ClusterNode
 //! ```
 
@@ -14,9 +14,7 @@ use crate::health::stats::AllStats;
 use crate::membership::addresses::MemberAddresses;
 use crate::membership::identity::{DataDir, DataDirError};
 use crate::membership::startup_status::Waiting;
-use crate::metadata::{
-    ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc, PeerUnreachable as MetadataPeerUnreachable,
-};
+use crate::metadata::{ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc};
 use crate::replicas::manager::ReplicaManager;
 use crate::routing::routes::{Forward, Routes};
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -149,16 +147,11 @@ pub struct ClusterNode {
 pub(super) struct MetadataLink(pub Arc<Peers>);
 
 impl PeerRpc for MetadataLink {
-    fn call(
-        &self,
-        to: NodeNo,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, MetadataPeerUnreachable>> {
+    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
             let answer = peers.call(to, service::METADATA, body, timeout).await;
-            answer.map_err(|error| MetadataPeerUnreachable { to, reason: error.to_string() })
+            answer.map_err(|error| PeerUnreachable(format!("node {to} does not answer: {error}")))
         })
     }
 }

@@ -8,7 +8,7 @@ use crate::health::clock_skew;
 use crate::membership::addresses::MemberAddress;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
-use crate::metadata::{MetadataGroup, MetadataTiming, PeerRpc, PeerUnreachable, Refused};
+use crate::metadata::{MetadataGroup, MetadataTiming, PeerRpc, Refused};
 use crate::replicas::orders::{Order, OrderReply};
 use crate::routing::forwarding;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -22,6 +22,7 @@ use larder_engine::exec::encoded_batch::BatchReader;
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::entry::{Entry, Payload};
 use larder_replication::raft::AlignedTickRuntime;
+use larder_replication::raft::PeerUnreachable;
 use larder_replication::raft::codec::{Reader, WriteMessage};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -207,7 +208,7 @@ struct Nobody;
 
 impl PeerRpc for Nobody {
     fn call(&self, to: NodeNo, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
-        Box::pin(async move { Err(PeerUnreachable { to, reason: "nobody is there".to_owned() }) })
+        Box::pin(async move { Err(PeerUnreachable(format!("node {to} does not run"))) })
     }
 }
 

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use larder_base::topology::{HostPort, NodeState};
+use larder_replication::raft::PeerUnreachable;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -27,7 +28,7 @@ impl PeerRpc for Links {
     fn call(&self, to: NodeNo, body: Bytes, limit: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
         let metadata = self.0.lock().get(&to).cloned();
         Box::pin(async move {
-            let unreachable = |reason: &str| PeerUnreachable { to, reason: reason.to_owned() };
+            let unreachable = |reason: &str| PeerUnreachable(reason.to_owned());
             let metadata = metadata.ok_or_else(|| unreachable("no link"))?;
             timeout(limit, metadata.handle(body)).await.map_err(|_| unreachable("no answer in time"))
         })

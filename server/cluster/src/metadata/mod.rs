@@ -50,7 +50,7 @@ pub use apply::{NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 pub use command::{Applied, MetadataCommand, MetadataResponse, Refused, Registration};
 pub use generation::Generation;
 pub use group::{MetadataError, MetadataGroup, MetadataTiming};
-pub use network::{PeerRpc, PeerUnreachable};
+pub use network::PeerRpc;
 pub use port::MetadataPort;
 pub use settings::{Declaration, Edits};
 pub use state::{Cluster, ClusterId, MembershipId, MetadataState, NodeRecord, PartitionRecord, Settings};

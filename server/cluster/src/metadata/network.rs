@@ -14,6 +14,7 @@ use super::types::{
 use bytes::{Buf, BufMut, Bytes};
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
+use larder_replication::raft::PeerUnreachable;
 use openraft::alias::VoteOf;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory};
@@ -33,14 +34,6 @@ pub trait PeerRpc: Send + Sync + 'static {
     /// Sends `body` to the node and waits for the answer of its
     /// [`MetadataGroup::handle`](super::MetadataGroup::handle), no longer than `timeout`.
     fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
-}
-
-/// A node did not answer: there is no link, or the timeout has passed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("node {to} does not answer: {reason}")]
-pub struct PeerUnreachable {
-    pub to: NodeNo,
-    pub reason: String,
 }
 
 /// The kinds of requests.
