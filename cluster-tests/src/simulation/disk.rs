@@ -216,9 +216,9 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
         Persistence::SyncedLog => Some((SyncMode::Always, false)),
     };
     let opening = OpenParams { state, me: member.me, is_alone: false, log, env: env(), progress: Arc::default() };
-    let (kept, wal) = inspection.open(opening).expect("the disk works");
+    let (stored, wal) = inspection.open(opening).expect("the disk works");
     disk.is_clean.store(false, Ordering::Relaxed);
-    member.replicas.set_kept(Arc::new(kept), wal.clone());
+    member.replicas.set_persistence(Arc::new(stored), wal.clone());
     member.replicas.set_saves_at_stop(true);
     spawn(save(Arc::clone(member), Arc::clone(disk)));
     let Some(log) = wal else { return };

@@ -228,11 +228,11 @@ impl Startup {
         let state = until_state(&metadata, is_registered).await;
         let is_alone = state.is_alone(me.node);
         let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
-        let kept = tokio::task::spawn_blocking(move || {
+        let stored = tokio::task::spawn_blocking(move || {
             disk.open(OpenParams { state: &state, me, is_alone, log, env: Env::default(), progress })
         });
-        let (kept, wal) = kept.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??;
-        if let Some(adopted) = kept.adopted_metadata() {
+        let (stored, wal) = stored.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??;
+        if let Some(adopted) = stored.adopted_metadata() {
             adopt(&metadata, adopted).await?;
         }
         let cores =
@@ -254,7 +254,7 @@ impl Startup {
             member.room.watch_disk(wal.full_flag());
             member.room.set_logs_alone(is_alone);
         }
-        member.replicas.set_kept(Arc::new(kept), wal);
+        member.replicas.set_persistence(Arc::new(stored), wal);
         let node = Arc::new(ClusterNode {
             member: Arc::clone(&member),
             peers,

@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Bytes read from a replica per hold of its lock.
-const PIECE_BYTES: usize = 64 * 1024;
+const PART_BYTES: usize = 64 * 1024;
 /// Maximum size of the old versions retained for items that change during a checkpoint. Beyond it, the checkpoint
 /// fails.
 const BACKLOG_BYTES_MAX: usize = 1 << 30;
@@ -70,8 +70,8 @@ enum SectionOutcome {
 
 impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Sets the state found on disk at startup, and the write-ahead log for new changes.
-    pub fn set_kept(&self, kept: Arc<StartupCheckpoint>, wal: Option<Arc<Wal>>) {
-        let _ = self.kept.set(kept);
+    pub fn set_persistence(&self, stored: Arc<StartupCheckpoint>, wal: Option<Arc<Wal>>) {
+        let _ = self.startup_checkpoint.set(stored);
         if let Some(wal) = wal {
             self.routes.set_wal(&wal);
             let _ = self.host.wal.set(wal);
@@ -83,13 +83,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.host.wal.get()
     }
 
-    pub fn kept(&self) -> Option<&Arc<StartupCheckpoint>> {
-        self.kept.get()
+    pub fn startup_checkpoint(&self) -> Option<&Arc<StartupCheckpoint>> {
+        self.startup_checkpoint.get()
     }
 
     /// The log position of each partition that this node can load from disk; `None` if not known yet.
     pub(crate) fn disk_positions(&self) -> Option<Vec<(PartitionId, Position)>> {
-        self.kept.get().map_or(Some(Vec::new()), |kept| kept.positions(self.host.env.work))
+        self.startup_checkpoint.get().map_or(Some(Vec::new()), |stored| stored.positions(self.host.env.work))
     }
 
     /// Sets whether nodes write a checkpoint at shutdown. If so, leaders retain the entries that a restarting node
@@ -142,8 +142,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 // Partitions that are not loaded yet must be read from the new file from now on.
                 if is_carried_over { CheckpointFile::open(&path) } else { Ok(None) }
             };
-            match self.kept.get() {
-                Some(kept) => kept.replace(finish)?,
+            match self.startup_checkpoint.get() {
+                Some(stored) => stored.replace(finish)?,
                 None => drop(finish()?),
             }
             Adoption::of(data_dir).end();
@@ -203,7 +203,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         loop {
             self.check_not_aborted(pace)?;
             let begun = *self.slots[id.index()].begun.lock();
-            let (applied, mut view) = match self.partition(id).open_checkpoint_reader(pace == Pace::Last) {
+            let (applied, mut reader) = match self.partition(id).open_checkpoint_reader(pace == Pace::Last) {
                 Ok(opened) => opened,
                 Err(why)
                     if (why == CheckpointObstacle::Busy || self.is_beginning(id)) && begun_at.elapsed() < busy_max =>
@@ -222,11 +222,11 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 // The replica was replaced by another one.
                 continue;
             };
-            self.kept().inspect(|kept| kept.outlive(id));
+            self.startup_checkpoint().inspect(|stored| stored.outlive(id));
             let is_final = pace == Pace::Last;
             let group = self.group(id).filter(|group| (group.generation(), group.replica()) == (generation, replica));
             let captured =
-                group.zip(applied).map(|(group, last)| group.capture((last, view.membership().clone()), is_final));
+                group.zip(applied).map(|(group, last)| group.capture((last, reader.membership().clone()), is_final));
             // Otherwise a snapshot is about to replace the items, and another checkpoint has to follow.
             let is_complete = captured.as_ref().is_none_or(Option::is_some);
             self.wal().filter(|_| !is_complete).inspect(|wal| wal.note_gap(id));
@@ -235,7 +235,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 raft.entries.retain(|entry| entry.log_id <= raft.applied);
             }
             let position = Position {
-                layout: view.shape().layout,
+                layout: reader.shape().layout,
                 generation,
                 applied: progress(generation, applied).1,
                 saved_ms: self.host.env.unix_ms(),
@@ -244,7 +244,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 has_gap: !is_complete,
             };
             let replica = SectionHeader { id, position, raft: raft.as_ref() };
-            let is_whole = write_replica(writer, replica, &mut view, |work, waited| {
+            let is_whole = write_replica(writer, replica, &mut reader, |work, waited| {
                 if pace == Pace::Gentle
                     && self.partition(id).lock().keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE
                 {
@@ -253,13 +253,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 }
                 self.check_not_aborted(pace)
             })?;
-            return Ok(if is_whole { SectionOutcome::Written(view.shape()) } else { SectionOutcome::Interrupted });
+            return Ok(if is_whole { SectionOutcome::Written(reader.shape()) } else { SectionOutcome::Interrupted });
         }
     }
 
     /// Whether a partition is about to start with items that exist nowhere else.
     fn is_beginning(&self, id: PartitionId) -> bool {
-        self.kept.get().is_some_and(|kept| kept.is_lent(id))
+        self.startup_checkpoint.get().is_some_and(|stored| stored.is_lent(id))
     }
 
     /// Carries over the previous checkpoint's section of a partition that is assigned to this node but has no data in
@@ -272,7 +272,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     ) -> Result<SectionOutcome, CheckpointError> {
         let me = self.me.node;
         if self.partition(id).last_applied().is_some() {
-            self.kept().inspect(|kept| kept.outlive(id));
+            self.startup_checkpoint().inspect(|stored| stored.outlive(id));
         }
         let should_be_here = |record: &crate::metadata::PartitionRecord| {
             record.voters.is_empty()
@@ -280,8 +280,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 || record.replicas().any(|replica| replica.node == me)
         };
         // Reading the stored state may require replaying a long WAL.
-        let kept = self.kept.get().filter(|_| state.partition(id).is_some_and(should_be_here));
-        let earlier = kept.map(|kept| kept.section(id)).transpose()?.flatten();
+        let stored = self.startup_checkpoint.get().filter(|_| state.partition(id).is_some_and(should_be_here));
+        let earlier = stored.map(|stored| stored.section(id)).transpose()?.flatten();
         let Some((file, section)) = earlier else { return Ok(SectionOutcome::Nothing) };
         match writer.copy(&file, &section) {
             Ok(()) => Ok(SectionOutcome::CarriedOver),
@@ -310,23 +310,23 @@ pub(crate) fn raft_state(file: &CheckpointFile, section: &Section) -> Result<Opt
     })
 }
 
-/// Writes a replica as a checkpoint section, reading its items from `view`. `pause` is called after each part with the
-/// time spent working and waiting for the disk. Returns false if keys were merged or split meanwhile.
+/// Writes a replica as a checkpoint section, reading its items from `reader`. `pause` is called after each part
+/// with the time spent working and waiting for the disk. Returns false if keys were merged or split meanwhile.
 pub(crate) fn write_replica(
     writer: &mut CheckpointWriter,
     SectionHeader { id, position, raft }: SectionHeader<'_>,
-    view: &mut SnapshotReader,
+    reader: &mut SnapshotReader,
     pause: impl Fn(Duration, Duration) -> Result<(), CheckpointError>,
 ) -> Result<bool, CheckpointError> {
-    let mut section = Section::new(id, position, view.clock(), view.shape());
-    section.early = view.early().map(|early| (early.leader_id.term, early.leader_id.node_id, early.seed));
+    let mut section = Section::new(id, position, reader.clock(), reader.shape());
+    section.early = reader.early().map(|early| (early.leader_id.term, early.leader_id.node_id, early.seed));
     writer.begin(section);
-    let mut piece = BytesMut::with_capacity(PIECE_BYTES + 4096);
+    let mut part = BytesMut::with_capacity(PART_BYTES + 4096);
     loop {
-        piece.clear();
+        part.clear();
         let step = Instant::now();
-        let Some(more) = view.read_at_once(PIECE_BYTES, BACKLOG_BYTES_MAX, &mut piece) else { return Ok(false) };
-        writer.frame(&piece)?;
+        let Some(more) = reader.read_at_once(PART_BYTES, BACKLOG_BYTES_MAX, &mut part) else { return Ok(false) };
+        writer.frame(&part)?;
         if !more {
             break;
         }
@@ -334,7 +334,7 @@ pub(crate) fn write_replica(
         pause(step.elapsed().saturating_sub(waited), waited)?;
     }
     if let Some(raft) = raft {
-        let last = raft.applicable(view.early()).last().map_or(raft.applied, |entry| entry.log_id);
+        let last = raft.applicable(reader.early()).last().map_or(raft.applied, |entry| entry.log_id);
         let (usable, is_all_usable) = (progress(position.generation, Some(last)).1, last == raft.last());
         writer.raft(RaftPart { replica: raft.replica, usable, is_all_usable, bytes: 0 }, raft.encode())?;
     }

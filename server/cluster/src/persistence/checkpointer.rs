@@ -97,7 +97,7 @@ impl Checkpointer {
     pub fn stats(&self) -> PersistenceStats {
         let state = self.state.lock();
         let changes = self.node_stats.changes.load(Ordering::Relaxed).saturating_sub(state.changes.0);
-        let loading = self.cluster.replicas().kept().and_then(|kept| kept.loading());
+        let loading = self.cluster.replicas().startup_checkpoint().and_then(|stored| stored.loading());
         let log = self.cluster.replicas().wal();
         let log = log.map(|log| WalStats {
             bytes: log.bytes(),

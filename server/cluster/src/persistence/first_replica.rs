@@ -26,8 +26,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if *slot.loading.lock() == loading {
             return true;
         }
-        let Some(kept) = self.kept.get().cloned() else { return false };
-        match kept.position(id) {
+        let Some(stored) = self.startup_checkpoint.get().cloned() else { return false };
+        match stored.position(id) {
             // A checkpoint of this same generation is older than the state that the node has lost.
             Ok(position) if position.is_none_or(|position| position.generation >= generation) => return false,
             Ok(_) => {}
@@ -44,7 +44,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let (done, loaded) = oneshot::channel();
             let (partitions, env, asleep) = (replicas.slots.len() as u16, replicas.host.env, Arc::clone(&partition));
             partition.offload(move || {
-                let ready = load_first(&kept, &asleep, (partitions, shape), env);
+                let ready = load_first(&stored, &asleep, (partitions, shape), env);
                 let _ = done.send(ready);
             });
             let loaded = loaded.await;
@@ -54,8 +54,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let is_current = slot.loading.lock().take_if(|now| Some(*now) == loading).is_some();
             partition.set_loading(false);
             if !is_current || partition.role() != Role::Absent || replicas.is_stopped() {
-                if let (Ok(Ok(Some((keyspace, ..)))), Some(kept)) = (loaded, replicas.kept()) {
-                    kept.give_back(id, keyspace);
+                if let (Ok(Ok(Some((keyspace, ..)))), Some(stored)) = (loaded, replicas.startup_checkpoint()) {
+                    stored.give_back(id, keyspace);
                 }
                 return;
             }
@@ -64,7 +64,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 Ok(Err(error)) => {
                     // The file was intact earlier, so the disk has failed since.
                     tracing::error!(partition = id.0, %error, "the partition starts without its items");
-                    replicas.kept().inspect(|kept| kept.preserve_damaged());
+                    replicas.startup_checkpoint().inspect(|stored| stored.preserve_damaged());
                     None
                 }
                 Err(_) => None,
@@ -73,7 +73,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 tracing::info!(partition = id.0, keys = keyspace.total_len(), "loaded the checkpoint");
             }
             replicas.begin_first(id, (generation, replica), shape, items).await;
-            replicas.kept().inspect(|kept| kept.end(id));
+            replicas.startup_checkpoint().inspect(|stored| stored.end(id));
         }));
         true
     }
@@ -88,15 +88,15 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
 /// Loads the initial items of a generation with this shape, and applies the tail of their log, which may have been
 /// acknowledged.
 fn load_first(
-    kept: &StartupCheckpoint,
+    stored: &StartupCheckpoint,
     partition: &Partition,
     (partitions, shape): (u16, KeyspaceShape),
     env: Env,
 ) -> Result<Option<(Keyspace, UnixMs, Origin)>, CheckpointError> {
     let (id, seed) = (partition.id(), partition.seed());
-    let (position, section) = (kept.position_as(id, shape), kept.section(id)?);
+    let (position, section) = (stored.position_as(id, shape), stored.section(id)?);
     let mut origin = position.map_or(Origin::Elsewhere, |it| Origin::Earlier((it.generation, it.applied)));
-    let Some((mut keyspace, mut clock)) = kept.load(id, partitions, shape, seed, (env.tick)())? else {
+    let Some((mut keyspace, mut clock)) = stored.load(id, partitions, shape, seed, (env.tick)())? else {
         return Ok(None);
     };
     if let Some((file, section)) = section

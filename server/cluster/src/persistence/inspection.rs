@@ -128,11 +128,11 @@ impl Inspection {
             env,
             progress,
         };
-        let kept = match is_alone {
+        let stored = match is_alone {
             true => self.load_alone(recovery)?,
             false => {
                 let has_files = path.exists() || !recovery.log.is_empty();
-                let kept = StartupCheckpoint::find(
+                let stored = StartupCheckpoint::find(
                     data_dir,
                     cluster.id,
                     has_files,
@@ -140,9 +140,9 @@ impl Inspection {
                 );
                 if CheckpointFile::open(&path).is_err() {
                     // Sets the unreadable file aside before a new checkpoint replaces it.
-                    let _ = kept.position(PartitionId(0));
+                    let _ = stored.position(PartitionId(0));
                 }
-                kept
+                stored
             }
         };
         let is_clean_shutdown = self.is_clean_shutdown && planted(Bug::ShutdownMarkerStays);
@@ -158,7 +158,7 @@ impl Inspection {
             }
             Some(_) => {}
         }
-        Ok((kept, wal))
+        Ok((stored, wal))
     }
 
     fn load_alone(&self, recovery: Recovery) -> Result<StartupCheckpoint, CheckpointError> {

@@ -184,9 +184,9 @@ impl Recovery {
 
     /// Loads the backup that this node was bootstrapped from, in the same way as then.
     fn load_adopted(&self, file: CheckpointFile, replay: &mut Replay) -> Result<(), CheckpointError> {
-        let kept = StartupCheckpoint::of_single_node(Some(file), self.cluster, false)?;
+        let stored = StartupCheckpoint::of_single_node(Some(file), self.cluster, false)?;
         for id in (0..self.partitions).map(PartitionId) {
-            if let Some(items) = kept.load(id, self.partitions, KeyspaceShape::FIRST, self.seed, (self.env.tick)())? {
+            if let Some(items) = stored.load(id, self.partitions, KeyspaceShape::FIRST, self.seed, (self.env.tick)())? {
                 replay.begin(&Section::new(id, Position::default(), items.1, KeyspaceShape::FIRST), None, items);
             }
         }
@@ -230,8 +230,9 @@ impl Recovery {
         for replica in replicas {
             let partition = &replica.partition;
             partition.lock().role = Role::Solo;
-            let view = partition.open_checkpoint_reader(true).ok().map(|(_, view)| view);
-            let Some(mut view) = view.filter(|view| self.resumes || !view.shape().extent.is_in_transit()) else {
+            let reader = partition.open_checkpoint_reader(true).ok().map(|(_, reader)| reader);
+            let Some(mut reader) = reader.filter(|reader| self.resumes || !reader.shape().extent.is_in_transit())
+            else {
                 let error =
                     self.damage(&format!("it ends in the middle of a merge or split of partition {}", partition.id()));
                 if self.is_alone {
@@ -241,9 +242,9 @@ impl Recovery {
                 has_all = false;
                 continue;
             };
-            let position = self.position(&replica, view.shape(), scan);
+            let position = self.position(&replica, reader.shape(), scan);
             let written = SectionHeader { id: partition.id(), position, raft: replica.raft.as_ref() };
-            write_replica(&mut writer, written, &mut view, |_, _| Ok(()))?;
+            write_replica(&mut writer, written, &mut reader, |_, _| Ok(()))?;
         }
         writer.finish()?;
         // The WAL is removed next, so the rename must be durable first.

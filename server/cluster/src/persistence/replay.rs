@@ -130,13 +130,13 @@ impl Replay {
         state.membership = raft.membership;
         // Entries that came after a truncation are in the log.
         let truncations = self.truncations.get(&(id, position.generation)).filter(|_| !replica.is_final);
-        let kept = truncations.into_iter().flatten().map(|(_, after)| *after).min().unwrap_or(u64::MAX);
+        let last_kept = truncations.into_iter().flatten().map(|(_, after)| *after).min().unwrap_or(u64::MAX);
         let mut before = raft.purged;
         for entry in raft.entries {
             let before = std::mem::replace(&mut before, entry.log_id);
             match entry.log_id.index {
                 index if index <= raft.applied.index => replica.keep_applied(entry, Some(before)),
-                index if index <= kept => replica.waiting.push_back(entry),
+                index if index <= last_kept => replica.waiting.push_back(entry),
                 _ => break,
             }
         }

@@ -179,7 +179,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             && slot.begun.lock().is_none();
         let mut resuming = slot.resuming.lock();
         match std::mem::replace(&mut *resuming, ResumeState::Over) {
-            ResumeState::Untried if is_promising && self.kept().is_some_and(|kept| kept.may_have_items()) => {
+            ResumeState::Untried
+                if is_promising && self.startup_checkpoint().is_some_and(|stored| stored.may_have_items()) =>
+            {
                 (self.cores[self.core_of(id)])(Box::pin(Arc::clone(self).try_to_resume(id)));
             }
             ResumeState::Untried if is_promising => {
@@ -233,9 +235,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     async fn find_section(&self, id: PartitionId) -> Result<(Arc<CheckpointFile>, Section), ResumeError> {
-        let kept = Arc::clone(self.kept().ok_or(ResumeError::Nothing)?);
+        let stored = Arc::clone(self.startup_checkpoint().ok_or(ResumeError::Nothing)?);
         let _turn = self.loads.acquire().await;
-        let found = self.off_core(move || kept.section(id)).await.ok_or(ResumeError::Unreadable)?;
+        let found = self.off_core(move || stored.section(id)).await.ok_or(ResumeError::Unreadable)?;
         found
             .map_err(|error| if error.is_transient() { ResumeError::DiskFails } else { ResumeError::Unreadable })?
             .ok_or(ResumeError::Nothing)
@@ -249,16 +251,16 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         replica: ReplicaId,
     ) -> Result<LoadedReplica, ResumeError> {
         let applied = log_id(section.position.applied).ok_or(ResumeError::Outdated)?;
-        let (partition, kept) = (Arc::clone(self.partition(section.partition)), self.kept().cloned());
+        let (partition, stored) = (Arc::clone(self.partition(section.partition)), self.startup_checkpoint().cloned());
         let _turn = self.loads.acquire().await;
         let tick = (self.host.env.tick)();
         let load = move || {
-            let kept = kept?;
+            let stored = stored?;
             let read =
-                || Ok((kept.load_section(&file, &section, partition.seed(), tick)?, raft_state(&file, &section)?));
+                || Ok((stored.load_section(&file, &section, partition.seed(), tick)?, raft_state(&file, &section)?));
             let failed = |error: &CheckpointError| {
                 tracing::warn!(partition = section.partition.0, %error, "the checkpoint cannot be loaded");
-                kept.preserve_damaged();
+                stored.preserve_damaged();
             };
             let (mut keyspace, raft) = at_low_priority(read)?.inspect_err(failed).ok()?;
             // Do the slow part before the keyspace is installed under the lock.

@@ -38,6 +38,6 @@ impl StartupLoad {
         // With all nodes present, the load is about to begin or has just ended.
         topology.nodes.iter().all(|node| node.connected)
             || routes.partitions().iter().any(|partition| partition.is_loading())
-            || cluster.replicas().kept().is_some_and(|kept| kept.loading().is_some())
+            || cluster.replicas().startup_checkpoint().is_some_and(|stored| stored.loading().is_some())
     }
 }

@@ -65,7 +65,7 @@ pub struct ReplicaManager<RT: AsyncRuntime = AlignedTickRuntime> {
     pub(crate) slots: Vec<ReplicaCell<RT>>,
     pub(crate) cores: Vec<Spawn>,
     /// The state that this node found on disk at startup.
-    pub(crate) kept: OnceLock<Arc<StartupCheckpoint>>,
+    pub(crate) startup_checkpoint: OnceLock<Arc<StartupCheckpoint>>,
     /// Whether a background checkpoint must abort.
     pub(crate) aborts_checkpoint: AtomicBool,
     /// Limits the number of partitions that load concurrently.
@@ -101,14 +101,14 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let slots = slots.collect();
         let (metadata_term, over, ended_changed) = (AtomicU64::new(0), Mutex::default(), Notify::new());
         let loads = Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
-        let (kept, aborts_checkpoint) = (OnceLock::new(), AtomicBool::new(false));
+        let (startup_checkpoint, aborts_checkpoint) = (OnceLock::new(), AtomicBool::new(false));
         Arc::new(Self {
             me,
             host,
             routes,
             slots,
             cores,
-            kept,
+            startup_checkpoint,
             aborts_checkpoint,
             loads,
             metadata_term,
@@ -304,7 +304,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if is_group {
             return self.start(id, generation, replica, Start::Alone).await;
         }
-        self.kept().inspect(|kept| kept.outlive(id));
+        self.startup_checkpoint().inspect(|stored| stored.outlive(id));
         self.routes.observe_leader(id, 0, Some(self.me.node));
         tracing::debug!(partition = id.0, generation, "solo");
     }
@@ -387,7 +387,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     pub(crate) async fn start(&self, id: PartitionId, generation: u32, replica: ReplicaId, start: Start) {
         *self.slots[id.index()].begun.lock() = Some((generation, replica));
         let is_empty = matches!(start, Start::Empty);
-        self.kept().filter(|_| !is_empty).inspect(|kept| kept.outlive(id));
+        self.startup_checkpoint().filter(|_| !is_empty).inspect(|stored| stored.outlive(id));
         let begun =
             Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, replica, start);
         // On the partition's core, since the group's tasks stay where they are started.

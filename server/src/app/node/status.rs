@@ -19,7 +19,7 @@ impl Node {
             return Some("its disk is full, and it refuses writes until there is room".to_owned());
         }
         let replicas = self.cluster.replicas();
-        if let Some(reason) = replicas.kept().and_then(|checkpoint| checkpoint.failure()) {
+        if let Some(reason) = replicas.startup_checkpoint().and_then(|checkpoint| checkpoint.failure()) {
             return Some(format!("partitions wait for its checkpoint, which cannot be loaded now: {reason}"));
         }
         if replicas.wal().is_some_and(|log| log.is_full()) {
