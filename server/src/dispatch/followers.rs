@@ -39,11 +39,6 @@ impl FollowerQuery {
     }
 }
 
-pub(crate) fn one_reply(mut out: ReplyBuffer) -> Replies {
-    let bytes = out.take();
-    Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() }
-}
-
 impl Dispatcher {
     /// The number of followers that hold the connection's writes: the minimum over the `written` partitions.
     pub(crate) async fn count(self: &Arc<Self>, written: &[PartitionId], query: FollowerQuery) -> Result<i64, Failure> {
@@ -117,7 +112,7 @@ impl Dispatcher {
             if over || count >= query.replicas as usize {
                 let mut out = ReplyBuffer::default();
                 out.integer(count as i64);
-                return SubBatchOutcome::Applied(one_reply(out));
+                return SubBatchOutcome::Applied(Replies::one(out.take()));
             }
             let next_ns = (self.env.boot_ns)() + pause.as_nanos() as u64;
             self.env.until(Some(query.deadline_ns.map_or(next_ns, |deadline_ns| deadline_ns.min(next_ns)))).await;

@@ -63,10 +63,6 @@ impl KeysScan {
             out.append(keys);
         }
         let bytes = out.take();
-        SubBatchOutcome::Applied(Replies {
-            ends: [bytes.len() as u32].into_iter().collect(),
-            bytes,
-            ..Replies::default()
-        })
+        SubBatchOutcome::Applied(Replies::one(bytes))
     }
 }

@@ -30,7 +30,7 @@ impl LeaderPosition {
             Self::At { term, index } => format!("+{term} {index}\r\n"),
             Self::Unsettled => "+-\r\n".to_owned(),
         };
-        Replies { ends: [line.len() as u32].into_iter().collect(), bytes: line.into(), ..Replies::default() }
+        Replies::one(line.into())
     }
 
     /// Parses the result of `reply`.

@@ -2,7 +2,7 @@
 
 use super::ClientExecutor;
 use crate::dispatch::blocking::WaitResult;
-use crate::dispatch::followers::{FollowerQuery, one_reply};
+use crate::dispatch::followers::FollowerQuery;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Delivery;
 use futures::future::BoxFuture;
@@ -11,6 +11,7 @@ use larder_commands::generic::wait::{read_wait, read_waitaof};
 use larder_engine::client::session::Unblock;
 use larder_engine::{CommandError, Control};
 use larder_protocol::{Args, ReplyBuffer};
+use larder_replication::partition::Replies;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -111,7 +112,7 @@ fn ended(why: Option<Unblock>, write: impl FnOnce(&mut ReplyBuffer)) -> Delivery
         Some(Unblock::Denied) => Rejection::DeniedNow.write(Args::new(&[], &[]), &mut out),
         Some(Unblock::Timeout) | None => write(&mut out),
     }
-    Delivery::Applied(one_reply(out))
+    Delivery::Applied(Replies::one(out.take()))
 }
 
 #[cfg(test)]

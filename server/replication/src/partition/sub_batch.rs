@@ -81,6 +81,13 @@ pub struct Replies {
     pub calls: Option<Box<Vec<(u32, Bytes)>>>,
 }
 
+impl Replies {
+    /// A single reply.
+    pub fn one(bytes: Bytes) -> Self {
+        Self { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Self::default() }
+    }
+}
+
 /// Lookups of read commands that found a key, and that found none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lookups {

@@ -26,7 +26,7 @@ pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [onesho
         };
         if let Some(bytes) = reply {
             let early = std::mem::replace(done, oneshot::channel().0);
-            let replies = Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() };
+            let replies = Replies::one(bytes);
             let _ = early.send(SubBatchOutcome::Applied(replies));
         }
     }

@@ -160,11 +160,7 @@ impl<RT: AsyncRuntime, T: OptionalSend + 'static> Responder<GroupTypes<RT>, T> f
             }
             _ if planted(Bug::LostIsAnsweredOk) => self.waiting.answer_all(|| {
                 let bytes = Bytes::from_static(b"+OK\r\n");
-                SubBatchOutcome::Applied(Replies {
-                    ends: [bytes.len() as u32].into_iter().collect(),
-                    bytes,
-                    ..Replies::default()
-                })
+                SubBatchOutcome::Applied(Replies::one(bytes))
             }),
             Some(Err(ClientWriteError::LogEntryDiscarded(_)))
                 if let Some((partition, seed, term)) = self.entry.take() =>

@@ -160,7 +160,7 @@ impl BlockedCommand {
     pub fn nothing(&self) -> Replies {
         let mut out = ReplyBuffer::new(self.version);
         out.null_array();
-        one_reply(out.take())
+        Replies::one(out.take())
     }
 
     /// Replaces `$` arguments by the ids that they mean at this moment.
@@ -254,10 +254,6 @@ impl BlockedCommand {
     }
 }
 
-fn one_reply(bytes: Bytes) -> Replies {
-    Replies { ends: [bytes.len() as u32].into_iter().collect(), bytes, ..Replies::default() }
-}
-
 /// The result of a blocking command's first attempt.
 pub enum WaitStart {
     /// The command need not block; this is its reply.
@@ -348,7 +344,7 @@ impl Partition {
         if state.role == Role::Solo || (alone && !wanted.writes) {
             let reply = wanted.attempt(state, now, boot_ns);
             if !blocking::is_null(&reply) || wanted.wait == WaitFor::Nothing {
-                return WaitStart::Done(one_reply(reply));
+                return WaitStart::Done(Replies::one(reply));
             }
         } else {
             // Under the lease, an empty key is known to be empty; without it, only a proposal can decide.
@@ -472,7 +468,7 @@ impl PartitionState {
             let seed = (self.waiters.env.boot_ns)();
             let reply = wanted.attempt(self, now, seed);
             if !blocking::is_null(&reply) {
-                self.waiters.answer(id, SubBatchOutcome::Applied(one_reply(reply)), &mut self.keyspace);
+                self.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut self.keyspace);
             }
         }
     }

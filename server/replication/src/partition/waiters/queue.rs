@@ -1,6 +1,6 @@
 //! The queues of blocked commands: one for each key, in order of arrival.
 
-use super::{Awaited, BlockedCommand, NodeProbe, one_reply};
+use super::{Awaited, BlockedCommand, NodeProbe};
 use crate::partition::{Refusal, Replies, SubBatchOutcome};
 use larder_base::env::Env;
 use larder_base::ids::NodeNo;
@@ -426,7 +426,7 @@ impl Waiters {
 
 fn reply_of(replies: &Replies, at: usize) -> Replies {
     let start = if at == 0 { 0 } else { replies.ends[at - 1] as usize };
-    one_reply(replies.bytes.slice(start..replies.ends[at] as usize))
+    Replies::one(replies.bytes.slice(start..replies.ends[at] as usize))
 }
 
 fn bytes_of(wanted: &BlockedCommand) -> usize {

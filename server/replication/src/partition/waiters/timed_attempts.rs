@@ -1,7 +1,6 @@
 //! Timed attempts for blocked commands: XREADGROUP with CLAIM takes entries once they have been idle for long enough.
 
-use super::one_reply;
-use crate::partition::{Partition, PartitionState, Role, SubBatchOutcome};
+use crate::partition::{Partition, PartitionState, Replies, Role, SubBatchOutcome};
 use larder_base::clock;
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
 use larder_engine::spec::blocking;
@@ -45,7 +44,7 @@ impl PartitionState {
             Role::Solo => {
                 let reply = wanted.attempt(self, now, (self.waiters.env.boot_ns)());
                 if !blocking::is_null(&reply) {
-                    self.waiters.answer(id, SubBatchOutcome::Applied(one_reply(reply)), &mut self.keyspace);
+                    self.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut self.keyspace);
                 }
             }
             Role::Leader => {

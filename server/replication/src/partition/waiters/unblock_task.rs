@@ -2,7 +2,7 @@
 
 use super::NodeProbe;
 use super::queue::Waiters;
-use crate::partition::{ANY_TERM, Partition, PartitionState, Role, SubBatch, SubBatchOutcome};
+use crate::partition::{ANY_TERM, Partition, PartitionState, Replies, Role, SubBatch, SubBatchOutcome};
 use bytes::BytesMut;
 use futures::future::join_all;
 use larder_base::clock::UnixMs;
@@ -144,7 +144,7 @@ impl PartitionState {
                 // Under the lease, a read can be attempted without a proposal.
                 let reply = wanted.attempt(self, now, id);
                 if !blocking::is_null(&reply) {
-                    let reply = SubBatchOutcome::Applied(super::one_reply(reply));
+                    let reply = SubBatchOutcome::Applied(Replies::one(reply));
                     self.waiters.answer(id, reply, &mut self.keyspace);
                 } else {
                     self.waiters.note_empty_attempt(id, &mut self.keyspace);
