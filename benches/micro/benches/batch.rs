@@ -26,7 +26,6 @@ fn requests() -> (Vec<u8>, CommandBatch) {
 }
 
 fn encode_all(buffer: &[u8], batch: &CommandBatch, out: &mut BytesMut) {
-    larder_commands::install();
     let lookup = Lookup::global();
     for args in batch.iter(buffer) {
         let entry = lookup.find(args).expect("SET is known");
@@ -35,6 +34,7 @@ fn encode_all(buffer: &[u8], batch: &CommandBatch, out: &mut BytesMut) {
 }
 
 fn encode_block(criterion: &mut Criterion) {
+    larder_commands::install();
     let (buffer, batch) = requests();
     let mut group = criterion.benchmark_group("block");
     group.throughput(Throughput::Elements(COMMANDS as u64));
