@@ -1,9 +1,9 @@
 //! The addresses where a node listens, and those that it advertises.
 
 use super::{Failure, failed, misconfigured};
-use crate::net;
 use larder_base::topology::HostPort;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
+use larder_frontend::net;
 use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};

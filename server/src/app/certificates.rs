@@ -1,9 +1,9 @@
 //! Reloads the node's TLS certificates at run time, and warns before they expire.
 
-use crate::net::Certificates;
 use larder_base::clock;
 use larder_cluster::Waiting;
 use larder_config::{Settings, setting};
+use larder_frontend::net::Certificates;
 use std::sync::Arc;
 use std::time::Duration;
 

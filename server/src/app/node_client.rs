@@ -1,9 +1,9 @@
 //! Queries another node on its client port.
 
-use crate::net::Certificates;
 use larder_base::topology::HostPort;
 use larder_client::{Address, Connection, Error, Options, Tls};
 use larder_config::{Settings, parse_host_port, setting};
+use larder_frontend::net::Certificates;
 
 /// Default offset of the peer port from the client port.
 const PEER_OFFSET: u16 = 10_000;

@@ -11,8 +11,6 @@ use super::node_client::Access;
 use super::shutdown::CONNECTIONS_GRACE;
 use super::stop::StopSwitch;
 use super::{stop, system};
-use crate::dispatch::{Dispatcher, Unlimited};
-use crate::net::{Cores, Listener, Server};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -35,6 +33,8 @@ use larder_engine::node::{
     MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
     ShutdownMode, SlotKeys, UpdateError, resolve_node,
 };
+use larder_frontend::dispatch::{Dispatcher, Unlimited};
+use larder_frontend::net::{Cores, Listener, Server};
 use larder_keyspace::HashSeed;
 use larder_replication::partition::{Partition, Role};
 use larder_telemetry::{Stats, set_level};

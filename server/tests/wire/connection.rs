@@ -107,7 +107,7 @@ fn a_stop_answers_what_has_begun() {
 
 #[test]
 fn ipv6_is_served_too() {
-    use larder::net::listen;
+    use larder_frontend::net::listen;
     let Ok(listener) = listen("[::1]:0".parse().unwrap(), PortKind::Client) else { return };
     assert!(listener.local_addr().unwrap().is_ipv6());
 }

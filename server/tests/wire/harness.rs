@@ -3,8 +3,6 @@
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use larder::dispatch::{Dispatcher, MemoryGate};
-use larder::net::{Certificates, Cores, Listener, Server, bind};
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
@@ -24,6 +22,8 @@ use larder_engine::node::{
     ShutdownMode, SlotKeys, UpdateError,
 };
 use larder_engine::spec::table;
+use larder_frontend::dispatch::{Dispatcher, MemoryGate};
+use larder_frontend::net::{Certificates, Cores, Listener, Server, bind};
 use larder_keyspace::HashSeed;
 use larder_replication::partition::{Partition, Role};
 use larder_telemetry::Stats;

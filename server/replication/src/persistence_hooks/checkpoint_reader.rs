@@ -1,8 +1,7 @@
 //! Opens snapshot readers for the thread that writes checkpoints.
 
-use crate::partition::SnapshotReader;
 use crate::partition::entry::LogId;
-use crate::partition::{Partition, Role};
+use crate::partition::{Partition, Role, SnapshotReader};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

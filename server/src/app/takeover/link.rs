@@ -10,9 +10,10 @@
 use super::super::{Failure, failed};
 use super::Server;
 use super::spool::Spool;
-use crate::resp::{self, Reply, ReplyDecoder};
 use bytes::BytesMut;
 use larder_client::{BytesLink, Connection, Error, Value};
+use larder_frontend::resp;
+use larder_frontend::resp::{Reply, ReplyDecoder};
 use std::fs::File;
 use std::future::Future;
 use std::io::{self, Write};

@@ -34,10 +34,9 @@ pub use memory_gate::{MemoryGate, Unlimited};
 pub use rejection::Rejection;
 
 use blocking::RemoteWaits;
-use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::env::Env;
-use larder_base::random;
+use larder_base::{clock, random};
 use larder_cluster::routing::routes::Routes;
 use larder_engine::exec::cost;
 use larder_engine::node::NodePort;

@@ -15,7 +15,7 @@ const FRAME_BYTES_MAX: usize = 64 * 1024 + 2;
 const DEPTH_MAX: usize = 8;
 
 /// Encodes a command as an array of bulk strings.
-pub(crate) fn encode_command(words: &[&[u8]]) -> BytesMut {
+pub fn encode_command(words: &[&[u8]]) -> BytesMut {
     let words: Vec<_> = words.iter().copied().map(BorrowedFrame::BulkString).collect();
     let mut bytes = BytesMut::new();
     extend_encode_borrowed(&mut bytes, &BorrowedFrame::Array(&words), false).expect("the buffer grows as needed");
@@ -24,7 +24,7 @@ pub(crate) fn encode_command(words: &[&[u8]]) -> BytesMut {
 
 /// A reply of another server. Its text need not be UTF-8, since errors may quote arguments.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Reply {
+pub enum Reply {
     /// A simple string, without the `+`.
     Status(Bytes),
     /// An error, without the `-`.
@@ -35,7 +35,7 @@ pub(crate) enum Reply {
 
 /// Decodes the replies on one connection. It keeps its position between reads, so that no element is scanned twice.
 #[derive(Debug, Default)]
-pub(crate) struct ReplyDecoder {
+pub struct ReplyDecoder {
     /// How many bytes of the incomplete frame are scanned.
     scanned: usize,
     /// For each array that has begun, how many of its elements are incomplete.
