@@ -1,4 +1,7 @@
 //! Cluster management: membership, metadata, replica placement, routing to leaders and persistence.
+//!
+//! The operations that the program calls return boxed futures. An `async fn` is compiled in the crate that awaits it,
+//! which would compile most of openraft a second time.
 
 pub mod admin;
 pub mod health;

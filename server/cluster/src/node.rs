@@ -265,10 +265,12 @@ impl ClusterNode {
     }
 
     /// Stops the groups and the metadata group. The process ends after this.
-    pub async fn stop(&self) {
-        self.member.replicas.stop_all().await;
-        if let Err(error) = self.metadata.shutdown().await {
-            tracing::warn!(%error, "the metadata group did not shut down cleanly");
-        }
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.member.replicas.stop_all().await;
+            if let Err(error) = self.metadata.shutdown().await {
+                tracing::warn!(%error, "the metadata group did not shut down cleanly");
+            }
+        })
     }
 }

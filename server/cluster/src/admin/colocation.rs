@@ -5,6 +5,7 @@ use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::health::stats::{AllStats, PeerStats, partition_bytes};
 use crate::metadata::{MetadataState, NodeRecord};
 use crate::node::ClusterNode;
+use futures::future::BoxFuture;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::KeyOrder;
 use larder_engine::node::MergeError;
@@ -19,18 +20,20 @@ impl ClusterNode {
     ///
     /// # Errors
     /// If too few nodes have room for all keys, or the metadata group cannot commit.
-    pub async fn colocate_partitions(&self) -> Result<(), MergeError> {
-        let refused = |reason| MergeError { refused: true, reason };
-        let mut stats = self.all_stats();
-        // Drop stale stats of nodes that have stopped since.
-        stats.retain(|no, _| *no == self.no() || self.is_responsive(*no));
-        let homes = homes(&self.metadata.state(), &stats).map_err(refused)?;
-        let mut states = self.metadata.subscribe();
-        self.request_key_plan(KeyOrder::Gather(homes)).await?;
-        // The caller would mistake an older state for one in which co-location was cancelled.
-        let is_known = |state: &Arc<MetadataState>| state.keys.gathering || state.keys.layout.is_merged();
-        let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(is_known)).await;
-        Ok(())
+    pub fn colocate_partitions(&self) -> BoxFuture<'_, Result<(), MergeError>> {
+        Box::pin(async move {
+            let refused = |reason| MergeError { refused: true, reason };
+            let mut stats = self.all_stats();
+            // Drop stale stats of nodes that have stopped since.
+            stats.retain(|no, _| *no == self.no() || self.is_responsive(*no));
+            let homes = homes(&self.metadata.state(), &stats).map_err(refused)?;
+            let mut states = self.metadata.subscribe();
+            self.request_key_plan(KeyOrder::Gather(homes)).await?;
+            // The caller would mistake an older state for one in which co-location was cancelled.
+            let is_known = |state: &Arc<MetadataState>| state.keys.gathering || state.keys.layout.is_merged();
+            let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(is_known)).await;
+            Ok(())
+        })
     }
 }
 

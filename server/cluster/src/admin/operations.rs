@@ -6,7 +6,7 @@ use crate::metadata::{Applied, Generation, MetadataCommand, MetadataError, Metad
 use crate::node::ClusterNode;
 use crate::routing::client_topology::label;
 use crate::rpc::control::{ControlReply, ControlRequest};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::map_epoch::{KeyOrder, PartitionMapEpoch};
@@ -30,42 +30,48 @@ impl ClusterNode {
     ///
     /// # Errors
     /// If the node is unreachable or the last one, or the metadata group refuses.
-    pub async fn drain(&self, no: NodeNo) -> Result<(), String> {
-        let state = self.metadata.state();
-        if no != self.no() && !self.is_responsive(no) {
-            let node = self.member.label(no);
-            return Err(format!("ERR node {node} cannot be reached: bring it back, or remove it if it is dead"));
-        }
-        if !state.nodes.values().any(|node| node.no != no && node.state == NodeState::Up) {
-            return Err("ERR the last node cannot be drained: there is no other to take its data".into());
-        }
-        let stay = state.nodes.values().filter(|node| node.no != no && node.state == NodeState::Up);
-        let (here, away): (Vec<NodeNo>, Vec<NodeNo>) =
-            stay.map(|node| node.no).partition(|no| *no == self.no() || self.is_responsive(*no));
-        if here.len() <= away.len() {
-            let away: Vec<String> = away.iter().map(|no| self.member.label(*no)).collect();
-            return Err(format!(
-                "ERR the others could not go on without this node, since {} cannot be reached: bring it back, or remove it first",
-                away.join(" and ")
-            ));
-        }
-        self.propose(MetadataCommand::SetNodeState { no, state: NodeState::Draining }).await
+    pub fn drain(&self, no: NodeNo) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let state = self.metadata.state();
+            if no != self.no() && !self.is_responsive(no) {
+                let node = self.member.label(no);
+                return Err(format!("ERR node {node} cannot be reached: bring it back, or remove it if it is dead"));
+            }
+            if !state.nodes.values().any(|node| node.no != no && node.state == NodeState::Up) {
+                return Err("ERR the last node cannot be drained: there is no other to take its data".into());
+            }
+            let stay = state.nodes.values().filter(|node| node.no != no && node.state == NodeState::Up);
+            let (here, away): (Vec<NodeNo>, Vec<NodeNo>) =
+                stay.map(|node| node.no).partition(|no| *no == self.no() || self.is_responsive(*no));
+            if here.len() <= away.len() {
+                let away: Vec<String> = away.iter().map(|no| self.member.label(*no)).collect();
+                return Err(format!(
+                    "ERR the others could not go on without this node, since {} cannot be reached: bring it back, or remove it first",
+                    away.join(" and ")
+                ));
+            }
+            self.propose(MetadataCommand::SetNodeState { no, state: NodeState::Draining }).await
+        })
     }
 
     /// Cancels the drain of a node, which gets its fair share of replicas again.
     ///
     /// # Errors
     /// If the node is not being drained, or the metadata group cannot commit.
-    pub async fn cancel_drain(&self, no: NodeNo) -> Result<(), String> {
-        let state = self.metadata.state().nodes.get(&no).map(|node| node.state);
-        let node = self.member.label(no);
-        match state {
-            Some(NodeState::Draining) => self.propose(MetadataCommand::SetNodeState { no, state: NodeState::Up }).await,
-            Some(NodeState::Left) => Err(format!(
-                "ERR node {node} was drained and has left: empty its data directory and start it to add it again"
-            )),
-            _ => Err(format!("ERR node {node} is not being drained")),
-        }
+    pub fn cancel_drain(&self, no: NodeNo) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let state = self.metadata.state().nodes.get(&no).map(|node| node.state);
+            let node = self.member.label(no);
+            match state {
+                Some(NodeState::Draining) => {
+                    self.propose(MetadataCommand::SetNodeState { no, state: NodeState::Up }).await
+                }
+                Some(NodeState::Left) => Err(format!(
+                    "ERR node {node} was drained and has left: empty its data directory and start it to add it again"
+                )),
+                _ => Err(format!("ERR node {node} is not being drained")),
+            }
+        })
     }
 
     /// Declares a node permanently dead. With `force_quorum` this works even if the metadata group has lost its
@@ -73,26 +79,30 @@ impl ClusterNode {
     ///
     /// # Errors
     /// If the node is still alive, or the metadata group refuses.
-    pub async fn remove(&self, no: NodeNo, force_quorum: bool) -> Result<(), String> {
-        let is_responsive = |no| self.is_responsive(no);
-        let (me, peers, metadata, addresses) = (self.no(), &self.peers, &self.metadata, &self.addresses);
-        Removal { me, peers, metadata, addresses, is_responsive: &is_responsive }.remove(no, force_quorum).await
+    pub fn remove(&self, no: NodeNo, force_quorum: bool) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let is_responsive = |no| self.is_responsive(no);
+            let (me, peers, metadata, addresses) = (self.no(), &self.peers, &self.metadata, &self.addresses);
+            Removal { me, peers, metadata, addresses, is_responsive: &is_responsive }.remove(no, force_quorum).await
+        })
     }
 
     /// Raises the cluster's feature level to the newest one. Older versions cannot rejoin afterwards.
     ///
     /// # Errors
     /// If a node still runs an older program, or the metadata group cannot commit.
-    pub async fn finish_upgrade(&self) -> Result<(), String> {
-        // The metadata group would refuse it, but older nodes cannot read the command in its log.
-        if let Some(old) = self.state().too_old_for(FeatureLevel::NEWEST) {
-            return Err(format!(
-                "ERR node {} runs Larder {}: upgrade it first",
-                self.member.label(old.no),
-                old.version
-            ));
-        }
-        self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await
+    pub fn finish_upgrade(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            // The metadata group would refuse it, but older nodes cannot read the command in its log.
+            if let Some(old) = self.state().too_old_for(FeatureLevel::NEWEST) {
+                return Err(format!(
+                    "ERR node {} runs Larder {}: upgrade it first",
+                    self.member.label(old.no),
+                    old.version
+                ));
+            }
+            self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await
+        })
     }
 
     /// Proposes a merge, split or co-location of keys. Returns the partition map epoch that the partitions have or must
@@ -100,14 +110,16 @@ impl ClusterNode {
     ///
     /// # Errors
     /// If the metadata group refuses, or cannot commit.
-    pub async fn request_key_plan(&self, order: KeyOrder) -> Result<PartitionMapEpoch, MergeError> {
-        match self.metadata.propose(MetadataCommand::Keys(order)).await {
-            Ok(Applied::Arranging(layout)) => Ok(layout),
-            Ok(_) => Ok(self.metadata.state().keys.layout),
-            Err(error) => {
-                Err(MergeError { refused: matches!(error, MetadataError::Refused(_)), reason: error.to_string() })
+    pub fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'_, Result<PartitionMapEpoch, MergeError>> {
+        Box::pin(async move {
+            match self.metadata.propose(MetadataCommand::Keys(order)).await {
+                Ok(Applied::Arranging(layout)) => Ok(layout),
+                Ok(_) => Ok(self.metadata.state().keys.layout),
+                Err(error) => {
+                    Err(MergeError { refused: matches!(error, MetadataError::Refused(_)), reason: error.to_string() })
+                }
             }
-        }
+        })
     }
 
     async fn propose(&self, command: MetadataCommand) -> Result<(), String> {
@@ -118,29 +130,31 @@ impl ClusterNode {
     ///
     /// # Errors
     /// If both hold data, or the other cannot be reached.
-    pub async fn meet(&self, other: &HostPort) -> Result<(), String> {
-        let answer = self.control(other, &ControlRequest::Describe).await?;
-        let ControlReply::Description { cluster, nodes, has_data, .. } = answer else {
-            return Err(format!("ERR unexpected answer of {other}"));
-        };
-        if cluster == self.cluster {
-            return Ok(());
-        }
-        let state = self.metadata.state();
-        let we_are_free = state.nodes.len() == 1 && !self.has_data();
-        if nodes == 1 && !has_data {
-            let mine = state.nodes.get(&self.no()).map(|node| node.peer.clone());
-            let mine = mine.ok_or("ERR this node is not a member of its cluster")?;
-            return match self.control(other, &ControlRequest::Join(mine)).await? {
-                ControlReply::Accepted => Ok(()),
-                ControlReply::Refused(reason) | ControlReply::Later(reason) => Err(format!("ERR {reason}")),
-                _ => Err(format!("ERR unexpected answer of {other}")),
+    pub fn meet<'a>(&'a self, other: &'a HostPort) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let answer = self.control(other, &ControlRequest::Describe).await?;
+            let ControlReply::Description { cluster, nodes, has_data, .. } = answer else {
+                return Err(format!("ERR unexpected answer of {other}"));
             };
-        }
-        if !we_are_free {
-            return Err("ERR both nodes hold data or have a cluster: empty one of them first".into());
-        }
-        self.rejoin_at(other.clone())
+            if cluster == self.cluster {
+                return Ok(());
+            }
+            let state = self.metadata.state();
+            let we_are_free = state.nodes.len() == 1 && !self.has_data();
+            if nodes == 1 && !has_data {
+                let mine = state.nodes.get(&self.no()).map(|node| node.peer.clone());
+                let mine = mine.ok_or("ERR this node is not a member of its cluster")?;
+                return match self.control(other, &ControlRequest::Join(mine)).await? {
+                    ControlReply::Accepted => Ok(()),
+                    ControlReply::Refused(reason) | ControlReply::Later(reason) => Err(format!("ERR {reason}")),
+                    _ => Err(format!("ERR unexpected answer of {other}")),
+                };
+            }
+            if !we_are_free {
+                return Err("ERR both nodes hold data or have a cluster: empty one of them first".into());
+            }
+            self.rejoin_at(other.clone())
+        })
     }
 
     pub(crate) fn has_data(&self) -> bool {

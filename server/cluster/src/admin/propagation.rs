@@ -3,7 +3,7 @@
 use crate::metadata::{Applied, Declaration, Edits, MetadataCommand, MetadataError, MetadataState, Refused};
 use crate::node::ClusterNode;
 use crate::rpc::control::ControlRequest;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::Libraries;
 use larder_config::{Settings, Values, default_of, was_cluster_wide_in_0_2};
@@ -53,31 +53,38 @@ impl ClusterNode {
     }
 
     /// Replaces the libraries if the previous version is still current. Only the difference enters the metadata log.
-    pub async fn set_libraries(&self, libraries: Libraries) -> Result<(), UpdateError> {
-        let state = self.state();
-        let command = match state.level >= FeatureLevel::LIBRARY_CHANGES {
-            true if libraries.version != state.libraries.version + 1 => return Err(UpdateError::Outdated),
-            true => MetadataCommand::ChangeLibraries(libraries.change_from(&state.libraries)),
-            false => MetadataCommand::SetLibraries(libraries),
-        };
-        self.propose_and_propagate(command).await
+    pub fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async move {
+            let state = self.state();
+            let command = match state.level >= FeatureLevel::LIBRARY_CHANGES {
+                true if libraries.version != state.libraries.version + 1 => return Err(UpdateError::Outdated),
+                true => MetadataCommand::ChangeLibraries(libraries.change_from(&state.libraries)),
+                false => MetadataCommand::SetLibraries(libraries),
+            };
+            self.propose_and_propagate(command).await
+        })
     }
 
     /// Gives cluster-wide settings new values, as CONFIG SET does.
-    pub async fn set_cluster_settings(&self, settings: Values) -> Result<(), UpdateError> {
-        if self.state().level < FeatureLevel::SHARED_SETTINGS {
-            return Err(UpdateError::Refused("this needs the upgrade to be finished: see larder upgrade".into()));
-        }
-        let mut states = self.metadata.subscribe();
-        self.propose_and_propagate(MetadataCommand::SetClusterSettings { settings: settings.clone(), only_new: false })
+    pub fn set_cluster_settings(&self, settings: Values) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async move {
+            if self.state().level < FeatureLevel::SHARED_SETTINGS {
+                return Err(UpdateError::Refused("this needs the upgrade to be finished: see larder upgrade".into()));
+            }
+            let mut states = self.metadata.subscribe();
+            self.propose_and_propagate(MetadataCommand::SetClusterSettings {
+                settings: settings.clone(),
+                only_new: false,
+            })
             .await?;
-        if self.state().level < FeatureLevel::CLUSTER_SETTINGS {
-            let has_them = |state: &Arc<MetadataState>| {
-                settings.iter().all(|(name, value)| state.shared_settings.get(name) == Some(value))
-            };
-            let _ = timeout(APPLY_TIMEOUT, states.wait_for(has_them)).await;
-        }
-        Ok(())
+            if self.state().level < FeatureLevel::CLUSTER_SETTINGS {
+                let has_them = |state: &Arc<MetadataState>| {
+                    settings.iter().all(|(name, value)| state.shared_settings.get(name) == Some(value))
+                };
+                let _ = timeout(APPLY_TIMEOUT, states.wait_for(has_them)).await;
+            }
+            Ok(())
+        })
     }
 
     /// The command that declares this node's configuration file and flags; `None` if they are recorded already.
@@ -98,34 +105,38 @@ impl ClusterNode {
 
     /// Declares this node's configuration file and flags to the metadata group, and waits until the local metadata
     /// state has the result.
-    pub async fn declare_settings(&self, settings: &Settings) -> Result<(), MetadataError> {
-        let mut states = self.metadata.subscribe();
-        let Some(command) = self.declaration(settings, &self.state()) else { return Ok(()) };
-        self.metadata.propose(command.clone()).await?;
-        if let MetadataCommand::DeclareSettings { edits, .. } = command {
-            for (name, value) in edits.changed {
-                tracing::info!(
-                    "{name} has changed in this node's configuration: it is now {value:?} for the whole cluster"
-                );
+    pub fn declare_settings<'a>(&'a self, settings: &'a Settings) -> BoxFuture<'a, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let mut states = self.metadata.subscribe();
+            let Some(command) = self.declaration(settings, &self.state()) else { return Ok(()) };
+            self.metadata.propose(command.clone()).await?;
+            if let MetadataCommand::DeclareSettings { edits, .. } = command {
+                for (name, value) in edits.changed {
+                    tracing::info!(
+                        "{name} has changed in this node's configuration: it is now {value:?} for the whole cluster"
+                    );
+                }
             }
-        }
-        let is_applied = states.wait_for(|state| self.declaration(settings, state).is_none());
-        match timeout(APPLY_TIMEOUT, is_applied).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(MetadataError::TimedOut("this node's replica of the metadata lags".into())),
-        }
+            let is_applied = states.wait_for(|state| self.declaration(settings, state).is_none());
+            match timeout(APPLY_TIMEOUT, is_applied).await {
+                Ok(_) => Ok(()),
+                Err(_) => Err(MetadataError::TimedOut("this node's replica of the metadata lags".into())),
+            }
+        })
     }
 
     /// Declares again whenever that is needed: after a failure, or at the end of an upgrade.
-    pub async fn keep_settings_declared(self: Arc<Self>, settings: Arc<Settings>) {
-        let mut states = self.metadata.subscribe();
-        loop {
-            if let Err(error) = self.declare_settings(&settings).await {
-                tracing::debug!(%error, "the metadata group has not recorded this node's configuration yet");
-                sleep(RETRY_PAUSE).await;
-            } else if states.changed().await.is_err() {
-                return;
+    pub fn keep_settings_declared(self: Arc<Self>, settings: Arc<Settings>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut states = self.metadata.subscribe();
+            loop {
+                if let Err(error) = self.declare_settings(&settings).await {
+                    tracing::debug!(%error, "the metadata group has not recorded this node's configuration yet");
+                    sleep(RETRY_PAUSE).await;
+                } else if states.changed().await.is_err() {
+                    return;
+                }
             }
-        }
+        })
     }
 }

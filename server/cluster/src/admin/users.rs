@@ -3,6 +3,7 @@
 use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::metadata::MetadataCommand;
 use crate::node::ClusterNode;
+use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::users::Users;
@@ -14,17 +15,21 @@ impl ClusterNode {
     ///
     /// # Errors
     /// If the previous version is no longer current, or the metadata group cannot commit.
-    pub async fn set_users(&self, users: Users) -> Result<(), UpdateError> {
-        let (version, mut states, state) = (users.version, self.metadata.subscribe(), self.state());
-        let command = match state.level >= FeatureLevel::ACCESS_CHANGES {
-            true if version != state.users.version + 1 && users != state.users => return Err(UpdateError::Outdated),
-            true => MetadataCommand::ChangeUsers(users.change_from(&state.users)),
-            false => MetadataCommand::SetUsers(users),
-        };
-        self.propose_and_propagate(command).await?;
-        // The next change must be based on these users.
-        let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
-        Ok(())
+    pub fn set_users(&self, users: Users) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async move {
+            let (version, mut states, state) = (users.version, self.metadata.subscribe(), self.state());
+            let command = match state.level >= FeatureLevel::ACCESS_CHANGES {
+                true if version != state.users.version + 1 && users != state.users => {
+                    return Err(UpdateError::Outdated);
+                }
+                true => MetadataCommand::ChangeUsers(users.change_from(&state.users)),
+                false => MetadataCommand::SetUsers(users),
+            };
+            self.propose_and_propagate(command).await?;
+            // The next change must be based on these users.
+            let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
+            Ok(())
+        })
     }
 
     /// The other nodes that may be serving clients, reachable or not. A node that stopped with the stop permit is

@@ -3,7 +3,7 @@
 use crate::metadata::{MetadataCommand, NodeRecord};
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use std::collections::BTreeSet;
@@ -26,24 +26,26 @@ enum PermitWait {
 impl ClusterNode {
     /// Acquires the stop permit, then transfers leaderships, within `grace` in total. Logs what it waits for. `saves`
     /// is set if this node writes a checkpoint before it exits. Returns whether all other nodes are shutting down, too.
-    pub async fn prepare_stop(&self, grace: Duration, saves: bool) -> bool {
-        if self.stopping.swap(true, Ordering::AcqRel) {
-            return false;
-        }
-        // If the caller drops this future while it waits for permission, it may call again later.
-        let mut waiting = StoppingGuard(Some(&self.stopping));
-        let deadline = Instant::now() + grace;
-        match self.await_stop_permit(deadline, saves).await {
-            PermitWait::Unneeded => false,
-            PermitWait::Over => {
-                waiting.0 = None;
-                self.hand_over_leaderships(deadline, saves).await
+    pub fn prepare_stop(&self, grace: Duration, saves: bool) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            if self.stopping.swap(true, Ordering::AcqRel) {
+                return false;
             }
-            PermitWait::ClusterStops => {
-                waiting.0 = None;
-                true
+            // If the caller drops this future while it waits for permission, it may call again later.
+            let mut waiting = StoppingGuard(Some(&self.stopping));
+            let deadline = Instant::now() + grace;
+            match self.await_stop_permit(deadline, saves).await {
+                PermitWait::Unneeded => false,
+                PermitWait::Over => {
+                    waiting.0 = None;
+                    self.hand_over_leaderships(deadline, saves).await
+                }
+                PermitWait::ClusterStops => {
+                    waiting.0 = None;
+                    true
+                }
             }
-        }
+        })
     }
 
     async fn await_stop_permit(&self, deadline: Instant, saves: bool) -> PermitWait {
@@ -135,11 +137,13 @@ impl ClusterNode {
 
     /// Releases the stop permit after a cancelled shutdown. Until then no other node can get it, and leaderships are
     /// not balanced.
-    pub async fn release_stop_permit(self: std::sync::Arc<Self>) {
-        let release = MetadataCommand::ReleaseStop { no: self.no(), incarnation: Some(self.member.me.incarnation) };
-        while self.metadata.propose(release.clone()).await.is_err() {
-            tokio::time::sleep(ASK_MIN).await;
-        }
+    pub fn release_stop_permit(self: std::sync::Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let release = MetadataCommand::ReleaseStop { no: self.no(), incarnation: Some(self.member.me.incarnation) };
+            while self.metadata.propose(release.clone()).await.is_err() {
+                tokio::time::sleep(ASK_MIN).await;
+            }
+        })
     }
 
     async fn until_cluster_stops(&self, saves: bool) {

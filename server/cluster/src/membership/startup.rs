@@ -20,6 +20,7 @@ use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataL
 use crate::persistence::inspection::{Inspection, OpenParams};
 use crate::replicas::manager::Spawn;
 use crate::rpc::dispatcher::PeerDispatcher;
+use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::hex;
 use larder_base::ids::{NodeNo, ReplicaId};
@@ -58,12 +59,17 @@ impl ClusterNode {
     /// # Errors
     /// If the cluster refuses the node, or the data directory fails. A peer that is unreachable is not an error: it is
     /// asked again.
-    pub async fn start(config: ClusterConfig, listeners: Vec<TcpListener>) -> Result<Arc<Self>, ClusterError> {
-        let waiting = Arc::clone(&config.waiting);
-        tokio::select! {
-            started = Startup::start_node(config, listeners) => started,
-            () = waiting.log_status() => unreachable!("the status is logged until the node has started"),
-        }
+    pub fn start(
+        config: ClusterConfig,
+        listeners: Vec<TcpListener>,
+    ) -> BoxFuture<'static, Result<Arc<Self>, ClusterError>> {
+        Box::pin(async move {
+            let waiting = Arc::clone(&config.waiting);
+            tokio::select! {
+                started = Startup::start_node(config, listeners) => started,
+                () = waiting.log_status() => unreachable!("the status is logged until the node has started"),
+            }
+        })
     }
 }
 

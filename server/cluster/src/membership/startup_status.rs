@@ -8,6 +8,7 @@ use super::discovery::{Discovery, PeerReachability};
 use crate::admin::operations::Removal;
 use crate::metadata::{MetadataGroup, MetadataState};
 use crate::routing::client_topology::{label, topology};
+use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_base::topology::{HostPort, NodeInfo, Topology};
@@ -137,15 +138,17 @@ impl Waiting {
     ///
     /// # Errors
     /// If the node to remove is alive, no cluster is known, or the metadata group refuses.
-    pub async fn remove(&self, no: NodeNo, force_quorum: bool) -> Result<(), String> {
-        let Some(KnownMember { returning, .. }) = self.member.get() else {
-            return Err(format!("ERR this node cannot remove another: {}", self.reason()));
-        };
-        let Discovery { peers, metadata, addresses, place, .. } = &**returning;
-        let is_responsive = |no| peers.is_connected(no);
-        Removal { me: place.no, peers, metadata, addresses, is_responsive: &is_responsive }
-            .remove(no, force_quorum)
-            .await
+    pub fn remove(&self, no: NodeNo, force_quorum: bool) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let Some(KnownMember { returning, .. }) = self.member.get() else {
+                return Err(format!("ERR this node cannot remove another: {}", self.reason()));
+            };
+            let Discovery { peers, metadata, addresses, place, .. } = &**returning;
+            let is_responsive = |no| peers.is_connected(no);
+            Removal { me: place.no, peers, metadata, addresses, is_responsive: &is_responsive }
+                .remove(no, force_quorum)
+                .await
+        })
     }
 
     /// Logs what the node waits for, now and then, until this is dropped.
