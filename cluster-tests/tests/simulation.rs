@@ -23,7 +23,7 @@ fn run(seeds: Range<u64>, kind: Kind<'_>, option: &str) -> Report {
     if let Some((seed, run)) = report.failed.first() {
         let violation = run.violation.as_ref().expect("it failed");
         panic!(
-            "seed {seed}: {violation}\nreplay: cargo run --release -p cluster-tests -- simulate{option} --seeds {seed} \
+            "seed {seed}: {violation}\nreplay: cargo run --profile test -p cluster-tests -- simulate{option} --seeds {seed} \
              --trace"
         );
     }

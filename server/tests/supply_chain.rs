@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The only files that may contain `unsafe`: see ARCHITECTURE.md, "House rules".
+/// The only files that may contain `unsafe`: see CONTRIBUTING.md, "Style".
 const UNSAFE: [&str; 6] = [
-    "server/lua/src/stack.rs",
-    "server/lua/src/stack/guards.rs",
-    "server/lua/src/stack/tests.rs",
     "server/keyspace/src/memory/allocator.rs",
     "server/keyspace/src/memory/area.rs",
     "server/keyspace/src/memory/prefetch.rs",
+    "server/lua/src/stack.rs",
+    "server/lua/src/stack/guards.rs",
+    "server/lua/src/stack/tests.rs",
 ];
 
 fn root() -> PathBuf {

@@ -4,6 +4,7 @@ use bytes::BytesMut;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use larder_base::clock::{tick_of, unix_ms};
 use larder_base::feature_level::FeatureLevel;
+use larder_commands as _;
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions, encode};
 use larder_engine::spec::lookup::Lookup;
 use larder_engine::{Context, Handler};
@@ -34,7 +35,6 @@ fn encode_all(buffer: &[u8], batch: &CommandBatch, out: &mut BytesMut) {
 }
 
 fn encode_block(criterion: &mut Criterion) {
-    larder_commands::install();
     let (buffer, batch) = requests();
     let mut group = criterion.benchmark_group("block");
     group.throughput(Throughput::Elements(COMMANDS as u64));
@@ -49,7 +49,6 @@ fn encode_block(criterion: &mut Criterion) {
 }
 
 fn apply_block(criterion: &mut Criterion) {
-    larder_commands::install();
     let (buffer, batch) = requests();
     let mut block = BytesMut::new();
     encode_all(&buffer, &batch, &mut block);

@@ -2,6 +2,7 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use larder_base::ids::PartitionId;
+use larder_commands as _;
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{CommandBatch, RequestDecoder, slot_of};
 use std::hint::black_box;
@@ -56,7 +57,6 @@ fn route(criterion: &mut Criterion) {
         bencher.iter(|| batch.iter(&buffer).map(|args| u64::from(slot_of(black_box(&args[1])))).sum::<u64>());
     });
     group.bench_function("row, slot and partition", |bencher| {
-        larder_commands::install();
         let lookup = Lookup::global();
         bencher.iter(|| {
             batch

@@ -67,7 +67,6 @@ impl Cluster {
         repair_after: u64,
         persistence: Option<Persistence>,
     ) -> Arc<Self> {
-        larder_commands::install();
         let metadata = MetadataGroup::new(&network, create, repair_after);
         spawn_on(ENV, Arc::clone(&metadata).run());
         let cluster = Arc::new(Self {

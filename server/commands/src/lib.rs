@@ -38,12 +38,11 @@ pub mod tips;
 pub mod transactions;
 pub mod usage;
 
-/// Makes the commands known to the engine. A program or test calls this before it starts a node; further calls have no
-/// effect.
-pub fn install() {
-    larder_engine::spec::table::install(larder_engine::spec::table::CommandSet {
+// Registered before `main`, so that no test depends on another one having done it.
+inventory::submit! {
+    larder_engine::spec::table::CommandSet {
         families: families::FAMILIES,
         internal: families::MUTATIONS,
         answer_peer: peer_requests::answer,
-    });
+    }
 }

@@ -60,7 +60,6 @@ pub fn topology(nodes: u32, leaders: &[u32]) -> Topology {
 
 impl StubNode {
     pub fn new() -> Arc<Self> {
-        crate::install();
         let facts = NodeFacts {
             run_id: "ab".repeat(20),
             started_ms: 1,

@@ -29,7 +29,6 @@ impl Default for Bench {
 
 impl Bench {
     pub fn new() -> Self {
-        crate::install();
         let keyspace = Keyspace::new(HashSeed::default());
         Self {
             keyspace,
@@ -133,7 +132,6 @@ pub fn encode(command: &[&str]) -> Bytes {
 
 /// Like [`encode`], for a command in `database`.
 pub fn encode_in(database: DatabaseNo, command: &[&str]) -> Bytes {
-    crate::install();
     let mut buffer = Vec::new();
     let mut ranges = Vec::new();
     for argument in command {

@@ -1,7 +1,7 @@
 //! What command handlers are built on: command descriptions, execution, clients, ACL, pub/sub, scripts and the cluster
 //! bus.
 //!
-//! The handlers themselves are in `larder-commands`, which registers them with [`spec::table::install`].
+//! The handlers themselves are in `larder-commands`, which registers them in [`spec::table`].
 
 pub mod acl;
 pub mod bus;

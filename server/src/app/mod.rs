@@ -59,7 +59,6 @@ impl From<Failure> for ExitCode {
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
-    larder_commands::install();
     let matches = cli::command().get_matches_from(with_joined_values(std::env::args_os()));
     let result = match matches.subcommand() {
         Some(("serve", matches)) => serve::run(matches),

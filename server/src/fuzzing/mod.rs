@@ -47,6 +47,5 @@ pub static TARGETS: &[Target] = &[
 
 /// The target called `name`.
 pub fn target(name: &str) -> Option<&'static Target> {
-    larder_commands::install();
     TARGETS.iter().find(|target| target.name == name)
 }

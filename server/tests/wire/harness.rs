@@ -292,7 +292,6 @@ fn node_info(no: u32, port: u16) -> NodeInfo {
 impl Node {
     /// A solo node with these settings.
     pub fn start(settings: &[(&str, &str)]) -> Self {
-        larder_commands::install();
         Self::with_roles(settings, |_| Role::Solo)
     }
 

@@ -18,6 +18,7 @@ mod key_samples;
 mod logged_commands;
 mod lookup;
 mod reading;
+mod request_id;
 mod rng;
 mod run;
 mod secrets;

@@ -14,7 +14,7 @@ pub fn numbers(mut reply: Bytes) -> impl Iterator<Item = u64> {
 
 /// Executes a request on this node and returns the reply.
 pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
-    (crate::spec::table::installed().answer_peer)(node, request)
+    (crate::spec::table::registered().answer_peer)(node, request)
 }
 
 /// Sends a request to this node and, on the client port, to all peers. Returns the replies, this node's first.

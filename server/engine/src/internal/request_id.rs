@@ -94,22 +94,3 @@ fn named(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<()
     reply.ok();
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::exec::encoded_batch::BatchReader;
-
-    #[test]
-    fn request_ids_round_trip() {
-        let request_id = RequestId { client: ClientId(3 << 40 | 7), number: u64::MAX };
-        for answer in [Answer::Follows, Answer::Lost, Answer::Given(b"1234", b"+OK\r\n")] {
-            let mut out = BytesMut::new();
-            request_id.encode(&mut out, Scope::All, answer);
-            assert_eq!(encoded_batch::scope(&out), Scope::All);
-            let mut reader = BatchReader::new(&out);
-            let command = reader.next_command().unwrap().unwrap();
-            assert_eq!(RequestId::read(command.spec, command.args), Some((request_id, answer)));
-        }
-    }
-}

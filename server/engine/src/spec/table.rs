@@ -1,17 +1,16 @@
 //! The command table.
 //!
-//! The handlers are in a crate above this one, so a program calls `larder_commands::install` before it starts a node.
-//! Everything below that crate finds commands here, by id or by name.
+//! The handlers are in `larder-commands`, a crate above this one, which registers a [`CommandSet`] in every program and
+//! test that links it. Everything below that crate finds commands here, by id or by name.
 
 use super::{CommandSpec, Handler};
 use crate::bus::request::PeerRequest;
 use crate::internal;
 use crate::node::NodePort;
 use bytes::Bytes;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 
 /// What the crate of the handlers provides.
-#[derive(Clone, Copy)]
 pub struct CommandSet {
     /// The top-level commands, by family.
     pub families: &'static [&'static [&'static CommandSpec]],
@@ -21,15 +20,10 @@ pub struct CommandSet {
     pub answer_peer: fn(&dyn NodePort, PeerRequest) -> Bytes,
 }
 
-static INSTALLED: OnceLock<CommandSet> = OnceLock::new();
+inventory::collect!(CommandSet);
 
-/// Sets the commands of this process. Calls after the first have no effect.
-pub fn install(commands: CommandSet) {
-    INSTALLED.get_or_init(|| commands);
-}
-
-pub(crate) fn installed() -> &'static CommandSet {
-    INSTALLED.get().expect("larder_commands::install() is called before a command is looked up")
+pub(crate) fn registered() -> &'static CommandSet {
+    inventory::iter::<CommandSet>.into_iter().next().expect("the program links larder-commands")
 }
 
 /// The top-level command with this name, for code that issues a command of its own.
@@ -42,7 +36,7 @@ pub fn by_name(name: &'static str) -> &'static CommandSpec {
 
 /// All top-level commands.
 pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
-    installed().families.iter().flat_map(|family| family.iter().copied())
+    registered().families.iter().flat_map(|family| family.iter().copied())
 }
 
 /// Commands and subcommands that have an id, indexed by it.
@@ -68,7 +62,7 @@ static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
 /// The command, subcommand or internal mutation with `id`.
 pub fn by_id(id: u16) -> Option<&'static CommandSpec> {
     match id.checked_sub(internal::FIRST_ID) {
-        Some(internal) => installed().internal.get(usize::from(internal)).copied(),
+        Some(internal) => registered().internal.get(usize::from(internal)).copied(),
         None => BY_ID.get(usize::from(id)).copied().flatten(),
     }
 }

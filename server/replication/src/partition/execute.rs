@@ -109,7 +109,6 @@ mod tests {
     const CONNECTION: Caller<'static> = Caller::Connection { may_restart_offloaded: false };
 
     fn run(state: &mut PartitionState, words: &[&str], caller: Caller<'_>, limit: ReplyLimit) -> (Execution, Vec<u8>) {
-        larder_commands::install();
         let encoded = encode(words);
         let mut reader = BatchReader::new(&encoded);
         let read = reader.next_command().unwrap().unwrap();
