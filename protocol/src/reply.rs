@@ -162,6 +162,7 @@ impl ReplyBuffer {
     }
 
     /// `+OK`.
+    #[inline]
     pub fn ok(&mut self) {
         self.bytes.put_slice(b"+OK\r\n");
     }
@@ -207,6 +208,7 @@ impl ReplyBuffer {
     }
 
     /// A bulk string, or null.
+    #[inline]
     pub fn bulk_or_null(&mut self, value: Option<&[u8]>) {
         match value {
             Some(value) => self.bulk(value),

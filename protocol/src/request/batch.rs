@@ -33,6 +33,7 @@ impl<'a> Args<'a> {
     }
 
     /// The argument at `position`, if there is one.
+    #[inline]
     pub fn get(&self, position: usize) -> Option<&'a [u8]> {
         self.ranges.get(position).map(|&(start, end)| &self.buffer[start as usize..end as usize])
     }
@@ -58,6 +59,7 @@ impl<'a> Args<'a> {
 impl std::ops::Index<usize> for Args<'_> {
     type Output = [u8];
 
+    #[inline]
     fn index(&self, position: usize) -> &[u8] {
         let (start, end) = self.ranges[position];
         &self.buffer[start as usize..end as usize]
@@ -107,6 +109,7 @@ impl CommandBatch {
 
     /// The arguments of the command at `index`. `buffer` must be the one that the command was decoded from, not
     /// advanced since.
+    #[inline]
     pub fn args<'a>(&'a self, buffer: &'a [u8], index: usize) -> Args<'a> {
         let command = self.commands[index];
         let start = index.checked_sub(1).map_or(0, |before| self.commands[before].ranges_end as usize);
@@ -120,6 +123,7 @@ impl CommandBatch {
     }
 
     /// Removes the commands. Keeps the allocated memory up to the usual size.
+    #[inline]
     pub fn clear(&mut self) {
         self.ranges.clear();
         self.commands.clear();

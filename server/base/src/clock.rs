@@ -64,6 +64,7 @@ pub fn tick() -> Tick {
 }
 
 /// [`tick`] for a caller that has just read the boot time.
+#[inline]
 pub fn tick_at(boot_ns: u64) -> Tick {
     // In this order, the reverse of how `judge` writes them: a new `ahead_ms` is never used with an old `held_back_ms`.
     let ahead_ms = AHEAD_OF_BOOT_MS.load(Ordering::Acquire);

@@ -42,6 +42,7 @@ pub struct Live {
 
 impl Live {
     /// The memory limit in bytes; 0: none.
+    #[inline]
     pub fn maxmemory(&self) -> u64 {
         self.maxmemory.load(Ordering::Relaxed)
     }
@@ -80,11 +81,13 @@ impl Live {
     }
 
     /// Longest argument that a client may send.
+    #[inline]
     pub fn bulk_bytes_max(&self) -> u64 {
         self.bulk_bytes_max.load(Ordering::Relaxed)
     }
 
     /// The output buffer limit of normal clients, or of pub/sub clients if `subscriber` is set.
+    #[inline]
     pub fn output_limit(&self, subscriber: bool) -> OutputLimit {
         let output = &self.output[usize::from(subscriber)];
         let [hard_bytes, soft_bytes, soft_seconds] = output.each_ref().map(|number| number.load(Ordering::Relaxed));
@@ -101,6 +104,7 @@ impl Live {
         self.shutdown_delay.load(Ordering::Relaxed)
     }
 
+    #[inline]
     pub fn databases(&self) -> u16 {
         self.databases.load(Ordering::Relaxed)
     }
@@ -111,6 +115,7 @@ impl Live {
     }
 
     /// Whether keyspace notifications are stored in a stream.
+    #[inline]
     pub fn stores_notifications(&self) -> bool {
         self.stores_notifications.load(Ordering::Relaxed)
     }

@@ -99,6 +99,7 @@ impl Keyspace {
     }
 
     /// The hash of `key`: SipHash-1-3 under the seed. SCAN goes in the order of these hashes, region by region.
+    #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         self.own.hash(key)
     }
@@ -186,6 +187,7 @@ impl Keyspace {
     /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
     /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
     /// existing item; a new item becomes the most recent one.
+    #[inline]
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
         self.set_string_hashed(self.hash(key), key, value, deadline, touch);
     }

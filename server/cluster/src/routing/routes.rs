@@ -256,6 +256,7 @@ impl Routes {
     }
 
     /// The partition that holds the keys of a slot, as far as this node knows.
+    #[inline]
     pub fn partition_of(&self, slot: u16) -> &Arc<Partition> {
         self.partition_for(slot, self.is_merged())
     }

@@ -198,6 +198,7 @@ impl Client {
     }
 
     /// The client's pub/sub inbox, if one was created.
+    #[inline]
     pub fn inbox(&self) -> Option<&Inbox> {
         self.inbox.get().map(|inbox| &**inbox)
     }
@@ -229,6 +230,7 @@ impl Client {
     }
 
     /// Whether the client has a pub/sub subscription.
+    #[inline]
     pub fn is_subscribed(&self) -> bool {
         self.inbox().is_some_and(Inbox::is_subscribed)
     }
@@ -329,6 +331,7 @@ impl Client {
     }
 
     /// Whether it was asked to close when idle.
+    #[inline]
     pub fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Acquire)
     }
@@ -342,6 +345,7 @@ impl Client {
         }
     }
 
+    #[inline]
     pub fn set_activity(&self, activity: Activity) {
         self.activity.store(activity as u8, Ordering::Release);
     }

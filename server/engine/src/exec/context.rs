@@ -147,6 +147,7 @@ impl Context<'_> {
     ///
     /// # Errors
     /// `WRONGTYPE` where the key holds another type.
+    #[inline]
     pub fn read_string(&mut self, key: &[u8]) -> Result<Option<&[u8]>, CommandError> {
         self.read(key).map(|item| string_of(item.value)).transpose()
     }

@@ -137,6 +137,7 @@ fn authentication(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
     Err(Rejection::NoAuth)
 }
 
+#[inline]
 fn permissions(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let Some(user) = state.session.user().filter(|_| state.session.is_limited) else { return Ok(()) };
     let call = Call { entry: candidate.entry, args: candidate.args, database: state.session.database };
@@ -167,6 +168,7 @@ pub(super) fn check(
     })
 }
 
+#[inline]
 fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let entry = candidate.entry;
     if let Some((slot, _)) = candidate.key {

@@ -136,6 +136,7 @@ impl DerefMut for PartitionGuard<'_> {
 
 impl PartitionGuard<'_> {
     /// Publishes the memory account now. Without this, others see it when the lock is released.
+    #[inline]
     pub fn publish_memory(&mut self) {
         self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
         if let Some(all) = &self.state.database_quotas {
@@ -367,6 +368,7 @@ impl Partition {
     }
 
     /// Whether this node has no group for the partition.
+    #[inline]
     pub(crate) fn is_alone(&self) -> bool {
         !self.grouped.load(Ordering::Relaxed)
     }

@@ -165,12 +165,14 @@ impl PartitionState {
 
     /// A context for a read, or for a write to a solo partition, at wall-clock time `now`. Selects the command's
     /// database. Items that the command uses get `tick` as their last access.
+    #[inline]
     pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         let now = if now < self.clock { self.steady_clock() } else { now };
         self.context_at(now, tick, options, seed)
     }
 
     /// The context for a command in a log entry: `now` is the partition's clock.
+    #[inline]
     pub(super) fn context_at(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         self.keyspace.select(options.database);
         let sampled = if self.sampling.count(tick) { self.choose(tick, seed) } else { 0 };

@@ -186,6 +186,7 @@ impl Maintenance {
 
     /// Decides on a write that may need memory. Evicts from solo partitions at once if necessary. Must be called
     /// without holding a partition's lock.
+    #[inline]
     pub fn admit(&self) -> Admission {
         self.admit_bytes(0)
     }
