@@ -174,7 +174,7 @@ impl Code<'_> {
             }
             Self::Function(library, function) => {
                 if !vm.has_library(library.number) {
-                    vm.load_library(library.number, library.code(), &mut Loader::new()).map_err(failure)?;
+                    vm.load_library(library.number, library.code(), &mut Loader::default()).map_err(failure)?;
                 }
                 vm.call((library.number, &function.name), parameters, seed, runner, reply)
             }

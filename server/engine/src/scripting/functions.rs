@@ -41,7 +41,7 @@ impl Library {
         static NUMBERS: AtomicU64 = AtomicU64::new(1);
         let (name, code) = shebang::split_library(text).map_err(CommandError::Repeating)?;
         let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-        let functions = with_vm(scripts, |vm| vm.load_library(number, code, &mut Loader::new()))?;
+        let functions = with_vm(scripts, |vm| vm.load_library(number, code, &mut Loader::default()))?;
         Ok(Self { number, name, text: Text(text.into()), functions: functions.map_err(CommandError::Repeating)? })
     }
 }
@@ -49,8 +49,8 @@ impl Library {
 /// The host of a library that is being loaded, which may only write to the log.
 pub struct Loader(Instant);
 
-impl Loader {
-    pub fn new() -> Self {
+impl Default for Loader {
+    fn default() -> Self {
         Self(Instant::now())
     }
 }
