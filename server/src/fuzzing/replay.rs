@@ -107,8 +107,8 @@ fn strings_are_what_the_model_says() {
     replay("strings");
 }
 
-// The target `scripts` runs only under libFuzzer. Test builds have Lua's API checks, which abort the process when mlua's
-// `pcall` returns twenty results.
+// The target `scripts` runs only under libFuzzer. Test builds have Lua's API checks, which abort the process when
+// mlua's `pcall` returns twenty results.
 
 #[test]
 fn settings_do_no_harm() {
